@@ -444,7 +444,7 @@ def check_delay(delay: object, sync_every: Interval) -> Delay:
 
 
 class FixedSettings:
-    """A mixin that refuses the assignment of a setting without a setter, which would only create an unused attribute."""
+    """A mixin that refuses assignments to settings without a setter, which would only create unused attributes."""
 
     if not TYPE_CHECKING:  # A type checker that saw `__setattr__` would accept any name.
 

@@ -1,4 +1,4 @@
-"""`FrameworkHandle`: what the bindings of frameworks use of a `LocalSteps`, besides its public members."""
+"""`FrameworkHandle`: the internal interface of a `LocalSteps` that the bindings of frameworks use."""
 
 from __future__ import annotations
 
@@ -25,14 +25,16 @@ Result = TypeVar("Result")
 
 
 class FrameworkHandle:
-    """Get it from `binding.handle_of`. It is internal, so it may change in any release.
+    """Gives a framework's binding access to the internals of one `LocalSteps`, beyond its public members.
+
+    Get it from `binding.handle_of`. It is internal, so it may change in any release.
 
     Attributes:
-        replica_group: collectives among the processes of this replica.
-        job_per_shard: whether each of those exchanges its own shard of the model.
-        schedules: keeps the learning-rate schedulers at the job's step.
-        final_model: sends the model to the first machine in `finish`.
-        closing: closes the `LocalSteps` later on, without keeping its model alive until then.
+        replica_group: Runs collectives among the processes of this replica.
+        job_per_shard: Whether each of those processes exchanges its own shard of the model.
+        schedules: Keeps the learning-rate schedulers at the job's step.
+        final_model: Uploads the model to the first machine in `finish`.
+        closing: Closes the `LocalSteps` later, without keeping its model alive until then.
     """
 
     def __init__(
@@ -50,6 +52,7 @@ class FrameworkHandle:
         self.schedules = steps.schedules
         self.final_model = final_model
         self.closing = closing
+
         self._link = link
         self._steps = steps
         self._checkpoints = checkpoints
@@ -66,71 +69,100 @@ class FrameworkHandle:
         return self._link.status.step_jumps
 
     def visit_multiples(self, steps: int) -> None:
-        """Keep stragglers from skipping a multiple of `steps`, at which the framework evaluates or saves.
+        """Prevent stragglers from skipping a multiple of `steps`, at which the framework evaluates or saves.
 
-        Unlike `add_interval`, it allows no skipping: the script's own code may still act at any other step count.
+        Unlike `add_interval`, this does not allow them to skip other step counts, at which the script's own code may
+        still act.
         """
         self._link.run(lambda worker: worker.engine.visit_multiples(steps))
 
     def allow_skipping(self) -> None:
-        """Let stragglers skip the other step counts. Unless the binding runs the callbacks of those, they are lost."""
+        """Let stragglers skip the step counts that were not passed to `visit_multiples`.
+
+        The callbacks of skipped steps are lost, unless the binding runs them.
+        """
         self._link.run(lambda worker: worker.engine.allow_skipping())
 
     def note_exception(self) -> None:
-        """Have this replica leave the job if the others come to wait for it. Not a collective."""
+        """Report that an exception has ended the loop, so that this replica leaves the job if others wait for it.
+
+        This is not a collective, and does nothing in a follower.
+        """
         if self._link.worker is not None:
             self._link.worker.engine.note_exception()
 
     def share_samples(
         self, size: int | Stream, seed: int, per_step: int | Fraction, settings: DataSettings | None = None
     ) -> Samples:
-        """Let the rounds divide a stream, or so many samples."""
+        """Start dividing a stream, or a dataset of `size` samples, among the workers. Return this process's part.
+
+        Every process must call this. From then on, each step counts `per_step` samples. With `settings`, the job also
+        plans its last step.
+        """
         job_runs_loop = settings is not None and not self._group_spans_replicas
         samples = start_sharing(self.replica_group, self._link, size, seed, per_step, settings, job_runs_loop)
         self._steps.samples = samples
         return samples
 
     def is_registered(self, stateful: Any) -> bool:
-        inner = optimizer_in(stateful) or stateful  # a framework may have wrapped the optimizer since
+        """Return whether `stateful`, or the optimizer that it wraps, is registered for checkpoints."""
+        # A framework may have wrapped the optimizer since it was registered.
+        inner = optimizer_in(stateful) or stateful
         return any(inner is (optimizer_in(other) or other) for other in self._checkpoints.registered)
 
     def unregistered(self, stateful_objects: Iterable[Any]) -> Iterator[Any]:
-        """Yield each of these that is not registered by the time that its turn comes."""
+        """Lazily yield the objects that are not registered. Each is checked only when the iteration reaches it."""
         return (stateful for stateful in stateful_objects if not self.is_registered(stateful))
 
     def periodic_entry(self, name: str, collect: Callable[[], NDArray | None]) -> PeriodicEntry:
+        """Return a `PeriodicEntry`, not yet registered, that stores `collect()` under `name` in checkpoints."""
         return PeriodicEntry(self._link, self.replica_group, name, collect)
 
     def add_hyperparameters(self, settings: Mapping[str, Any]) -> None:
-        """Warn at the first step if these settings of the framework differ from the job's."""
+        """Add framework `settings` to those that the first step compares with the job's, to warn of differences."""
         self._steps.hyperparameters.add_settings(settings)
 
     def agree_on_optimizer_settings(self) -> None:
-        """After a resume, give all replicas one learning rate. Call it before the optimizer's step."""
+        """After a resume, give all replicas the checkpoint's learning rate and other optimizer settings.
+
+        Call this before the optimizer's step. It does nothing if no agreement is due.
+        """
         self._steps.settings.agree()
 
     def adopt_schedules(self, positions: Sequence[int]) -> None:
-        """Take the first replica's schedulers, since this one's framework has not loaded the same checkpoint."""
+        """Move the schedulers to the first replica's `positions`, and mark the optimizers as lacking the checkpoint.
+
+        Call this if this replica's framework has not loaded the same checkpoint.
+        """
         self.schedules.adopt(positions)
         self._steps.settings.lack_checkpoint = True
 
     def in_leader(self, action: Callable[[KVStore], Result]) -> Result:
-        """Call `action` with the store of the replica's first process. All of them get the result, or the error."""
+        """Call `action` with the store in the replica's first process, and return its result in every process.
+
+        Every process of the replica must call this. An error is raised in all of them.
+        """
         worker = self._link.worker if self.replica_group.position == 0 else None
         result: Result = self.replica_group.run_on_all_ranks(lambda: worker and action(worker.kvstore))[0]
         return result
 
     def first_replica_value(self, value: Any, topic: str) -> Any:
-        """Return the first replica's value, which must fit JSON. Every process calls it. A joiner gets None."""
+        """Return the `value` that the first replica has passed, or None in a joiner.
+
+        Every process must call this. The value must be serializable as JSON, and `topic` names the collective.
+        """
         values = self._link.run(lambda worker: worker.kvstore.group.all_gather(value, topic))
         return self.replica_group.leader_value(None if values is None or values.is_late else values[values.root])
 
     def set_final_note(self, note: Any) -> None:
-        """Have `finish` send this value, which must fit JSON, to all replicas."""
+        """Have `finish` send `note`, which must be serializable as JSON, to all replicas. A follower ignores it."""
         if self._link.worker is not None:
             self._link.worker.final_state.note = note
 
     def final_notes(self) -> dict[int, Any]:
-        """Return the notes of the last `finish` by replica. Every process calls it. All have the first one's model."""
+        """Return the notes that the last `finish` has gathered, by replica.
+
+        Every process of the replica must call this. All replicas have the model of the first one in the result.
+        """
         notes = {} if self._link.worker is None else self._link.worker.final_state.notes
         return dict(self.replica_group.leader_value(list(notes.items())))

@@ -1,4 +1,4 @@
-"""Connects every process of a replica to the worker that acts for it: itself, or the leader."""
+"""`WorkerLink`: connects every process of a replica to the worker that acts for it, which is itself or the leader."""
 
 from __future__ import annotations
 
@@ -28,7 +28,13 @@ T = TypeVar("T")
 
 
 class _Outcome(msgspec.Struct):
-    """What one process reports at the end of a call. A follower has no status, and writes no tensors."""
+    """One process's report at the end of a call. A follower has no status, and writes no tensors.
+
+    Attributes:
+        written: The names of the tensors that the worker has written.
+        failure: The error that this process has raised in the call, if any.
+        is_ending: Whether this process is about to terminate, which the others must then do too.
+    """
 
     status: Status = Status()
     written: list[str] = []
@@ -38,27 +44,33 @@ class _Outcome(msgspec.Struct):
 
 
 class WorkerLink:
-    """All processes of a replica enter `call` together, and those that are workers act::
+    """Runs calls of the replica's worker, and shares their outcome with all processes of the replica.
+
+    All processes enter `call` together, and those that are workers act::
 
         with link.call() as worker:
             if worker is not None:
                 worker.step()
 
-    Afterwards all processes have their worker's `status` and the tensors that it wrote. An error is raised in all.
-    During the call, the followers answer the leader's `requests`.
+    Afterwards all processes have their worker's `status` and the tensors that it wrote. An error is raised in all of
+    them. During the call, the followers answer the leader's `requests`.
     """
 
     edits: EditObserver
-    """Exists whenever `worker` does."""
+    """Acts on the script's edits of the model. It exists whenever `worker` does."""
 
     def __init__(self, layout: Layout, parameters: Parameters) -> None:
         self.worker: Worker | None = None
-        """None in a follower, and after `close`."""
+        """This process's worker, or None in a follower and after `close`."""
         self.status = Status()
         self.is_closed = self.has_periodic_checkpoints = False
         self.requests = Requests(layout.replica)
         self.process_edits: ProcessEdits | None = None
-        """None in a follower under DDP, which only has a copy of the leader's weights."""
+        """Detects edits of this process's tensors.
+
+        None in a follower under DDP, which only copies the leader's weights.
+        """
+
         self._layout = layout
         self._parameters = parameters
         self._gathered: GatheredParameters | None = None
@@ -67,17 +79,22 @@ class WorkerLink:
 
     @property
     def worker_parameters(self) -> Parameters:
-        """The model as the worker has to see it."""
+        """The parameters that the worker uses: the gathered view of a sharded model, and otherwise the model's own."""
         return self._parameters if self._gathered is None else cast(Parameters, self._gathered)
 
     def observe(self, optimizers: InnerOptimizers, detect_edits: bool) -> None:
-        """Begin to detect edits. Every process calls it after the call that has set `worker`."""
+        """Start detecting the script's edits of the model, by creating `process_edits` and, in a worker, `edits`.
+
+        Every process must call this, after the call that has set `worker`. Under a sharded model, it also registers the
+        requests through which the leader reaches each process's shards.
+        """
         worker = self.worker
         gathered = self._gathered
         resumed = with_frozen = False
         if worker is not None:
             resumed = bool(worker.kvstore.joined_at)
             with_frozen = watches_frozen(worker.kvstore)
+
         if gathered is not None:
             resumed, with_frozen = self._layout.replica.leader_value((resumed, with_frozen))
             edits = ProcessEdits(self._parameters, optimizers, gathered.note_loaded, detect_edits, resumed, with_frozen)
@@ -87,19 +104,26 @@ class WorkerLink:
             edits = ProcessEdits(self._parameters, optimizers, worker.set_weights, detect_edits, resumed, with_frozen)
         else:
             return
+
         self.process_edits = edits
         if worker is not None:
             self.edits = EditObserver(worker, self._parameters, edits, gathered)
 
     @property
     def steps(self) -> int:
+        """The job's step count: the engine's in a worker, and that of the last `status` in a follower."""
         if self.worker is None:
             return self.status.steps
         return self.worker.engine.steps
 
     @contextmanager
     def call(self, between_rounds: bool = False) -> Iterator[Worker | None]:
-        """`between_rounds`: the call is a step that neither begins nor ends a round."""
+        """Enclose a call of the worker in all processes of the replica. Yield the worker, or None in a follower.
+
+        On exit, the processes exchange the status and the written tensors, and raise any process's error. A closed link
+        raises `ClosedError`. `between_rounds` says that the call is a step which neither begins nor ends a round, so
+        that a sharded model usually need not be gathered.
+        """
         self.check_open()
         try:
             with self.requests.during_call(), self._whole_tensors(between_rounds):
@@ -109,47 +133,61 @@ class WorkerLink:
             if isinstance(error, Exception) or self._layout.replica.size == 1:
                 self._share_outcome(error)
             raise
+
         failure = self._share_outcome(None)
         if failure is not None:
             raise failure.to_error()
 
     def run(self, action: Callable[[Worker], T]) -> T | None:
-        """Make a `call` in which the worker does `action`, and return its result. A follower gets None."""
+        """Run `action` on the worker within a `call`, and return its result. A follower gets None."""
         with self.call() as worker:
             return None if worker is None else action(worker)
 
     def check_open(self) -> None:
+        """Raise `ClosedError` if the link is closed."""
         if self.is_closed:
             raise ClosedError("this LocalSteps is closed: create a new one")
 
     def close(self) -> None:
+        """Drop the worker, the edit detectors and the requests, and mark the link as closed."""
         if self.worker is not None:
-            del self.edits  # it would keep the worker and its copy of the model alive
+            del self.edits  # It would keep the worker and its copy of the model alive.
         self.worker = self.process_edits = self._gathered = None
         self.requests.clear()
         self.is_closed = True
 
     @contextmanager
     def _whole_tensors(self, between_rounds: bool) -> Iterator[None]:
-        """Let the leader of a sharded model gather it, and afterwards scatter what the worker has written."""
+        """Let the leader gather a sharded model in the block, and afterwards scatter the tensors that it wrote.
+
+        Between rounds, the trained parameters are gathered only if the step needs to read them. This does nothing in a
+        follower or for a model that is not sharded.
+        """
         gathered = self._gathered
         if gathered is None or self._layout.is_follower:
             yield
             return
+
         gathered.may_gather = gathered.next_step_reads or not between_rounds
         if between_rounds:
             gathered.next_step_reads = False
+
         try:
             yield
         finally:
             try:
-                if self.worker is not None:  # None if its constructor has failed
+                if self.worker is not None:  # The worker is None if its constructor has failed.
                     gathered.scatter(self.worker.take_written())
             finally:
                 gathered.release()
 
     def _share_outcome(self, error: BaseException | None) -> Failure | None:
-        """Return another process's failure, if there is one."""
+        """Exchange the call's outcome within the replica, and return the first failure of any process, or None.
+
+        This updates `status` and broadcasts the tensors that the worker has written. Followers serve the leader's
+        requests while they wait here. If another process is terminating, this one raises SIGTERM too. `error` is this
+        process's own failure.
+        """
         own = _Outcome()
         if self.worker is not None:
             # The error may be that the store is closed, which then has no counters. It must not be hidden.
@@ -158,6 +196,7 @@ class WorkerLink:
             own.status = self.status
             own.written = self.worker.take_written()
             own.has_periodic_checkpoints = self.has_periodic_checkpoints = self.worker.kvstore.checkpoints.steps.enabled
+
         replica = self._layout.replica
         if replica.size == 1:
             return None
@@ -166,16 +205,20 @@ class WorkerLink:
             own.failure = Failure.of(error)
         own.is_ending = is_ending()
         outcomes = msgspec.convert(self.requests.exchange_outcomes(own), list[_Outcome])
+
         of_worker = outcomes[self._layout.worker_position]
         self.status = of_worker.status
         self.has_periodic_checkpoints = of_worker.has_periodic_checkpoints
+
         if self.has_periodic_checkpoints and self._layout.is_follower and self._layout.sigterm is None:
             self._layout.sigterm = Watch(outlive_leader)
         if any(outcome.is_ending for outcome in outcomes) and not is_ending():
-            signal.raise_signal(signal.SIGTERM)  # a replica cannot train without one of its processes
+            signal.raise_signal(signal.SIGTERM)  # A replica cannot train without one of its processes.
+
         if of_worker.written and self._layout.has_followers:
             tensors = self._parameters.frozen | self._parameters.tensors
             replica.broadcast(tensors[name] for name in of_worker.written if name in tensors)
+
         for outcome in outcomes:
             if outcome.failure is not None:
                 return outcome.failure

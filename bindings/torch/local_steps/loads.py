@@ -1,4 +1,4 @@
-"""The one path in which every way to load a state ends."""
+"""`Loads`: updates the components of `LocalSteps` after a state was loaded, however it was loaded."""
 
 from __future__ import annotations
 
@@ -15,24 +15,30 @@ from kvstore.checkpoint.format import Checkpoint
 
 
 class Loaded(Flag):
-    """What a load has replaced."""
+    """Flags for the parts of the state that a load has replaced."""
 
     GLOBAL_WEIGHTS = auto()
-    """In a restart, a catch-up, standby or the recovery from a fault. The optimizers' copies have moved along."""
+    """The weights were replaced in a restart, a catch-up, standby or the recovery from a fault.
+
+    The optimizers' copies of the weights have already followed.
+    """
     WEIGHTS = auto()
-    """Those of a checkpoint or of the script."""
+    """The weights were replaced by those of a checkpoint or of the script."""
     STEPS = auto()
     DATA = auto()
     """The position in the shared data."""
     OPTIMIZERS = auto()
-    """Their settings, perhaps only on other workers. All workers must say so, since a collective follows."""
+    """The optimizers' settings, perhaps only on other workers. All workers must set it, since a collective follows."""
     LEADER_OBJECTS = auto()
     """The registered objects, in the leader only."""
 
 
 @dataclass
 class Loads:
-    """Every process of a replica has one, and they make the same calls."""
+    """Brings the components of `LocalSteps` in one process up to date after a load.
+
+    Every process of a replica has one, and they all make the same calls.
+    """
 
     link: WorkerLink
     checkpoints: ReplicaCheckpoints
@@ -42,35 +48,54 @@ class Loads:
     view: StoreView | None = None
 
     def finish(self, loaded: Loaded) -> None:
-        """Make the parts of `LocalSteps` follow a state that the worker has by now."""
+        """Update followers, edit detection, weight copies, schedulers and data for the parts that were `loaded`.
+
+        The worker must already have the new state. Every process of the replica must call this.
+        """
         link = self.link
         steps = self.steps
-        if Loaded.LEADER_OBJECTS in loaded:  # first, or the followers would align their old optimizers' copies
+
+        # This comes first, or the followers would align the copies of their old optimizers.
+        if Loaded.LEADER_OBJECTS in loaded:
             with self.copies.loading():
                 self.checkpoints.distribute_loaded()
-        if loaded & (Loaded.WEIGHTS | Loaded.STEPS):  # the call also updates the step count that the parts below read
+
+        # The call also updates the step count that the code below reads.
+        if loaded & (Loaded.WEIGHTS | Loaded.STEPS):
             link.run(lambda _: link.edits.expect_load(is_done=Loaded.WEIGHTS in loaded))
-        if Loaded.WEIGHTS in loaded:  # otherwise the next optimizer step would bring the old weights back
+
+        # Without this, the next optimizer step would bring the old weights back.
+        if Loaded.WEIGHTS in loaded:
             self.copies.align(weights_are_new=True)
-        self.round_check.reset()  # weights that go back on purpose would look like a round that was undone
+
+        # Weights that go back on purpose would look like a round that was undone.
+        self.round_check.reset()
         if Loaded.OPTIMIZERS in loaded:
             steps.settings.are_due = True
         if Loaded.STEPS not in loaded:
             return
+
         steps.just_resumed = False
-        steps.schedules.rebase()  # otherwise the next jump of the step count would move them by the old offset
+        steps.schedules.rebase()  # Otherwise the next jump of the step count would move them by the old offset.
         if steps.samples is not None:
             steps.samples.follow_leader(is_new_position=Loaded.DATA in loaded)
-        if self.view is not None and Loaded.WEIGHTS in loaded:  # only a checkpoint has the store's `user_state`
+        if self.view is not None and Loaded.WEIGHTS in loaded:  # Only a checkpoint has the store's `user_state`.
             self.view.refresh()
 
     def finish_store_load(self) -> None:
+        """Call `finish` for everything that the store's `load` replaces: objects, weights, steps and data position."""
         self.finish(Loaded.LEADER_OBJECTS | Loaded.WEIGHTS | Loaded.STEPS | Loaded.DATA)
 
     def restore_worker(self, checkpoint: Checkpoint) -> None:
-        """The store's `load` calls it. In a replica of one process, the script may call that without this binding."""
-        if self.link.worker is None:  # it is closed, and the store calls it until the garbage collector runs
+        """Restore the worker from a `checkpoint` that the store has loaded, and finish the load if there is no view.
+
+        The store's `load` calls this. In a replica of one process, the script may call `load` without going through
+        this binding.
+        """
+        # The binding is closed, but the store keeps calling this method until the garbage collector has run.
+        if self.link.worker is None:
             return
+
         self.link.worker.checkpoints.restore_saved(checkpoint)
-        if self.view is None:  # a view continues once the followers have left the call
+        if self.view is None:  # A view finishes the load once the followers have left the call.
             self.finish_store_load()

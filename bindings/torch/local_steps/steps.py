@@ -1,4 +1,4 @@
-"""What every process of a replica does in `LocalSteps.step` and `finish`, around the call of its worker."""
+"""`ReplicaSteps`: the part of `LocalSteps.step` and `finish` that every process of a replica runs."""
 
 from __future__ import annotations
 
@@ -31,10 +31,13 @@ log = logging.getLogger("kvstore")
 
 
 class ReplicaSteps:
-    """Runs the steps of one process, and keeps its schedulers and samples at the job's step.
+    """Runs the steps of one process around its worker's calls, and keeps schedulers and samples at the job's step.
 
-    `samples` is set if the data is shared. `wait_seconds` is the time spent in rounds. `just_resumed`: the
-    job has resumed from a periodic checkpoint, and no other was loaded since.
+    Attributes:
+        samples: This process's part of the shared data, or None if the data is not shared.
+        wait_seconds: The time spent in rounds.
+        steps_taken: The steps that this process has taken, which may be fewer than the job's step count.
+        just_resumed: Whether the job has resumed from a periodic checkpoint, and no other has been loaded since.
     """
 
     def __init__(
@@ -51,47 +54,63 @@ class ReplicaSteps:
         self.hyperparameters.add(optimizers.given)
         self.settings = OptimizerSettings(layout.replica, link, self.schedules)
         self.settings.add(optimizers.given)
+
         self.wait_seconds = 0.0
         self.steps_taken = 0
         self.clock = time.monotonic if link.worker is None else link.worker.engine.clock
         self.began = self.clock()
+
         self._layout = layout
         self._link = link
         self._parameters = parameters
         self._optimizers = optimizers
         self._checkpoints = checkpoints
+
         self.collective_watch = CollectiveWatch(layout.near_ranks)
         self.has_stepped = self.has_finished = self.just_resumed = False
         self._warned_of_averaging = False
+
         self.inner_scaling = InnerScaling(lambda: link.status.scaling or Scaling(), self.schedules.hook)
         self.scale_optimizers()
 
     def scale_optimizers(self, will_scale: bool = False) -> None:
-        """Apply `auto_scale` to the optimizers that were given, or else to the registered ones."""
+        """Hook the given optimizers, or else the registered ones, so that they apply the factors of `auto_scale`.
+
+        This does nothing if `auto_scale` is off, unless `will_scale` says that it is about to be turned on.
+        """
         if self._link.status.scaling is None and not will_scale:
             return
+
         self.inner_scaling.add(self._optimizers.given)
         if not self._optimizers.are_given:
             for stateful in self._checkpoints.registered:
-                with suppress(ParameterError):  # it is no optimizer
+                with suppress(ParameterError):  # The object is not an optimizer.
                     self.inner_scaling.add([unwrap(stateful)])
 
     def note_obstacle(self) -> None:
-        """Tell the worker whether `auto_scale` covers the optimizers that are known by now."""
+        """Tell the worker why `auto_scale` cannot be applied to the optimizers known so far, or that it can."""
         if self._link.worker is not None:
             self._link.worker.engine.note_obstacle(self.inner_scaling.obstacle)
 
     def _count_step(self) -> None:
+        """Do the bookkeeping of one training step that precedes the worker's own step.
+
+        This counts the step and its samples, restores unscaled optimizer settings, runs the checks of the first step,
+        agrees on a checkpoint's optimizer settings if that is due, and reports the step to the engine.
+        """
         self.steps_taken += 1
         self.inner_scaling.restore()
         self.inner_scaling.order_hooks()
         self.note_obstacle()
+
         worker = self._link.worker
         if self.samples is not None:
             self.samples.count_step()
+
         if not self.has_stepped:
             self._before_first_step()
         self.settings.agree()
+
         if worker is not None:
             worker.engine.note_step(self.settings.compared())
         if self._link.process_edits is not None:
@@ -99,14 +118,19 @@ class ReplicaSteps:
 
     @property
     def has_registered_optimizer(self) -> bool:
+        """Whether any registered object has `param_groups`."""
         return any(hasattr(stateful, "param_groups") for stateful in self._checkpoints.registered)
 
     @property
     def stands_by(self) -> bool:
+        """Whether the replica is on standby, and the job has not been asked to stop."""
         return self._link.status.stands_by and not self._link.status.should_stop
 
     def stand_by(self) -> None:
-        """Take part in the rounds without training, for as long as this replica would delay them."""
+        """Take part in the rounds without training, for as long as this replica would delay them.
+
+        The schedulers then catch up with the step count.
+        """
         steps_before = self._link.steps
         while self.stands_by:
             # One call for each round, so that no follower waits for longer than that.
@@ -115,13 +139,20 @@ class ReplicaSteps:
                     worker.schedule_reports.withdraw()
                     self._link.edits.detect()
                     worker.engine.stand_by(partial(self._idle_step, worker))
-        self.schedules.after_local_step(steps_before - 1, is_round=True)  # as one long step
+
+        # The schedulers see the whole standby as one long step.
+        self.schedules.after_local_step(steps_before - 1, is_round=True)
 
     def finish(self, stops_others: bool) -> None:
+        """Run the final round in all processes, and then make the workers' frozen parameters and buffers equal.
+
+        `stops_others` asks workers that are still training to stop, instead of waiting for their loops to end.
+        """
         if not self.has_stepped:
             self._link.run(self._check_finished_job)
-        self.settings.agree()  # the others may wait in it
+        self.settings.agree()  # The other workers may be waiting in this collective.
         self.has_finished = True
+
         with self.round(self._link.steps) as worker:
             if worker is not None:
                 self._link.edits.detect()
@@ -129,13 +160,14 @@ class ReplicaSteps:
                 self._link.edits.equalize()
 
     def take_step(self) -> None:
-        """Let the worker count the step, and keep the schedulers at the step count."""
+        """Count one training step, run the worker's step with any round that is due, and update the schedulers."""
         link = self._link
         self._count_step()
         steps_before = link.steps
-        is_round = link.status.syncs_next  # counting the first step refreshes the worker's status
+        is_round = link.status.syncs_next  # Read it only now: counting the first step refreshes the status.
         self.collective_watch.step(is_round)
         self.schedules.before_local_step(is_round)
+
         if is_round:
             with self.round(steps_before + 1) as worker:
                 if worker is not None:
@@ -147,10 +179,14 @@ class ReplicaSteps:
                 if worker is not None:
                     link.edits.report_loaded_shards()
                     worker.step()
+
         self.schedules.after_local_step(steps_before, is_round)
 
     def _round_step(self, worker: Worker) -> bool:
-        """Take a step of the worker that begins or ends a round. Return whether it has written the weights."""
+        """Take a worker step that begins or ends a round, and return whether it has written the weights.
+
+        Afterwards it updates the edit detection, and settles the periodic checkpoint if no late changes are expected.
+        """
         has_written = worker.step()
         self._link.edits.after_round(has_written)
         worker.checkpoints.settle()
@@ -164,6 +200,7 @@ class ReplicaSteps:
         return self._round_step(worker)
 
     def _before_first_step(self) -> None:
+        """Run the one-time checks of the first step: optimizer settings, a resumed state, and unshared elastic data."""
         self.has_stepped = True
         self.hyperparameters.add(self._optimizers.given)
         with self._link.call() as worker:
@@ -176,10 +213,12 @@ class ReplicaSteps:
                     warn_if_elastic(worker.kvstore)
 
     def _check_finished_job(self, worker: Worker) -> None:
+        """Refuse changed optimizer settings if the job has resumed from a finished checkpoint with the same target."""
         if worker.kvstore.checkpoints.was_finished and self.samples is not None and self.samples.repeats_goal:
             worker.description.refuse_changed_optimizer(self._describe_optimizer())
 
     def _describe_optimizer(self) -> Part:
+        """Return the hyperparameters to compare among workers, with the replica's processes and samples per step."""
         size = f"{self._layout.replica.size} processes"
         if self.samples is not None:
             size += f" of {self.samples.per_step} samples"
@@ -187,38 +226,49 @@ class ReplicaSteps:
 
     @contextmanager
     def round(self, step: int) -> Iterator[Worker | None]:
-        """`WorkerLink.call`, with the part that every process of the replica has in a round."""
+        """Enclose a round at `step` in every process of the replica, and yield the worker, or None in a follower.
+
+        This extends `WorkerLink.call`. Before the call, it averages the replica's weights if they differ. After it,
+        followers copy the data position, and recover if the replica was left out. The time counts as round overhead.
+        """
         times_left_out = self._link.status.times_left_out
         worker = self._link.worker
         with ExitStack() as stack:
             if worker is not None:
                 stack.enter_context(worker.engine.in_round())
             stack.callback(self._end_round, self.clock())
+
             if self._layout.has_followers:
                 self._average_within_replica()
             samples_round = nullcontext() if self.samples is None else self.samples.round(step)
             with record_function("gradkv::round"), samples_round, self._link.call():
                 yield worker
+
             was_left_out = self._link.status.times_left_out > times_left_out
             # The worker has recovered its own process, and those that hold its shards.
             if was_left_out and self._layout.is_follower and not self._layout.gathers_shards:
                 recover(self._parameters, self._optimizers)
 
     def _end_round(self, began: float) -> None:
-        self.inner_scaling.order_hooks()  # a periodic checkpoint hooks the next optimizer step
+        """Restore the order of the optimizers' hooks, and add the time since `began` to `wait_seconds`."""
+        self.inner_scaling.order_hooks()  # A periodic checkpoint hooks the next optimizer step.
         self.wait_seconds += self.clock() - began
 
     def _average_within_replica(self) -> None:
-        """Average the replica's weights if they differ, as they do if the script bypasses DDP or uses `no_sync`."""
+        """Average the trained tensors that differ between the replica's processes, and warn about that once.
+
+        They differ if the script bypasses DDP or uses `no_sync`. Sharded tensors are skipped.
+        """
         copies = list(self._parameters.tensors.values())
         if self._layout.gathers_shards:
-            copies = [tensor for tensor in copies if not is_sharded(tensor)]  # such as FSDP2's `ignored_params`
+            copies = [tensor for tensor in copies if not is_sharded(tensor)]  # Such as FSDP2's `ignored_params`.
         if not copies:
             return
         # Weights that only the leader has loaded are broadcast, not averaged.
         self._link.run(lambda _: self._link.edits.detect())
         if not self._layout.replica.average_differing(copies):
             return
+
         if self._link.process_edits is not None:
             self._link.process_edits.accept()
         if self._layout.rank == 0 and not self._warned_of_averaging:

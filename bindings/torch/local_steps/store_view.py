@@ -1,4 +1,4 @@
-"""`local.kvstore` in a replica of several processes, which has no store in which every process is a worker."""
+"""`StoreView`: `local.kvstore` in a replica of several processes, where not every process is a worker of a store."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from kvstore.local.store import LocalStore
 from kvstore.store import KVStore
 
 _PROCESS_METHODS = ("stats", "metrics", "log", "num_dead_node", "is_capable", "average", "on_change", "close")
-"""A follower answers these like a store that has sent nothing."""
+"""The methods that each process answers from its own store. A follower's store has sent nothing."""
 _WORKER_METHODS = (
     *("set_optimizer", "set_learning_rate", "save_optimizer_states", "load_optimizer_states"),
     *("set_gradient_compression", "clear_gradient_compression"),
 )
-"""These concern the rounds of `LocalSteps`, so a follower ignores them."""
+"""The methods that concern the rounds of `LocalSteps`, and that a follower therefore ignores."""
 
 
 class StoreView:
-    """Behaves like the store of a job in which every process is a worker: `rank` identifies the process, for example.
+    """Imitates a store in which every process is a worker, so that `rank`, for example, identifies the process.
 
-    Calls that exchange the script's own keys go to such a store, which is created on first use.
+    Calls that exchange the script's own keys go to a real store of that kind, which is created on first use.
     """
 
     def __init__(
@@ -47,12 +47,12 @@ class StoreView:
         self._finish_load = finish_load
         self._store: KVStore = layout.store or LocalStore("device")
         self.workers_replaceable: bool = layout.replica.leader_value(self._store.checkpoints.workers_replaceable)
-        """Of the replicas' job. Reading `checkpoints` would create the store of all processes."""
+        """Whether the replicas' job can replace workers. Reading it from `checkpoints` would create `store_of_all`."""
         self.refresh()
 
     @property
     def workers(self) -> tuple[int, ...]:
-        """The processes of the replicas that were present at the last round."""
+        """The ranks of the processes whose replicas were present at the last round."""
         if not self._layout.nested:
             return tuple(range(self.num_workers))
         size = self._layout.replica.size
@@ -64,6 +64,7 @@ class StoreView:
 
     @property
     def local_rank(self) -> int:
+        """The process's rank on its machine according to the launcher, or else its position in the replica."""
         found = foreign_local_rank(environ)
         return self._layout.replica.position if found is None else found
 
@@ -77,7 +78,10 @@ class StoreView:
 
     @property
     def store_of_all(self) -> KVStore:
-        """The store in which every process is a worker; `open_store` asks for it."""
+        """The store in which every process is a worker, opened on first use. `open_store` reads this property.
+
+        It raises `ConfigError` if the replica's process group is one worker of the job.
+        """
         if self._layout.nested:
             raise ConfigError(
                 "the processes of this replica are one worker of the job, so they cannot exchange keys of their "
@@ -86,17 +90,21 @@ class StoreView:
         return open_store(self.type)
 
     def refresh(self) -> None:
-        """Take the leader's position in the training. All processes of the replica call it."""
+        """Copy `joined_at`, `replaces` and `user_state` from the leader's store. Every process must call this."""
         store = self._store
         state = self._layout.replica.leader_value((store.joined_at, store.replaces, store.user_state))
         self.joined_at, self.replaces, self.user_state = state
 
     def barrier(self) -> None:
+        """Wait for all processes of this replica, and then, through its worker's store, for the other replicas."""
         self._layout.replica.barrier("kvstore.barrier")
         self._layout.replica.run_on_all_ranks(self._store.barrier)
 
     def save(self, path: str | PathLike[str]) -> None:
-        """As `KVStore.save`. A job per shard has one set of files for each, PATH.shardN."""
+        """Have the worker save the store, as `KVStore.save` does. Every process must call this.
+
+        With a job per shard, each shard gets its own set of files, PATH.shardN.
+        """
         self._layout.replica.barrier("kvstore.save")
         if self._layout.job_per_shard:
             self._save_shard(path)
@@ -104,11 +112,16 @@ class StoreView:
         self._link.run(lambda worker: worker.kvstore.save(path))
 
     def load(self, path: str | PathLike[str]) -> None:
-        """As `KVStore.load`."""
+        """Have the worker load a checkpoint, as `KVStore.load` does, and then update every process of the replica."""
         self._link.run(lambda _: self._load_as_worker(path))
         self._finish_load()
 
     def __getattr__(self, name: str) -> Any:
+        """Forward a store attribute to this process's store, or to `store_of_all` if it exchanges the script's keys.
+
+        A follower gets a no-op for the methods that configure rounds. Private names, and names that `KVStore` lacks,
+        raise `AttributeError`.
+        """
         if name in _WORKER_METHODS and self._layout.is_follower:
             return lambda *arguments, **keywords: None
         if name in _PROCESS_METHODS or name in _WORKER_METHODS:
@@ -118,9 +131,12 @@ class StoreView:
         return getattr(self.store_of_all, name)
 
     def _save_shard(self, path: str | PathLike[str]) -> None:
+        """Save this process's shard of the model, and keep the previous files until all shards have been saved."""
+
         def in_first_process(action: Callable[[], None]) -> None:
+            """Run `action` on rank 0 while all other processes wait, and ignore replicas that are gone."""
             action = action if self._layout.rank == 0 else lambda: None
-            with suppress(PeerLostError, PeerLeftError):  # `save` does without a replica that is gone
+            with suppress(PeerLostError, PeerLeftError):  # `save` continues without a replica that is gone.
                 self._layout.run_on_all_replicas(action, "the shards' files", f"{fspath(path)} was not saved")
 
         in_first_process(partial(shard_files.keep_previous, path))
@@ -129,6 +145,10 @@ class StoreView:
         in_first_process(partial(shard_files.drop_previous, path))
 
     def _load_as_worker(self, path: str | PathLike[str]) -> None:
+        """Load the checkpoint at `path`, or this shard's file of it, into the worker's store.
+
+        A replica with followers raises `CheckpointError` if every process was a worker in the job that saved it.
+        """
         layout = self._layout
         if layout.has_followers and saved_by_more(fspath(path), layout.processes - 1):
             raise CheckpointError(

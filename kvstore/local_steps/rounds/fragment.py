@@ -150,7 +150,7 @@ class Fragment:
             return True
 
         def subtract_on_host() -> None:
-            """Move the round's weights to the host and compute all pseudo-gradients there, after a fault of the device."""
+            """Move the round's weights to the host and compute all pseudo-gradients there, after a GPU fault."""
             gradients.clear()
             on_device.clear()
             round.move_to_host()

@@ -102,6 +102,7 @@ class _Dealer:
         """
         for_absent = self._for_absent()
         held = Counter(self._owners[shard] for shard in for_absent & self._reserved)
+
         for shard in self._free:
             if shard not in for_absent:
                 rank = self._owners[shard] = min(self._speeds, key=self._need)

@@ -7,10 +7,10 @@
 | `per_process` | state that differs between the processes of a replica |
 | `save_and_load`, `file_names` | `save_checkpoint` and `load_checkpoint`; the names and versions of their files |
 | `periodic_entry` | lets a framework add state of its own to periodic checkpoints |
-| `final_model` | one replica sends the model for `gradkv export` |
+| `final_model` | one replica uploads the model for `gradkv export` |
 | `floor`, `model_files` | the model's files in memory, right after the last round; the default ways to save it |
-| `overrides`, `script_saves` | tell a script's own save methods from a library's; record their files |
-| `watched_weights` | tells whether the weights have changed since they were saved |
+| `overrides`, `script_saves` | distinguish a script's own save methods from a library's; record their files |
+| `watched_weights` | detects whether the weights have changed since they were saved |
 | `completeness` | warns if some replicas have not saved their part |
-| `late_changes` | completes a periodic checkpoint with what the script does after `step` |
+| `late_changes` | completes a periodic checkpoint with the script's changes after `step` |
 """

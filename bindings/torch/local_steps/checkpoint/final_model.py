@@ -39,14 +39,16 @@ Save: TypeAlias = Callable[[str], str]
 _OF_SCRIPT = "the files that the script has saved with its own method"
 _NOT_SENT = "the model was not sent to the first machine for `gradkv export`: %s"
 _MAX_RETRIES = 2
+"""How often an upload is repeated because the script's files changed while they were read."""
 
 
 def registered_save(save: Callable[[str], object]) -> Save:
-    """Adapt the argument of `register_export`. Raises ParameterError."""
+    """Wrap the argument of `register_export` as a `Save`. Raises `ParameterError` if it is not callable."""
     if not callable(save):
         raise refused("save", repr(save), "a function that writes the model into the folder that it is given")
 
     def save_and_describe(folder: str) -> str:
+        """Call the script's function on `folder`, and return the fixed description of its files."""
         save(folder)
         return "the files that the script has chosen with register_export"
 
@@ -54,16 +56,19 @@ def registered_save(save: Callable[[str], object]) -> Save:
 
 
 class _Offer(Enum):
+    """A worker's state in the election of the uploader: it cannot upload, is ready to, or has succeeded."""
+
     NONE = 0
     READY = 1
     SENT = 2
 
 
 class FinalModel:
-    """Uploads the floor and then the final files; see `kvstore.checkpoint.final`.
+    """Uploads the trained model to the first machine for `gradkv export`: first the floor, then the final files.
 
-    Every process must make the same calls. Failures are logged and not raised, because the script has yet to save its
-    own copy. The final files come from the first of these that exists:
+    The *floor* is the weights and configuration, sent from memory; see `kvstore.checkpoint.final`. Every process must
+    make the same calls. Failures are logged and not raised, because the script has yet to save its own copy. The final
+    files come from the first of these that exists:
 
     1. `registered`, the function that the script has passed to `register_export`.
     2. `script_saves`, if a method that the script has overridden has saved these very weights.
@@ -71,8 +76,9 @@ class FinalModel:
     4. `save_by_default`.
 
     Attributes:
-        is_deferred: the framework has yet to choose its final weights, so this replica sends only the floor.
-        weights: those of the last upload. They outlive this object, and have to be closed separately.
+        is_deferred: Whether the framework has yet to choose its final weights, so that this replica sends only the
+            floor.
+        weights: Watches the weights of the last upload. It outlives this object, and has to be closed separately.
     """
 
     def __init__(
@@ -93,7 +99,7 @@ class FinalModel:
         """The steps that this process had taken at the last `send`."""
         self._last_sent: tuple[int, Save | None] | None = None
         self._is_uploader = False
-        """Whether this worker was the last one to be elected. Only that one uploads the files of `script_saves`."""
+        """Whether this worker was the last one to be elected. Only that worker uploads the files of `script_saves`."""
         self.script_saves = ScriptSaves(parameters, self._is_first, after_save=self._send_script_files)
         self.weights = WatchedWeights()
 
@@ -108,7 +114,10 @@ class FinalModel:
         return self._steps.steps_taken == self._floor_steps
 
     def send(self) -> None:
-        """Upload whatever the first machine lacks of the present model. Frameworks call it several times."""
+        """Upload the floor if the model has trained since the last call, and the final files if they have changed.
+
+        Every process must call this, and frameworks call it several times. It uploads nothing unless `is_enabled`.
+        """
         has_trained = not self.is_finished
         self._floor_steps = self._steps.steps_taken
         if not self.is_enabled:
@@ -125,7 +134,10 @@ class FinalModel:
         self._upload_in_turn(self._send_final_files, self._has_new_model(), self._group_spans_replicas)
 
     def save_by_default(self, folder: str) -> str:
-        """Save the model without any help from the script; see `Save`."""
+        """Save the model into `folder` with `save_pretrained` if it has that, or else as its trained state dict.
+
+        All processes that hold shards must call this. It returns the description of the files, as a `Save` does.
+        """
         if (model := pretrained_model(self._parameters)) is not None:
             save_pretrained(model, folder, self._is_first)
             return "the files of model.save_pretrained"
@@ -133,15 +145,22 @@ class FinalModel:
         return "its state dict, without the frozen parameters that training has not changed"
 
     def close(self) -> None:
+        """Stop watching the script's save methods, and drop the save functions."""
         self.script_saves.close()
         self.registered = self.framework_save = self._last_sent = None
 
     def _upload_in_turn(
         self, upload: Callable[[Worker | None], bool], is_needed: bool, needs_whole_group: bool
     ) -> None:
-        """Let the replicas try `upload` in turn until one has succeeded. The others wait, as that one may be lost.
+        """Elect one replica at a time to run `upload`, until one has succeeded or none is left.
 
-        All processes of that replica call `upload`, which gets the worker in the one that sends, and None elsewhere.
+        The others wait, since the elected replica may be lost. Every process must call this.
+
+        Args:
+            upload: Called in all processes of the elected replica, with the worker in the process that sends and None
+                elsewhere. It returns whether it has succeeded.
+            is_needed: Whether this worker has something to upload.
+            needs_whole_group: Whether the other replicas must call `upload` too, with None, because it has collectives.
         """
         # Only a replica's leader has a worker, and so a connection to the servers.
         worker = self._link.worker
@@ -157,9 +176,11 @@ class FinalModel:
                 offer = _Offer.SENT if upload(worker if is_sender else None) else _Offer.NONE
 
     def _send_floor(self, sender: Worker | None) -> bool:
-        """Upload the floor, and return whether it is complete.
+        """Upload the floor through `sender` in up to two passes, and return whether it is complete.
 
-        The first pass leaves out frozen parameters. It takes one request, so a model exists while the second one lasts.
+        The first pass leaves out frozen parameters. It takes one request, so a model exists while the second pass
+        lasts. The second is skipped if it has the same tensors. Failures are logged. Every process of the replica must
+        call this.
         """
         sent: dict[str, set[str]] | None = None
         for is_first_pass in (True, False):
@@ -173,21 +194,30 @@ class FinalModel:
                     # The followers must learn of a failure, or they would skip a gather that the leader repeats.
                     self._layout.replica.run_on_all_ranks(partial(self._upload_floor, sender, contents))
                 sent = names
+
         return sent is not None
 
     def _floor_contents(self, is_first_pass: bool) -> Contents:
+        """Return the floor's files for the first pass, without frozen parameters, or for the second pass.
+
+        The second pass has the modified frozen parameters, and all others too unless the script chooses its own files.
+        If the first pass fails, it falls back to the trained tensors alone.
+        """
         if not is_first_pass:
             # A script that chooses its files may leave out a frozen base, which could take hours to send.
             with_frozen = self.registered is None and not self.script_saves.has_overrides
             return floor_contents(self._parameters, with_frozen, self._modified_frozen())
+
         try:
             return floor_contents(self._parameters, with_frozen=False)
-        except Exception:  # the second pass reports it
+        except Exception:  # The second pass reports the error.
             return {TRAINED: dict(self._parameters.tensors)}
 
     def _upload_floor(self, sender: Worker | None, contents: Contents) -> None:
+        """Upload `contents` as the floor, with the trained tensors from the global weights, if `sender` is a worker."""
         if sender is None:
             return
+
         source = ", ".join(path for path in contents if path.endswith((".safetensors", "config.json")))
         steps = sender.kvstore.checkpoints.steps
         values = steps.global_weights()
@@ -195,12 +225,16 @@ class FinalModel:
             upload.send(values, as_files(contents, self._parameters, values), Manifest(3, source=source, is_floor=True))
 
     def _modified_frozen(self) -> list[str]:
-        """Return the frozen parameters that training has changed. All processes of the replica call it."""
+        """Return the names of the frozen parameters that training has changed. The whole replica must call this."""
         modified = self._link.run(lambda worker: list(worker.untrained.frozen.modified.find()))
         return list(self._layout.replica.leader_value(modified))
 
     def _has_new_model(self) -> bool:
-        """Return whether this worker has other final files than it had at the last call."""
+        """Return whether this worker has new final files to upload, and if so remember them as sent.
+
+        They are new if the round, the save function or the weights have changed since the last True result. It is
+        always False in a process that does not write files, and while `is_deferred`.
+        """
         worker = self._link.worker
         if worker is None or not self._is_first or self.is_deferred:
             return False
@@ -218,11 +252,17 @@ class FinalModel:
         return True
 
     def _watch_weights(self) -> None:
+        """Fingerprint the current weights in `weights`, which holds them for as long as the model lives."""
         module = self._parameters.module
         self.weights.watch(changing_tensors(self._parameters), owner=self if module is None else module)
 
     def _send_final_files(self, sender: Worker | None) -> bool:
-        """Save the model under TMPDIR, unless the script has saved it. Return whether `sender` has uploaded it."""
+        """Save the model under TMPDIR, unless the script has saved it, and upload the files through `sender`.
+
+        Returns:
+            Whether this process has uploaded them. It is False without a `sender`, and after a failure, which is
+            logged.
+        """
         replica = self._layout.replica
         with ExitStack() as stack, _logging_failure(sender):
             files = self.script_saves.files_of_present_model()
@@ -245,6 +285,10 @@ class FinalModel:
         return False
 
     def _upload_final_files(self, sender: Worker, files: Files, source: str) -> None:
+        """Upload `files` as the final model, and check at exit whether the script has changed the weights since.
+
+        `source` describes the files for `gradkv export`.
+        """
         steps = sender.kvstore.checkpoints.steps
         values = steps.global_weights()
         with steps.final_upload() as upload:
@@ -252,7 +296,11 @@ class FinalModel:
             upload.before_leaving(partial(_report_change, self.weights))
 
     def _send_script_files(self, files: Files) -> None:
-        """Upload what an override has saved, if the run is over. The other workers take no part in this upload."""
+        """Upload the `files` that an overridden save method has just written, if the run is over.
+
+        Only the last elected uploader does so, and only without `register_export`. The other workers take no part. If
+        other processes could be waiting for this one, the upload is postponed until it leaves the job.
+        """
         worker = self._link.worker
         is_over = self.is_finished and not self.is_deferred
         if worker is None or not (is_over and self._is_uploader) or self.registered is not None:
@@ -270,7 +318,7 @@ class FinalModel:
 
 @contextmanager
 def _logging_failure(sender: Worker | None = None) -> Iterator[None]:
-    """Turn an exception into a warning. With a `sender`, `gradkv export` will show it too."""
+    """Suppress an exception and log it as a warning. With a `sender`, also report it for `gradkv export`."""
     try:
         yield
     except Exception as error:
@@ -282,14 +330,18 @@ def _logging_failure(sender: Worker | None = None) -> Iterator[None]:
 
 
 def _send_as_they_are(files: Files, send: Callable[[Files], None]) -> None:
-    """Upload the script's files, which it may have written again since, as may a worker that shares its folder."""
+    """Call `send` with the current contents of `files`, and retry up to `_MAX_RETRIES` times if they change.
+
+    The script, or a worker that shares its folder, may have written the files again.
+    """
     for _ in range(_MAX_RETRIES):
-        with suppress(FileChangedError, ValueError):  # a file that is being written may lack its header
+        with suppress(FileChangedError, ValueError):  # A file that is being written may lack its header.
             return send(as_they_are_now(files))
     return send(as_they_are_now(files))
 
 
 def _send_late(files: Files, upload: FinalUpload) -> None:
+    """Upload the script's `files` while the worker leaves the job, and log and report a failure."""
     try:
         _send_as_they_are(files, lambda current: upload.send({}, current, Manifest(3, source=_OF_SCRIPT)))
     except (KVStoreError, OSError, ValueError) as error:
@@ -299,19 +351,25 @@ def _send_late(files: Files, upload: FinalUpload) -> None:
 
 
 def _report_change(weights: WatchedWeights, upload: FinalUpload) -> None:
+    """Report a problem for `gradkv export` if the weights have changed since their upload."""
     if weights.have_changed():
-        with suppress(KVStoreError):  # the script has succeeded all the same
+        with suppress(KVStoreError):  # The script has succeeded all the same.
             upload.report_problem(
                 "the script has changed the weights after the end of training, without calling local.finish() again"
             )
 
 
 def _next_sender(worker: Worker, offer: _Offer) -> int | None:
+    """Gather the workers' offers, and return the lowest rank that is ready to upload.
+
+    The result is None if a worker has already succeeded, if none is ready, or if the collective fails, which is logged.
+    """
     try:
         offers = worker.kvstore.group_at_round().all_gather(offer, "sending the final model", _Offer)
     except KVStoreError as error:
         log.warning("the first machine may lack the model for `gradkv export`: %s", error)
         return None
+
     if _Offer.SENT in offers.values():
         return None
     return min((rank for rank in offers if offers[rank] is _Offer.READY), default=None)

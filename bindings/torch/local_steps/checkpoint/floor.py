@@ -1,4 +1,4 @@
-"""Describes the floor of `gradkv export`: a model's weights and configuration, as files that exist only in memory.
+"""Builds the floor of `gradkv export`: a model's weights and configuration, as files that exist only in memory.
 
 It needs no disk and calls no save method, so that little can fail between the last round and a stored result.
 """
@@ -40,12 +40,17 @@ Contents: TypeAlias = dict[str, str | dict[str, Tensor]]
 
 
 def floor_contents(parameters: Parameters, with_frozen: bool, modified: Collection[str] = ()) -> Contents:
-    """Return the files from which the model loads. All processes that hold shards must call it.
+    """Return the contents of the files from which the model can be loaded, by relative path.
+
+    A model with adapters gives the adapters' files, another model of transformers its configuration and weights, and
+    any other model only `trained.safetensors`. All processes that hold shards must call this.
 
     Args:
-        modified: the frozen parameters that training has changed.
-        with_frozen: False leaves out the other frozen parameters, which take long to send. A whole model with some then
-            gets `trained.safetensors` in place of `model.safetensors`, so that nobody loads it with random layers.
+        parameters: The model's tensors.
+        with_frozen: False leaves out the unmodified frozen parameters, which take long to send. A whole model with such
+            parameters then gets `trained.safetensors` in place of `model.safetensors`, so that nobody loads it with
+            random layers.
+        modified: The names of the frozen parameters that training has changed.
     """
     model = pretrained_model(parameters)
     if model is None:
@@ -63,7 +68,10 @@ def floor_contents(parameters: Parameters, with_frozen: bool, modified: Collecti
 
 
 def gather_untrained(contents: Contents, parameters: Parameters, is_sender: bool) -> None:
-    """Replace the shards of tensors that the servers lack by whole ones. All processes that hold shards call it."""
+    """Replace the sharded tensors in `contents` that are not trained with whole ones on the sender's host.
+
+    The servers lack those tensors. All processes that hold shards must call this.
+    """
     for tensors in contents.values():
         if not isinstance(tensors, str):
             shards = {name: one for name, one in tensors.items() if is_sharded(one) and id(one) not in parameters.names}
@@ -71,7 +79,10 @@ def gather_untrained(contents: Contents, parameters: Parameters, is_sender: bool
 
 
 def as_files(contents: Contents, parameters: Parameters, values: Mapping[Key, NDArray]) -> Files:
-    """Return the spans of the files. Trained tensors are taken from the servers' `values`, and nothing is copied."""
+    """Convert `contents` into each file's list of byte spans: encoded text, or a safetensors header and tensors.
+
+    Trained tensors are taken from the servers' `values`, and no tensor's data is copied.
+    """
     files: dict[str, list[Span]] = {}
     for path, content in contents.items():
         if isinstance(content, str):
@@ -86,7 +97,7 @@ def as_files(contents: Contents, parameters: Parameters, values: Mapping[Key, ND
 
 
 def _configuration(model: Any) -> Contents:
-    """Return the files of a whole model of transformers besides its weights."""
+    """Return the text files of a whole transformers model: its configurations, and any remote code that it uses."""
     config = copy.deepcopy(model.config)
     config.architectures = [type(model).__name__.removeprefix("FSDP")]
     config.dtype = model.dtype
@@ -105,14 +116,14 @@ def _configuration(model: Any) -> Contents:
 
 
 def _adapter_contents(model: Any, state: Mapping[str, Tensor], with_frozen: bool) -> Contents:
-    """Return the files of each adapter, where `save_pretrained` would put them."""
+    """Return the configuration and weights of each adapter, at the paths where `save_pretrained` puts them."""
     is_peft = is_peft_model(model)
     contents: Contents = {}
     for name in model.peft_config if is_peft else model.active_adapters()[:1]:
         folder = f"{name}/" if is_peft and name != "default" else ""
 
         config = model.peft_config[name].to_dict() | {"inference_mode": True}
-        if is_peft and config["task_type"] is None:  # `AutoPeftModel` then needs the base model's class
+        if is_peft and config["task_type"] is None:  # `AutoPeftModel` then needs the base model's class.
             base = type(model.get_base_model())
             config["auto_mapping"] = {"base_model_class": base.__name__, "parent_library": base.__module__}
         contents[f"{folder}adapter_config.json"] = json.dumps(config, indent=2, sort_keys=True, default=list)
@@ -126,13 +137,14 @@ def _adapter_contents(model: Any, state: Mapping[str, Tensor], with_frozen: bool
 
 
 def _form(array: NDArray | Tensor, name: str) -> NDArray:
-    """Return an array of the same shape and dtype, without allocating its elements."""
+    """Return a NumPy array with the shape and dtype of `array`, without allocating its elements."""
     type_name = str(array.dtype).removeprefix("torch.")
     dtype = np.dtype(type_name) if type_name in UNTRAINED_TYPES else describe(array, name).dtype
     return np.broadcast_to(np.empty((), dtype), tuple(array.shape))
 
 
 def _bytes_of(array: NDArray | Tensor) -> Span:
+    """Return the data of an array or tensor as a flat uint8 array or tensor, on the same device."""
     if isinstance(array, np.ndarray):
         return array.reshape(-1).view(np.uint8)
     return array.detach().contiguous().reshape(-1).view(torch.uint8)

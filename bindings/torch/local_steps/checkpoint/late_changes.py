@@ -20,7 +20,11 @@ from torch.optim import Optimizer
 
 
 class LateChanges(StepObserver):
-    """Call `watch` at the end of the step that a checkpoint has copied, and `close` in the next one."""
+    """Detects changes to schedulers and teachers after a checkpoint's copy was made, and copies them again.
+
+    Call `watch` at the end of the step that a checkpoint has copied, and `close` in the next step. A *teacher* is a
+    modified frozen parameter, or a registered module that no optimizer trains.
+    """
 
     def __init__(self, state: RegisteredState, frozen: FrozenState) -> None:
         self._state = state
@@ -32,22 +36,30 @@ class LateChanges(StepObserver):
         self._copied_teachers: list[int] = []
         self._are_teachers_late = False
         self._were_teachers_late: bool | None = None
-        """At the previous checkpoint. None before the first."""
+        """Whether the teachers changed late at the previous checkpoint, or None before the first."""
 
     def watch(self) -> None:
+        """Record the state of the schedulers and teachers, and hook the optimizers to compare it at their next step."""
         self._has_compared = self._are_teachers_late = False
-        self._copied_schedulers, self._copied_teachers = self._schedulers(), self._teachers()
+        self._copied_schedulers = self._schedulers()
+        self._copied_teachers = self._teachers()
         self.is_watching = True
+
         if self._copied_schedulers or self._copied_teachers:
             for stateful in map(represented, self._state.objects):
-                with contextlib.suppress(ParameterError):  # it has no optimizer with hooks
+                with contextlib.suppress(ParameterError):  # The object has no optimizer with hooks.
                     self._hooks.add(stateful)
 
     def are_expected(self, steps: int) -> bool:
-        """Whether the script may still change the state of the checkpoint of this step."""
+        """Return whether the script may still change the state that belongs to the checkpoint at step count `steps`.
+
+        It may if a scheduler has not reached `steps`. While watching, it also may if the teachers changed late at the
+        previous checkpoint or, at the first, if there are any.
+        """
         schedulers = filter(is_scheduler, map(represented, self._state.objects))
         if any(getattr(scheduler, "last_epoch", None) != steps for scheduler in schedulers):
             return True
+
         if not self.is_watching:
             return False
         if self._were_teachers_late is None:
@@ -55,9 +67,14 @@ class LateChanges(StepObserver):
         return self._were_teachers_late
 
     def before_step(self, optimizer: Optimizer | None = None) -> None:
-        """Compare the state with the copy. Only the first call counts."""
+        """Compare the schedulers and teachers with their copies, once after each `watch`.
+
+        Changed schedulers are copied again at once, with the optimizers. Changed teachers are only noted, for `close`
+        to copy.
+        """
         if not self.is_watching or self._has_compared:
             return
+
         self._has_compared = True
         self._are_teachers_late = self._teachers() != self._copied_teachers
         if self._copied_schedulers and self._schedulers() != self._copied_schedulers:
@@ -66,16 +83,21 @@ class LateChanges(StepObserver):
             self._state.copy_again(changed)
 
     def after_equalize(self) -> None:
-        """The workers have made their frozen parameters equal, which belongs to the step of the checkpoint too."""
+        """Copy the frozen parameters again after the workers have made them equal, if a checkpoint is being watched.
+
+        That change also belongs to the step of the checkpoint.
+        """
         if self.is_watching:
             self._copy_late_teachers()
             self._state.copy_again([self._frozen])
             self._copied_teachers = self._teachers()
 
     def close(self) -> None:
+        """Stop watching: remove the hooks, and copy any teachers that have changed late into the checkpoint."""
         if self.is_watching:
             self._hooks.close()
-            self.is_watching, self._were_teachers_late = False, self._are_teachers_late
+            self.is_watching = False
+            self._were_teachers_late = self._are_teachers_late
             self._copy_late_teachers()
 
     def _copy_late_teachers(self) -> None:
@@ -86,17 +108,19 @@ class LateChanges(StepObserver):
         """
         if self._are_teachers_late:
             self._are_teachers_late = False
-            if not self._frozen.modified.known:  # this was the first update
+            if not self._frozen.modified.known:  # This was the first update.
                 self._frozen.modified.find()
             self._state.copy_again([self._frozen, *self._state.untrained_modules().values()])
 
     def _schedulers(self) -> list[bytes]:
+        """Return the serialized state of each registered scheduler, or an empty list if serializing fails."""
         try:
             return [serialize(scheduler).tobytes() for scheduler in filter(is_scheduler, self._state.objects)]
-        except KVStoreError:  # the checkpoint has failed on it too, and has logged that
+        except KVStoreError:  # The checkpoint has failed on it too, and has logged that.
             return []
 
     def _teachers(self) -> list[int]:
+        """Return checksums of the modified frozen parameters, and of the parameters of untrained registered modules."""
         modules = map(represented, self._state.untrained_modules().values())
         parameters = [tensor for module in modules for tensor in module.parameters()]
         readable = [tensor for tensor in parameters if has_elements(tensor) and type(as_stored(tensor)) is Tensor]

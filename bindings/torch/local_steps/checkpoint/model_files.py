@@ -1,4 +1,4 @@
-"""Saves a model as a script would: with `save_pretrained` if it has that, and else as one safetensors file."""
+"""Saves a model as a script would: with `save_pretrained` if it has that method, or else as one safetensors file."""
 
 from __future__ import annotations
 
@@ -30,7 +30,11 @@ def pretrained_model(parameters: Parameters) -> Any:
 
 
 def save_pretrained(model: Any, folder: str, is_first: bool) -> None:
-    """Have the library write the model's files in the first process. All processes that hold shards must call it."""
+    """Write the model's files into `folder` with the library's `save_pretrained`, bypassing a script's override.
+
+    Normally only the process that `is_first` writes, but all processes that hold shards must call this. Raises
+    `TypeError` if no method of a library is left to call.
+    """
     save = library_method(model, "save_pretrained")
     if save is None:
         raise TypeError(f"the script has replaced {type(model).__name__}.save_pretrained, and only it may call that")
@@ -51,14 +55,20 @@ def save_pretrained(model: Any, folder: str, is_first: bool) -> None:
 
 
 def save_trained(parameters: Parameters, modified: Collection[str], folder: str, is_first: bool) -> None:
-    """Write `trained_state` in the first process. All processes that hold shards must call it."""
+    """Write `trained_state` to `trained.safetensors` in `folder`, in the process that `is_first`.
+
+    All processes that hold shards must call this.
+    """
     tensors = on_host(trained_state(parameters, modified), is_first)
     if is_first:
         safetensors.torch.save_file(tensors, Path(folder, TRAINED), {"format": "pt"})
 
 
 def trained_state(parameters: Parameters, modified: Collection[str]) -> dict[str, Tensor]:
-    """Return the state dict without the frozen parameters that a script recreates. `modified` names the other ones."""
+    """Return the model's state dict without tied duplicates, and without frozen parameters not named in `modified`.
+
+    A script recreates those unmodified parameters itself. Buffers are kept.
+    """
     frozen = (tensor for name, tensor in parameters.frozen.items() if name not in modified)
     left_out = {id(tensor) for tensor in frozen if isinstance(tensor, nn.Parameter)}
     state = parameters.tensors if parameters.module is None else parameters.module.state_dict(keep_vars=True)
@@ -66,13 +76,13 @@ def trained_state(parameters: Parameters, modified: Collection[str]) -> dict[str
 
 
 def without_ties(state: Mapping[str, Any]) -> dict[str, Tensor]:
-    """Return each tensor of a state dict under its first name. Loading ties the other names to that one."""
+    """Return the tensors of a state dict, each only under its first name. Loading ties the other names to it."""
     first_names = {id(value): name for name, value in reversed(list(state.items())) if isinstance(value, Tensor)}
     return {name: value for name, value in state.items() if first_names.get(id(value)) == name}
 
 
 def saved_bytes(parameters: Parameters) -> int:
-    """Estimate the size of the model's files: all parameters of a whole model of transformers, or the trained ones."""
+    """Estimate the bytes of the model's files: all parameters of a whole transformers model, or the trained ones."""
     model = pretrained_model(parameters)
     tensors = parameters.tensors.values() if model is None or has_adapters(model) else model.parameters()
     return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
@@ -94,7 +104,11 @@ def is_peft_model(module: nn.Module) -> bool:
 
 
 def on_host(tensors: Mapping[str, Tensor], keeps: bool) -> dict[str, Tensor]:
-    """Gather whole tensors one by one, and keep them tied. A process that `keeps` nothing only sends its shards."""
+    """Gather sharded `tensors` one by one, and return them whole on the CPU, with tied tensors still tied.
+
+    All processes that hold shards must call this. A process for which `keeps` is False only sends its shards, and gets
+    an empty dict.
+    """
     copies = {}
     for key, tensor in {id(tensor): tensor for tensor in tensors.values()}.items():
         [(_, whole)] = all_gather([("", tensor, local_part(tensor).detach())])

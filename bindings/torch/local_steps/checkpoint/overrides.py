@@ -1,7 +1,7 @@
-"""Tells a script's own save methods from those of its libraries.
+"""Distinguishes a script's own save methods from those of its libraries.
 
 gradkv may call a library's method, because that only writes files. A script's override may also merge an adapter, cast
-the model or upload it. So gradkv never calls one, and `script_saves` records its files if the script does.
+the model or upload it. So gradkv never calls an override, and `script_saves` records its files if the script does.
 """
 
 from __future__ import annotations
@@ -11,18 +11,21 @@ from typing import Any
 
 _LIBRARIES = frozenset(
     {"axolotl", "llamafactory", "peft", "sentence_transformers", "transformers", "trl", "unsloth", "unsloth_zoo"}
-    | {"accelerate", "huggingface_hub", "kvstore", "torch"}  # these only decorate the methods of the others
+    | {"accelerate", "huggingface_hub", "kvstore", "torch"}  # These only decorate the methods of the others.
 )
 """The packages whose methods gradkv may call. All other code counts as the script's."""
 
 
 def is_overridden(owner: Any, name: str) -> bool:
-    """Return whether the script has its own version of a method, in a subclass or by assignment."""
+    """Return whether the script has its own version of the method `name`, in a subclass or by assignment."""
     return not all(map(_is_of_library, _definitions(owner, name)))
 
 
 def library_method(owner: Any, name: str) -> Callable[..., Any] | None:
-    """Return the bound method that lies beneath all of the script's versions; None if the libraries have none."""
+    """Return the libraries' version of the method `name`, bound to `owner`, bypassing all of the script's versions.
+
+    The result is None if the libraries have no version beneath the script's.
+    """
     if not is_overridden(owner, name):
         return getattr(owner, name, None)
 
@@ -36,12 +39,13 @@ def library_method(owner: Any, name: str) -> Callable[..., Any] | None:
 
 
 def _definitions(owner: Any, name: str) -> list[Any]:
-    """Return all versions of a method, in the order in which Python looks for it."""
+    """Return all definitions of `name` on `owner` and its classes, in the order in which Python looks them up."""
     namespaces = [getattr(owner, "__dict__", {}), *map(vars, type(owner).__mro__)]
     return [namespace[name] for namespace in namespaces if name in namespace]
 
 
 def _is_of_library(function: Any) -> bool:
+    """Return whether `function`, and every function that it wraps, is defined in one of the `_LIBRARIES`."""
     # `functools.wraps` copies `__module__`, so each wrapper's globals say where it is defined.
     module = getattr(function, "__globals__", {}).get("__name__", "")
     if module.partition(".")[0] not in _LIBRARIES:

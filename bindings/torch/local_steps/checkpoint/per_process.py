@@ -36,11 +36,17 @@ log = logging.getLogger("kvstore")
 
 _SOURCE = "the checkpoint of its replica"
 _MODIFIED_EXCLUDED: WeakKeyDictionary[Parameters, ModifiedFrozen] = WeakKeyDictionary()
-"""Since the first `ExcludedState` of these parameters, which is created with their binding."""
+"""Tracks the modified frozen tensors among each model's excluded ones.
+
+The tracking starts with the first `ExcludedState` of those parameters, which is created with their binding.
+"""
 
 
 class ExcludedState:
-    """The trained or modified parameters and the buffers of one rank. Another rank's never take their place."""
+    """A stateful object for the tensors that are excluded from synchronization, and so belong to one rank.
+
+    It saves those that are trained or modified, and the persistent buffers. Another rank's values never replace them.
+    """
 
     def __init__(self, parameters: Parameters) -> None:
         self._parameters = parameters
@@ -51,30 +57,37 @@ class ExcludedState:
         self._modified = _MODIFIED_EXCLUDED[parameters]
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the excluded tensors that are trained, modified, or persistent buffers."""
         untrained = {*persistent_buffers(self._parameters.source), *self._modified.find()}
         tensors = {name: t for name, t in self._parameters.excluded.items() if t.requires_grad or name in untrained}
         return NamedTensors(lambda: tensors).state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Copy the saved tensors into the excluded ones, and mark them as modified for later checkpoints."""
         tensors = {name: self._parameters.excluded[name] for name, _ in state["tensors"]}
         NamedTensors(lambda: tensors).load_state_dict(state)
         self._modified.add(tensors)
 
 
 class PerProcess:
-    """Represents an object that differs within the replica in the leader's checkpoints.
+    """A stateful proxy through which the leader saves and loads every process's state of one object.
 
-    That may be a data loader, or an optimizer of shards. Every process creates it, and the leader calls its methods
-    within a `WorkerLink.call`.
+    The object differs within the replica, as a data loader or an optimizer of shards does. Every process creates the
+    proxy, and the leader calls its methods within a `WorkerLink.call`.
     """
 
     def __init__(self, stateful: Any, name: str, replica: Replica, requests: Requests, sharded: bool) -> None:
-        """`name` is equal in all processes. `sharded`: the model is, so the state fits only as many processes."""
+        """Register the requests that collect and distribute the state of `stateful`.
+
+        `name` must be equal in all processes. `sharded` says that the model is sharded, so that a saved state fits only
+        the same number of processes.
+        """
         self.stands_for = stored_name(stateful)
         self.own = stateful
         self._replica = replica
         self._requests = requests
         self._sharded = sharded
+
         self._collect = f"collect {name}"
         self._distribute = f"distribute {name}"
         self._states: list[NDArray] = []
@@ -83,23 +96,34 @@ class PerProcess:
         requests.add(self._distribute, self._receive_own)
 
     def state_dict(self) -> dict[str, Any]:
+        """Collect the serialized state of every process of the replica, and return it as a list of byte tensors.
+
+        If the followers cannot be asked, or one fails with `CheckpointError`, this warns and the list is empty.
+        """
         try:
             self._check_served()
             self._requests.run(self._collect)
         except CheckpointError as error:
             log.warning("the checkpoint will lack the state of %s: %s", type(self.own).__name__, error)
+
         states = self._states
         self._states = []
         processes = [torch.from_numpy(state) for state in states]
         return {"processes": processes, "sharded": self._sharded, PER_PROCESS_OF: self.stands_for}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Send each process its own saved state, which it loads.
+
+        Processes without a saved state keep theirs. A state whose sharding does not fit this replica is skipped with a
+        warning.
+        """
         saved = state["processes"]
         if not saved:
             return
         if state.get("sharded", False) != self._sharded or (self._sharded and len(saved) != self._replica.size):
             warn_of_other_replica(self.stands_for)
             return
+
         self._check_served()
         self._states = [tensor.numpy() for tensor in saved]
         try:
@@ -108,28 +132,35 @@ class PerProcess:
             self._states = []
 
     def close(self) -> None:
-        """Let go of the object, which the requests hold."""
+        """Remove the two requests, which would keep the object alive."""
         self._requests.remove(self._collect)
         self._requests.remove(self._distribute)
 
     def _check_served(self) -> None:
+        """Raise `CheckpointError` unless the followers are waiting in a call, where they answer requests."""
         if not self._requests.are_served:
             raise CheckpointError("the replica's other processes take no part: call local.kvstore.save or load in all")
 
     def _send_own(self) -> None:
+        """Serialize this process's object, and gather all states into the leader's `_states`. Runs in every process."""
         own: list[NDArray] = []
-        self._replica.run_on_all_ranks(lambda: own.append(serialize(self.own)))  # all fail before any sends
+
+        # If one fails, all fail before any sends.
+        self._replica.run_on_all_ranks(lambda: own.append(serialize(self.own)))
         others = self._replica.gather_bytes(own[0], _SOURCE)
         if self._replica.position == 0:
             self._states = [own[0], *others.values()]
 
     def _receive_own(self, count: int) -> None:
+        """Broadcast the leader's first `count` states, and load the one at this process's position, if any."""
         own = None
         for position in range(count):
             data = self._replica.leader_bytes(None if self._replica.position else self._states[position])
             if position == self._replica.position:
                 own = data
-        if own is not None:  # after all transfers, since it may fail
+
+        # Load only after all transfers, since loading may fail.
+        if own is not None:
             deserialize_into(self.own, own, _SOURCE)
 
 
@@ -139,15 +170,19 @@ def shared_buffers(parameters: Parameters) -> dict[str, torch.Tensor]:
 
 
 def is_equal_in_replica(stateful: Any, parameters: Parameters) -> bool:
-    """Whether the leader's state serves its followers. With excluded parameters, each has its own optimizer state."""
+    """Return whether `stateful` has the same state in all processes, so that the leader's serves its followers.
+
+    It does not if it holds shards or is not shareable. If excluded parameters are trained, each process has its own
+    optimizer state, so no object counts as equal.
+    """
     if holds_shards(stateful):
         return False
     return is_shareable(stateful) and not any(tensor.requires_grad for tensor in parameters.excluded.values())
 
 
 def needs_all_processes(stateful: Any, parameters: Parameters) -> bool:
-    """Whether the leader has to register a `PerProcess` in place of `stateful`."""
-    if stateful is parameters.source or not hasattr(stateful, "state_dict"):  # the worker refuses the latter
+    """Return whether the leader has to register a `PerProcess` for `stateful`, because its state differs by process."""
+    if stateful is parameters.source or not hasattr(stateful, "state_dict"):  # The worker refuses the latter.
         return False
     if isinstance(stateful, torch.nn.Module) and holds_shards(stateful):
         # Of the trained model, or of a wrapper around it, the worker registers only the buffers.
@@ -156,7 +191,10 @@ def needs_all_processes(stateful: Any, parameters: Parameters) -> bool:
 
 
 def distribute(objects: Iterable[Any], replica: Replica, parameters: Parameters) -> None:
-    """Give all processes the state that the leader has loaded into objects that are equal in the replica."""
+    """Copy the leader's state of `objects` to all processes of the replica, which must all call this.
+
+    The tensors of modules are broadcast in place, except excluded and sharded ones. Other objects are serialized.
+    """
     excluded = set(map(id, parameters.excluded.values()))
     for stateful in objects:
         if isinstance(stateful, torch.nn.Module):
@@ -169,9 +207,13 @@ def distribute(objects: Iterable[Any], replica: Replica, parameters: Parameters)
 
 
 def follow_handovers(link: WorkerLink, objects: list[Any], replica: Replica, parameters: Parameters) -> None:
-    """`distribute` the modules among these objects whenever the leader gets them from another worker."""
+    """Arrange that the modules among `objects` are distributed whenever the leader gets them from another worker.
+
+    Every process must call this. Objects that are added to the list later are included.
+    """
 
     def distribute_modules() -> None:
+        """Broadcast the leader's state of the modules that are in `objects` by now."""
         distribute([stateful for stateful in objects if isinstance(stateful, torch.nn.Module)], replica, parameters)
 
     link.requests.add("distribute modules", distribute_modules)

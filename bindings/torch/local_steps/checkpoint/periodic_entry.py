@@ -10,7 +10,11 @@ from kvstore.values.dtypes import NDArray
 
 
 class PeriodicEntry:
-    """All processes make the same calls. Each checkpoint calls `collect` in all, and stores the leader's result."""
+    """A named entry of the periodic checkpoints, whose bytes all processes of a replica help to collect.
+
+    Each checkpoint calls `collect` in every process, and stores the leader's result. All processes must make the same
+    calls.
+    """
 
     def __init__(self, link: WorkerLink, replica: Replica, name: str, collect: Callable[[], NDArray | None]) -> None:
         self._link = link
@@ -20,20 +24,25 @@ class PeriodicEntry:
         self._collected: NDArray | None = None
 
     def register(self, source: str) -> NDArray | None:
-        """Return the entry in the checkpoint from which this replica continues, if any. `source` names it in errors."""
+        """Add the entry to future checkpoints, and return its bytes in the checkpoint that the replica resumes from.
+
+        The result is None if there are none. `source` names the entry in errors.
+        """
         self._link.requests.add(self._name, self._run_collect)
         data = self._link.run(lambda worker: worker.checkpoints.registered.add_to_periodic(self._name, self._serialize))
         return self._replica.broadcast_bytes(data, source)
 
     def collect_again(self) -> None:
-        """Replace the entry in the checkpoint that waits to be written."""
+        """Collect the entry again for the periodic checkpoint that waits to be written, if the job has checkpoints."""
         if self._link.has_periodic_checkpoints:
             self._link.run(lambda worker: worker.checkpoints.registered.copy_entry_again(self._name))
 
     def _run_collect(self) -> None:
+        """Call `collect` and keep its result. This is the request that runs in every process."""
         self._collected = self._collect()
 
     def _serialize(self) -> NDArray | None:
+        """Run `collect` in all processes and return the leader's result, or None if the followers cannot be asked."""
         if self._link.is_closed or not self._link.requests.are_served:
             return None
         self._link.requests.run(self._name)

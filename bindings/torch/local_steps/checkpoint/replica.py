@@ -1,4 +1,4 @@
-"""One process's stateful objects under `LocalSteps`, and how they get into each kind of checkpoint."""
+"""`ReplicaCheckpoints`: one process's stateful objects, and their part in each kind of checkpoint."""
 
 from __future__ import annotations
 
@@ -20,7 +20,13 @@ log = logging.getLogger("kvstore")
 
 
 class ReplicaCheckpoints:
-    """All processes of a replica create it, and call its methods together. `registered`: see `register_state`."""
+    """Registers one process's stateful objects for checkpoints, and creates checkpoint writers and readers.
+
+    All processes of a replica create it, and call its methods together.
+
+    Attributes:
+        registered: The objects that were passed to `register_state`.
+    """
 
     def __init__(self, layout: Layout, link: WorkerLink, parameters: Parameters, optimizers: InnerOptimizers) -> None:
         self.registered: list[Any] = []
@@ -29,44 +35,59 @@ class ReplicaCheckpoints:
         self._parameters = parameters
         self._optimizers = optimizers
         self._equal_in_replica: list[Any] = []
-        """The objects of which the leader has registered its own state for its followers too."""
+        """The registered objects for which the leader's state also serves its followers."""
         self._per_process = 0
-        """How many `PerProcess` the leader has registered."""
+        """The number of `PerProcess` proxies that have been registered."""
         self._retentions: dict[Path, Retention] = {}
         self._device = _accelerator_of(parameters) or torch.device("cpu")
-        """Where this process trains. It outlasts a move of the model to the CPU, for NCCL is bound to that GPU."""
+        """The device on which this process trains.
+
+        It outlasts a move of the model to the CPU, since NCCL is bound to it.
+        """
+
         if layout.has_followers:
             per_process.follow_handovers(link, self._equal_in_replica, layout.replica, parameters)
         if parameters.excluded:
             self._register_with_worker([per_process.ExcludedState(parameters)], is_excluded_state=True)
 
     def register(self, stateful_objects: Sequence[Any]) -> None:
+        """Register objects for the store's checkpoints. They load their state if the job has a checkpoint for them."""
         self._register_with_worker(stateful_objects, is_excluded_state=False)
         self.registered += stateful_objects
 
     def distribute_loaded(self) -> None:
-        """Give the followers the state that `kvstore.load` has restored in their leader."""
+        """Give the followers the registered objects and buffers that `kvstore.load` has restored in their leader."""
         if self._layout.has_followers:
             per_process.distribute(self._equal_in_replica, self._layout.replica, self._parameters)
             self._layout.replica.broadcast(per_process.shared_buffers(self._parameters).values())
 
     def writer(self, stateful_objects: Sequence[Any]) -> CheckpointWriter:
+        """Return a `CheckpointWriter` for these objects, or for the registered ones if none are given.
+
+        It warns if there are no objects at all although an inner optimizer has state.
+        """
         objects = self._select(stateful_objects)
         if not (stateful_objects or self.registered) and self._optimizers.with_state(self._parameters):
             log.warning(
                 "this checkpoint lacks the state of the inner optimizer, which differs between replicas: pass the "
                 "optimizer when you save and load, or call local.register_state(optimizer)"
             )
+
         self._device = _accelerator_of(self._parameters) or self._device
         return CheckpointWriter(self._layout, self._link, self._parameters, objects, self._retentions, self._device)
 
     def reader(self, stateful_objects: Sequence[Any]) -> CheckpointReader:
+        """Return a `CheckpointReader` for these objects, or for the registered ones if none are given."""
         objects = self._select(stateful_objects)
         return CheckpointReader(self._layout, self._link, self._parameters, objects, self._retentions, self._device)
 
     def _select(self, stateful_objects: Sequence[Any]) -> list[Any]:
-        """Return the objects of a checkpoint: these, or else the registered ones. The model is saved in any case."""
+        """Return the unwrapped objects of a checkpoint: the given ones, or else the registered ones.
+
+        The model is left out, since it is saved in any case. An object without `state_dict` raises `ParameterError`.
+        """
         self._optimizers.follow_copies(stateful_objects)
+
         selected = []
         for stateful in stateful_objects or self.registered:
             if stateful is self._parameters.source:
@@ -79,11 +100,17 @@ class ReplicaCheckpoints:
         return selected
 
     def _register_with_worker(self, objects: Sequence[Any], is_excluded_state: bool) -> None:
+        """Register `objects` with the worker, through a `PerProcess` proxy where their state differs by process.
+
+        If the leader has loaded a checkpoint's state into the other objects, that state is distributed to the
+        followers.
+        """
         replica = self._layout.replica
         worker = self._link.worker
         if self._layout.has_followers:
             objects = [self._for_leader(stateful) for stateful in objects]
         self._link.run(lambda worker: worker.checkpoints.register(objects, is_excluded_state))
+
         if self._layout.has_followers:
             equal = [stateful for stateful in objects if not isinstance(stateful, per_process.PerProcess)]
             if replica.leader_value(worker is not None and worker.checkpoints.has_loaded_state):
@@ -91,7 +118,7 @@ class ReplicaCheckpoints:
             self._equal_in_replica += equal
 
     def _for_leader(self, stateful: Any) -> Any:
-        """Return the object that the leader registers in place of `stateful`."""
+        """Return `stateful` itself, or a new `PerProcess` proxy if the leader must save every process's state of it."""
         if not per_process.needs_all_processes(stateful, self._parameters):
             return stateful
         self._per_process += 1

@@ -71,7 +71,7 @@ def saved_steps(directory: Path) -> int:
 
 
 class _Participant:
-    """One process's part in saving or loading one checkpoint."""
+    """The base of `CheckpointWriter` and `CheckpointReader`: one process's objects and file for one checkpoint."""
 
     def __init__(
         self,
@@ -82,7 +82,11 @@ class _Participant:
         retentions: dict[Path, Retention],
         device: torch.device,
     ) -> None:
-        """`retentions` is by directory, and lasts from one checkpoint to the next. Only workers use it."""
+        """Name the checkpoint's entries: the model's buffers, and the stateful `objects` by their position.
+
+        `retentions` is keyed by directory, and lasts from one checkpoint to the next. Only the workers' decisions
+        count.
+        """
         self._layout = layout
         self._replica = layout.replica
         self._worker = link.worker
@@ -90,6 +94,7 @@ class _Participant:
         self._link = link
         self._retentions = retentions
         self._device = device
+
         # Files that were written without `exclude` have the excluded buffers in this entry.
         self._objects = {BUFFERS: NamedTensors(partial(shared_buffers, parameters), parameters.excluded)}
         self._objects |= {f"holder {number}": stateful for number, stateful in enumerate(objects)}
@@ -97,24 +102,35 @@ class _Participant:
         """The content of this process's file."""
 
     def _file(self, directory: Path, replica: int | str | None = None) -> Path:
-        """Return this process's file, or the one at its position in another replica, or in `OUTER`."""
+        """Return the path of this process's file, or of the file at its position in another `replica` or `OUTER`."""
         return file_of(directory, self._layout.index if replica is None else replica, self._replica.position)
 
     def _is_in_leader(self, stateful: Any) -> bool:
-        """Whether the leader's file has every process's state of this object."""
+        """Return whether the leader's file has every process's state of `stateful`, as it has for gathered shards."""
         return self._layout.gathers_shards and holds_shards(stateful)
 
     def _of_all_processes(self, name: str) -> contextlib.closing[PerProcess]:
-        """All processes call it, for an object that `_is_in_leader`."""
+        """Return a context manager with a temporary `PerProcess` proxy for the sharded object called `name`.
+
+        All processes must call this, for an object that `_is_in_leader`.
+        """
         return contextlib.closing(PerProcess(self._objects[name], name, self._replica, self._link.requests, True))
 
 
 class CheckpointWriter(_Participant):
+    """Writes one process's part of a checkpoint of `LocalSteps`, to a directory or to a dict."""
+
     def save(self, directory: Path, strict: bool) -> None:
-        """Wait for no other replica. Raises CheckpointError in all processes of this one if one cannot write."""
+        """Write this replica's files into `directory`, without waiting for other replicas.
+
+        All processes of the replica must call this, and all raise `CheckpointError` if one cannot write. With `strict`,
+        the previous files are kept until the other replicas are known to have saved too. Otherwise the save counts as
+        complete at once.
+        """
         self._replica.barrier("save_checkpoint")
         worker = self._worker
         directory = directory.absolute()
+
         try:
             retention = self._remove_unneeded(directory)
             self._write(directory)
@@ -122,6 +138,7 @@ class CheckpointWriter(_Participant):
             if worker is not None and strict:
                 worker.checkpoints.completeness.note_failure()
             raise
+
         if worker is None:
             return
         retention.note_saved(self._own.save, worker.kvstore.round)
@@ -132,7 +149,11 @@ class CheckpointWriter(_Participant):
             when_known(True)
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the files of all processes on rank 0, and at least this process's on the others."""
+        """Write the checkpoint into a temporary folder, and return its version and its files as byte tensors by name.
+
+        Every process of every replica must call this. Rank 0 gets the files of all processes, and the others at least
+        their own.
+        """
         self._replica.barrier("checkpoint_dict")
         with tempfile.TemporaryDirectory() as folder:
             # The store's deadlines, which progress extends, cover the time in which replica 0 reads the servers' state.
@@ -142,6 +163,10 @@ class CheckpointWriter(_Participant):
         return {"version": VERSION, "files": self._gather(files)}
 
     def _gather(self, files: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        """Return `files` together with other processes' files, gathered through the process group, the store, or both.
+
+        Rank 0 gets all of them.
+        """
         layout = self._layout
         if layout.nested or layout.group_spans_job:
             for others in gather_states(files, self._device):
@@ -149,34 +174,44 @@ class CheckpointWriter(_Participant):
         if layout.store is not None and not layout.group_spans_job:
             for others in gather_through_store(files, layout.store):
                 files = files | others
-        if layout.nested:  # followers wait for their leader here, not in the script's next collective
+
+        # Followers wait for their leader here, and not in the script's next collective.
+        if layout.nested:
             self._replica.barrier("checkpoint_dict")
         return files
 
     def _remove_unneeded(self, directory: Path) -> Retention:
-        """Make room before a save. A follower on another machine than its leader removes its files only here."""
+        """Delete the previous versions that need not be kept in `directory`, and return its `Retention`.
+
+        This makes room before a save. A follower on another machine than its leader removes its files only here.
+        """
         index = self._layout.index
         if directory not in self._retentions:
             found = saved_by(directory, index, self._replica.position)
             self._retentions[directory] = Retention([saved.save for saved in found])
+
         retention = self._retentions[directory]
         kept = self._replica.leader_value(retention.kept())
         self._replica.run_on_all_ranks(partial(remove_previous, directory, index, kept))
         return retention
 
     def _write(self, directory: Path) -> None:
-        """No file gets its name before all processes of the replica have written theirs."""
+        """Write this process's file, and in replica 0 the outer file, under temporary names and then rename them.
+
+        No file gets its final name before all processes of the replica have written theirs.
+        """
         self._replica.run_on_all_ranks(partial(_make_directory, directory))
         own = self._file(directory)
         new_own = staged(own)
         new_outer = staged(own.with_suffix(f".{OUTER}"))
 
         def commit() -> None:
+            """Give the staged files their final names, and keep the files that they replace as previous versions."""
             if self._worker is not None and self._layout.index == 0:
                 supersede(new_outer, self._file(directory, OUTER))
             supersede(new_own, own)
 
-        discard([new_own, new_outer])  # of a process that was killed
+        discard([new_own, new_outer])  # A process that was killed may have left them.
         try:
             self._stage(new_own, new_outer)
             self._replica.run_on_all_ranks(commit)
@@ -184,14 +219,21 @@ class CheckpointWriter(_Participant):
             discard([new_own, new_outer])
 
     def _stage(self, own: Path, outer: Path) -> None:
+        """Collect the worker's and the objects' state, and write it to the temporary paths `own` and `outer`.
+
+        All processes of the replica must call this. They get the same checkpoint id and save id.
+        """
         own_id = self._link.run(lambda worker: self._save_worker_state(worker, outer))
         checkpoint_id = self._replica.run_on_all_ranks(lambda: own_id)[self._layout.worker_position]
         self._own.save = self._replica.leader_value(new_save())
+
+        # The leader saves every process's state of the objects that hold shards.
         for name, stateful in self._objects.items():
             if self._is_in_leader(stateful):
                 with self._of_all_processes(name) as states, self._link.call() as worker:
                     if worker is not None:
                         self._own.registered[name] = serialize(states)
+
         self._replica.run_on_all_ranks(partial(self._write_own_file, own, outer, checkpoint_id))
 
     def _save_worker_state(self, worker: Worker, outer: Path) -> str:
@@ -202,8 +244,13 @@ class CheckpointWriter(_Participant):
         return worker.checkpoints.checkpoint_id(progress)
 
     def _write_own_file(self, own: Path, outer: Path, checkpoint_id: str) -> None:
+        """Add this process's objects, excluded tensors and metadata to `_own`, and write it to the path `own`.
+
+        A follower leaves out the objects whose state equals its leader's.
+        """
         layout = self._layout
         worker = self._worker
+
         for name, stateful in self._objects.items():
             if self._is_in_leader(stateful):
                 continue
@@ -211,6 +258,7 @@ class CheckpointWriter(_Participant):
                 self._own.registered[name] = serialize(stateful)
         if self._parameters.excluded:
             self._own.registered[EXCLUDED] = serialize(ExcludedState(self._parameters))
+
         metadata = Metadata(VERSION, layout.count, self._replica.size, layout.job_per_shard, checkpoint_id)
         if worker is not None:
             metadata.outer_summary = OuterFile.summary_of(outer) if layout.index == 0 else {}
@@ -221,28 +269,40 @@ class CheckpointWriter(_Participant):
 
 
 class CheckpointReader(_Participant):
-    """Call `read`, which changes nothing, and then `restore`. Both raise CheckpointError in all processes."""
+    """Loads one process's part of a checkpoint of `LocalSteps`.
+
+    Call `read`, which changes no training state, and then `restore`. Every process must call both, and a failure raises
+    `CheckpointError` in all of them.
+    """
 
     _directory: Path
     _own_file: Path
     _outer_file: Path
-    """The versions that `_choose_files` has chosen."""
+    """`_own_file` and `_outer_file` are the versions that `_choose_files` has chosen."""
     _chosen_save: str | None
     _metadata: Metadata
-    """That of replica 0's worker. Without an outer summary, it has read a file that another replica had written."""
+    """The metadata of replica 0's worker. It has no outer summary if that worker has read another replica's file."""
     _fallback_reason = ""
-    """Why all replicas continue from the state of replica 0, if they do."""
+    """The reason why all replicas continue from the state of replica 0, or empty if they do not."""
 
     def unpack(self, state: Mapping[str, Any], directory: Path) -> None:
-        """Write the files of a `checkpoint_dict` that this process needs."""
+        """Write the files of `state`, a result of `checkpoint_dict`, that this process needs into `directory`.
+
+        Every process must call this. A `state` of another format raises `CheckpointError`.
+        """
 
         def write_files() -> None:
+            """Check the version of `state`, and write this process's file, replica 0's, and there the outer file."""
             if not isinstance(state, Mapping) or state.get("version") != VERSION or "files" not in state:
                 raise CheckpointError(f"this is not version {VERSION} of what LocalSteps.checkpoint_dict returns")
+
             owners = (0, OUTER) if self._layout.index == 0 else (0, self._layout.index)
             patterns = [self._file(directory, owner).name for owner in owners]
-            if self._layout.index == 0 and patterns[0] not in state["files"]:  # another replica has saved it
+
+            # Another replica has saved the checkpoint.
+            if self._layout.index == 0 and patterns[0] not in state["files"]:
                 patterns = [self._file(directory, "*").name]
+
             for name, data in state["files"].items():
                 if Path(name).name == name and any(fnmatchcase(name, pattern) for pattern in patterns):
                     data.cpu().numpy().tofile(directory / name)
@@ -250,18 +310,24 @@ class CheckpointReader(_Participant):
         self._layout.run_on_all_replicas(write_files, "checkpoint", "the checkpoint was not loaded")
 
     def read(self, directory: Path, strict: bool) -> list[str]:
-        """Return the names of the parameters that were trained when the checkpoint was saved."""
+        """Choose, read and validate this process's file, and return the names of the parameters that were trained.
+
+        All replicas fall back to the state of replica 0 if their number has changed or another replica has saved the
+        checkpoint. Unless `strict`, they also do so if a replica's file cannot be read.
+        """
         self._directory = directory
         self._choose_files(strict)
         self._run_on_all_replicas(self._read_metadata)
         metadata = self._replica.run_on_all_ranks(self._broadcast_metadata)[self._layout.worker_position]
         self._metadata = msgspec.convert(metadata, Metadata)
+
         saved = self._metadata.replicas
         now = self._layout.count
         if saved != now:
             self._fallback_reason = f"the checkpoint has {saved} replicas, and this job has {now}"
         if not self._metadata.outer_summary:
             self._fallback_reason = f"{directory} was saved by another replica, so the outer momentum is reset"
+
         try:
             self._read_own_file()
         except CheckpointError as error:
@@ -272,37 +338,51 @@ class CheckpointReader(_Participant):
         return self._metadata.trained_names
 
     def restore(self) -> None:
+        """Load the state that `read` has found: the objects, the excluded tensors, the servers' state and the weights.
+
+        In a fallback, all replicas first take replica 0's state, and rank 0 warns. The loaded save is then the one that
+        later saves keep in the directory.
+        """
         if self._fallback_reason:
             if self._layout.rank == 0:
                 text = "all replicas continue from the weights and optimizer state of replica 0: %s"
                 log.warning(text, self._fallback_reason)
             self._replica.run_on_all_ranks(self._adopt_first_replica)
+
         for name in self._objects:
             self._restore_object(name)
         self._run_on_all_replicas(self._restore_excluded)
-        # All wait for the slowest download, and not in a collective.
+
+        # All processes wait here for the slowest download, and not in a collective of the script.
         self._run_on_all_replicas(lambda: self._link.run(self._restore_worker))
+
         if self._chosen_save is not None:
             retention = self._retentions[self._directory.absolute()] = Retention([self._chosen_save])
             retention.note_outcome(self._chosen_save, is_complete=not self._fallback_reason)
 
     def _choose_files(self, strict: bool) -> None:
-        """Choose the latest checkpoint of replica 0 that all replicas have, or else its latest.
+        """Select the files of replica 0's latest checkpoint that all replicas have, or else of its latest checkpoint.
 
-        A process that has no file of it takes today's name, so that reading the file says what is wrong. Unless
-        `strict`, replica 0 may take the files that its machine has saved as another replica.
+        This sets `_chosen_save`, `_own_file` and `_outer_file`. A process that has no file of that checkpoint takes the
+        current file name, so that reading the file reports the problem. Unless `strict`, replica 0 may take the files
+        that its machine has saved as another replica.
         """
         directory = self._directory
         index = self._layout.index
         worker = self._worker
         if index == 0 and not strict:
             index = self._replica.leader_value(min(replicas_in(directory, self._replica.position), default=0))
+
         found = saved_by(directory, index, self._replica.position)
         if worker is not None and index == 0:
             found = [saved for saved in found if saved.outer is not None]
         whole = self._whole_in_replica(found)
 
         def agree() -> str | None:
+            """Gather the replicas' complete checkpoints, and return this replica's save id of the chosen one.
+
+            The result is None in a follower, and if this replica lacks that checkpoint.
+            """
             if worker is None:
                 return None
             by_replica = worker.kvstore.group.all_gather(list(whole), "the saved checkpoints", list[str])
@@ -313,15 +393,21 @@ class CheckpointReader(_Participant):
             return whole.get((common or candidates or [""])[0])
 
         self._chosen_save = self._replica.run_on_all_ranks(agree)[0]
-        self._own_file, self._outer_file = self._file(directory, index), self._file(directory, OUTER)
+        self._own_file = self._file(directory, index)
+        self._outer_file = self._file(directory, OUTER)
         if chosen := next((saved for saved in found if saved.save == self._chosen_save), None):
-            self._own_file, self._outer_file = chosen.path, chosen.outer or self._outer_file
+            self._own_file = chosen.path
+            self._outer_file = chosen.outer or self._outer_file
 
     def _whole_in_replica(self, found: Sequence[Saved]) -> dict[str, str]:
-        """Return the saves of which no process lacks its file, the latest first, by a name that all replicas share."""
+        """Return the ids of the saves for which no process of this replica lacks its file, the latest first.
+
+        They are keyed by their checkpoint ids, which all replicas share. All processes of the replica must call this.
+        """
         ids = {saved.save: saved.metadata.checkpoint_id for saved in found}
         sizes = {saved.save: saved.metadata.replica_size for saved in found}
         ids_by_process = self._replica.run_on_all_ranks(lambda: ids)
+
         whole: dict[str, str] = {}
         for save, size in self._replica.leader_value(sizes).items():
             # In a replica of another size, the followers get their leader's state.
@@ -332,13 +418,19 @@ class CheckpointReader(_Participant):
         return whole
 
     def _run_on_all_replicas(self, action: Callable[[], None]) -> None:
+        """Run `action` in every process of the job. If it fails in one, the others raise `CheckpointError`."""
         self._layout.run_on_all_replicas(action, "checkpoint", f"{self._directory} was not loaded")
 
     def _read_metadata(self) -> None:
+        """In replica 0's workers, read `_metadata`, and raise `CheckpointError` if the number of shards has changed."""
         if self._worker is None or self._layout.index:
             return
+
         self._metadata = metadata_of(read_header(self._own_file), self._own_file)
-        self._metadata.trained_names = self._metadata.trained_names or self._worker.trained_names  # gradkv 0.6 lacks it
+
+        # gradkv 0.6 did not save the names.
+        self._metadata.trained_names = self._metadata.trained_names or self._worker.trained_names
+
         saved = self._metadata.replica_size if self._metadata.sharded else 1
         now = self._layout.shards
         if saved != now:
@@ -349,13 +441,17 @@ class CheckpointReader(_Participant):
             raise CheckpointError(reason, path=str(self._directory))
 
     def _broadcast_metadata(self) -> Any:
+        """Send replica 0's metadata to all workers, and return it as JSON data. A follower gets None."""
         if self._worker is None:
             return None
         data = None if self._layout.index else np.frombuffer(msgspec.json.encode(self._metadata), np.uint8).copy()
         return msgspec.json.decode(self._broadcast(self._worker.kvstore, data).tobytes())
 
     def _broadcast(self, store: KVStore, data: NDArray | None) -> NDArray:
-        """Return replica 0's bytes."""
+        """Broadcast replica 0's `data` among the workers and return it.
+
+        Raises `CheckpointError` if replica 0 is absent, or this worker has joined later.
+        """
         received = store.group.broadcast_bytes(data, "a checkpoint")
         if received is None:
             reason = f"{self._directory} was not loaded: that needs replica 0, and only workers that began the job"
@@ -363,15 +459,23 @@ class CheckpointReader(_Participant):
         return received
 
     def _read_own_file(self) -> None:
-        """Leave `_own` empty in a process that is to get another's state."""
+        """Read this process's file into `_own`, first in the workers and then in the followers.
+
+        `_own` stays empty in a process that is to get another process's state.
+        """
         self._own = Checkpoint()
         self._run_on_all_replicas(self._read_as_worker)
         saved_size = self._replica.leader_value(self._own.extra.get(METADATA, {}).get("size"))
         self._run_on_all_replicas(partial(self._read_as_follower, saved_size))
 
     def _read_as_worker(self) -> None:
+        """Read and validate a worker's own file, and in replica 0 also verify the outer file.
+
+        Followers do nothing, and in a fallback neither do the workers of other replicas.
+        """
         if self._worker is None:
             return
+
         if self._layout.index == 0:
             self._own = self._read_file(self._own_file)
             self._validate(self._worker)
@@ -382,10 +486,15 @@ class CheckpointReader(_Participant):
             self._validate(self._worker)
 
     def _read_as_follower(self, saved_size: int | None) -> None:
+        """Read a follower's own file, unless there is a fallback or the replica's size differs from `saved_size`."""
         if self._worker is None and not self._fallback_reason and saved_size == self._replica.size:
             self._own = self._read_other_replica()
 
     def _read_other_replica(self) -> Checkpoint:
+        """Read and return this process's own file.
+
+        An error gets advice to save in every process, or pass strict=False.
+        """
         try:
             return self._read_file(self._own_file)
         except CheckpointError as error:
@@ -393,12 +502,14 @@ class CheckpointReader(_Participant):
             raise CheckpointError(f"{error}. {remedy}", path=str(self._own_file)) from error
 
     def _read_file(self, file: Path) -> Checkpoint:
+        """Read a checkpoint file, and raise `CheckpointError` unless its checkpoint id is that of replica 0."""
         checkpoint = read_checkpoint(file)
         if metadata_of(checkpoint, file).checkpoint_id != self._metadata.checkpoint_id:
             raise CheckpointError(f"{file} belongs to another checkpoint than the file of replica 0", path=str(file))
         return checkpoint
 
     def _validate(self, worker: Worker) -> None:
+        """Raise `CheckpointError` if the checkpoint has other trained parameters, or another number of objects."""
         file = self._own_file
         if name := worker.checkpoints.find_mismatch(self._metadata.trained_names):
             remedy = "Wrap and freeze the model as when saving"
@@ -406,6 +517,7 @@ class CheckpointReader(_Participant):
                 remedy = "It is excluded now. Pass the same `exclude` as when saving; exclude=() shares all parameters"
             text = f"{file} belongs to another model: only one of them trains {name!r}. {remedy}"
             raise CheckpointError(text, path=str(file), key=name)
+
         saved, given = (
             len(names.keys() - {PROGRESS, BUFFERS, EXCLUDED}) for names in (self._own.registered, self._objects)
         )
@@ -417,38 +529,50 @@ class CheckpointReader(_Participant):
             )
 
     def _adopt_first_replica(self) -> None:
-        """Put replica 0's state into `_own`. A worker that can read that replica's file downloads nothing."""
+        """Put replica 0's progress and objects into each worker's `_own`, by a broadcast through the store.
+
+        A worker that can read replica 0's file downloads nothing.
+        """
         if self._worker is None:
             return
+
         self._own.arrays = {}
         for saved in saved_by(self._directory, 0, self._replica.position) if self._layout.index else ():
             if saved.metadata.outer_summary == self._metadata.outer_summary:
                 with contextlib.suppress(CheckpointError):
                     self._own.registered = self._read_file(saved.path).registered
                     self._own.registered.pop(EXCLUDED, None)
+
         for name in (PROGRESS, *self._objects):
             self._own.registered[name] = self._broadcast(self._worker.kvstore, self._own.registered.get(name))
 
     def _restore_object(self, name: str) -> None:
-        """Load this process's state, or the leader's if it has none."""
+        """Load the entry `name` into its object: this process's own state, or the leader's if it has none.
+
+        Every process must call this.
+        """
         state = self._own.registered.pop(name, None)
         source = f"{name!r} in {self._own_file}"
         if self._is_in_leader(self._objects[name]):
             self._run_on_all_replicas(partial(self._restore_shards, name, state, source))
             return
+
         if self._layout.has_followers and not all(self._replica.run_on_all_ranks(partial(bool, state is not None))):
             leader_state = self._replica.leader_bytes(state)
             state = leader_state if state is None else state
+
         assert state is not None, "`_validate` has counted the worker's entries"
         self._run_on_all_replicas(partial(deserialize_into, self._objects[name], state, source))
 
     def _restore_shards(self, name: str, state: NDArray | None, source: str) -> None:
+        """Have the leader deserialize `state`, and send each process its part of the sharded object called `name`."""
         with self._of_all_processes(name) as states, self._link.call() as worker:
             if worker is not None:
                 assert state is not None, "`_validate` has counted the worker's entries"
                 deserialize_into(states, state, source)
 
     def _restore_excluded(self) -> None:
+        """Load this process's excluded tensors, or warn if it has some and the file has none."""
         file = self._own_file
         if EXCLUDED in self._own.registered:
             state = self._own.registered.pop(EXCLUDED)
@@ -462,11 +586,15 @@ class CheckpointReader(_Participant):
             )
 
     def _restore_worker(self, worker: Worker) -> None:
-        """Load the servers' state, and then the worker's weights and step count."""
+        """Load the servers' state from the outer file, and then the worker's weights and step count.
+
+        Without an outer file, the job restarts from the saved weights instead.
+        """
         progress = deserialize(self._own.registered.pop(PROGRESS), str(self._directory))
         if not self._metadata.outer_summary:
             worker.checkpoints.restart_from(progress, self._metadata.user_state, worker.restart)
             return
+
         store = worker.kvstore
         retired = worker.engine.release_keys()
         needed = {key for key in store.stats()["keys"] if key not in retired and not str(key).startswith(BROADCAST)}
@@ -476,6 +604,7 @@ class CheckpointReader(_Participant):
 
 
 def _make_directory(directory: Path) -> None:
+    """Create `directory` with its parents, and turn an `OSError` into `CheckpointError`."""
     try:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -483,6 +612,6 @@ def _make_directory(directory: Path) -> None:
 
 
 def _settle(save: str, retention: Retention, directory: Path, replica: int, is_complete: bool) -> None:
-    """Remove what has become unnecessary, now that it is known whether all replicas have saved this checkpoint."""
+    """Record whether all replicas have completed `save`, and delete the previous versions that are no longer needed."""
     retention.note_outcome(save, is_complete)
     remove_previous(directory, replica, retention.kept())

@@ -1,4 +1,4 @@
-"""`ScriptSaves`: records the files that a script's own save methods write, so that `gradkv export` can give them."""
+"""`ScriptSaves`: records the files that a script's own save methods write, so that `gradkv export` can return them."""
 
 from __future__ import annotations
 
@@ -22,25 +22,32 @@ from torch import Tensor
 log = logging.getLogger("kvstore")
 
 _NOT_EXPORTED = re.compile(r"(.*/)?training_args\.bin|_?worker-[0-9]+/.*|_gradkv.*")
-"""A pickle that may contain the Hub's token, and what other workers write into a shared output directory."""
+"""Matches a pickle that may contain the Hub's token, and other workers' files in a shared output directory."""
 
 
 class _Save(NamedTuple):
+    """The files that one call of a save method has written, with the weights that the model had then."""
+
     files: Files
     fingerprints: dict[str, Tensor]
     """The fingerprints of the model's weights right after the save, by tensor name."""
 
 
 class ScriptSaves:
-    """Watches save methods, and keeps a record of the last call for each folder. It makes no collective call.
+    """Wraps a script's save methods, and records the files of the last call for each folder.
+
+    It makes no collective call.
 
     Attributes:
-        has_overrides: whether any method is watched. It is the same in all processes.
-        tokenizer_files: returns the files that are added to those of a model's own `save_pretrained`.
+        has_overrides: Whether any method is watched. It is the same in all processes.
+        tokenizer_files: Returns the files that are added to those of a model's own `save_pretrained`.
     """
 
     def __init__(self, parameters: Parameters, is_first: bool, after_save: Callable[[Files], None]) -> None:
-        """Only the process that `is_first` records. `after_save` gets the files before the script's call returns."""
+        """Create a recorder that is active only in the process that `is_first`.
+
+        `after_save` is called with the files of each save, before the script's call returns.
+        """
         self.has_overrides = False
         self._is_first = is_first
         self.tokenizer_files: Callable[[], Files] = dict
@@ -52,14 +59,19 @@ class ScriptSaves:
         self._watched: set[tuple[int, str]] = set()
 
     def watch(self, owner: Any, name: str, default_folder: Callable[[], str] | None = None) -> None:
-        """Record the calls of a save method, whose first argument is a folder.
+        """Patch the save method `name` of `owner`, whose first argument is a folder, so that its files are recorded.
 
-        A trainer has a `default_folder` too, and saves its tokenizer itself.
+        Only the first process patches, and only once for each method. A trainer also has a `default_folder`, and saves
+        its tokenizer itself.
         """
         # A script may keep its model but delete its trainer, whose optimizer then has to be freed.
         recorder = weakref.ref(self)
 
         def save(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+            """Call the original `method`, record the files that it writes, and return its result.
+
+            A nested call, or one without a folder, is not recorded.
+            """
             folder = args[0] if args else kwargs.get("output_dir", kwargs.get("save_directory"))
             if folder is None and default_folder is not None:
                 folder = default_folder()
@@ -75,32 +87,37 @@ class ScriptSaves:
             around_save(self._patches, owner, name, save)
 
     def files_of_present_model(self) -> Files:
-        """Return the files of the latest call that has saved the model's present weights, if they are still there.
+        """Return the files of the latest call that saved the model's present weights, or {} if none are intact.
 
         That may be the call for the last checkpoint, or for the best one once the framework has loaded it.
         """
         present = fingerprints_on_host(changing_tensors(self._parameters)) if self._saves else {}
         for files, saved in reversed(self._saves.values()):
             if present and saved.keys() == present.keys() and all(saved[name].equal(present[name]) for name in saved):
-                with suppress(OSError):  # the script has moved or changed a file
+                with suppress(OSError):  # The script has moved or changed a file.
                     for spans in files.values():
                         read_span(spans[0][:0])
                     return files
         return {}
 
     def close(self) -> None:
+        """Undo the patches, and forget the recorded saves and the tokenizer."""
         self._patches.close()
         self._saves = {}
         self.tokenizer_files = dict
 
     def _record(self, folder: Path, call: Callable[[], Any], adds_tokenizer: bool) -> Any:
-        """Return the result of `call`. Only its own exceptions reach the script."""
+        """Run `call`, record the files that it has written in `folder`, and return its result.
+
+        The files are passed to `after_save`, with the tokenizer's if `adds_tokenizer`. Only the exceptions of `call`
+        itself reach the script.
+        """
         try:
             before = stamps_in(folder)
         except OSError:
             return call()
 
-        self._is_recording = True  # one watched method may call another
+        self._is_recording = True  # One watched method may call another.
         try:
             result = call()
         finally:
@@ -118,7 +135,7 @@ class ScriptSaves:
 
 
 def _written_files(folder: Path, before: dict[Path, Stamp]) -> Files:
-    """Return the model's files below `folder` that are new or have changed."""
+    """Return the files below `folder` that are new or changed since the stamps `before`, except `_NOT_EXPORTED`."""
     written = (path for path, stamp in stamps_in(folder).items() if stamp != before.get(path))
     exported = (path for path in written if not _NOT_EXPORTED.fullmatch(path.relative_to(folder).as_posix()))
     return files_on_disk(folder, exported)

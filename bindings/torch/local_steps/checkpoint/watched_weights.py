@@ -1,4 +1,4 @@
-"""Tells by fingerprints whether a model still has the weights that were saved or uploaded."""
+"""Detects by fingerprints whether a model still has the weights that were saved or uploaded."""
 
 from __future__ import annotations
 
@@ -15,20 +15,23 @@ from torch import Tensor
 
 
 def changing_tensors(parameters: Parameters) -> dict[str, Tensor]:
-    """Return the trained parameters, and the buffers that have floating-point values."""
+    """Return the model's trained parameters and shared buffers that are floating-point, by name."""
     tensors = parameters.tensors | shared_buffers(parameters)
     return {name: tensor for name, tensor in tensors.items() if tensor.is_floating_point()}
 
 
 def fingerprints_on_host(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return a few numbers for each tensor; nothing if the device is out of memory, or the script has freed them."""
+    """Return each tensor's fingerprint, a few numbers, on the CPU.
+
+    The result is empty if the device is out of memory, or the script has freed the tensors.
+    """
     with suppress(RuntimeError):
         return {name: value.clone() for name, value in on_host(fingerprints(tensors).items())}
     return {}
 
 
 class WatchedWeights:
-    """Tells whether the script has changed the weights since they were sent. A cast or a move is no change."""
+    """Detects whether the script has changed the weights since they were uploaded. A cast or a move is no change."""
 
     def __init__(self) -> None:
         self._tensors: dict[str, Tensor] = {}
@@ -36,7 +39,10 @@ class WatchedWeights:
         self._finalizer: weakref.finalize[[], object] | None = None
 
     def watch(self, tensors: Mapping[str, Tensor], owner: object) -> None:
-        """Hold the tensors for as long as their `owner` lives: a script may delete its Trainer, and keep its model."""
+        """Fingerprint `tensors` as the new baseline, and hold them for as long as `owner` lives.
+
+        A script may delete its Trainer, and keep its model.
+        """
         if self._finalizer is not None:
             self._finalizer.detach()
         self._finalizer = weakref.finalize(owner, self.close)
@@ -48,6 +54,10 @@ class WatchedWeights:
         self._have_changed = False
 
     def have_changed(self) -> bool:
+        """Return whether any fingerprint differs from the baseline by more than rounding explains.
+
+        After `close`, this returns the result of the last comparison.
+        """
         for name, current in fingerprints_on_host(self._tensors).items():
             initial = self._initial.get(name, current)
             dtypes = {self._dtypes[name], self._tensors[name].dtype}
@@ -57,6 +67,6 @@ class WatchedWeights:
         return self._have_changed
 
     def close(self) -> None:
-        """Compare for the last time, so that the model can be freed."""
+        """Compare for the last time and keep the result, then drop the tensors so that the model can be freed."""
         self._have_changed = self.have_changed()
         self._tensors = {}

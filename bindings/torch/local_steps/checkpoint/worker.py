@@ -1,6 +1,6 @@
 """`WorkerCheckpoints`: a worker's part in periodic checkpoints, in the store's `save` and in `save_checkpoint`.
 
-Its *progress* in a checkpoint is its weights, and the `state_dict` of `kvstore.LocalSteps`.
+A worker's *progress* in a checkpoint is its weights, and the `state_dict` of `kvstore.LocalSteps`.
 """
 
 from __future__ import annotations
@@ -27,19 +27,20 @@ from kvstore.values.progress import LAST_ROUND, UserState
 from torch import Tensor
 
 PROGRESS = "local steps"
-"""Its entry in `Checkpoint.registered`."""
+"""The name of the progress in `Checkpoint.registered`."""
 _ARRAYS = ("sent", "loaded")
+"""The entries of the engine's `state_dict` that hold arrays."""
 
 
 class WorkerCheckpoints:
     """Saves and restores a worker's weights, step count and registered objects.
 
     Attributes:
-        registered: the script's objects, such as its optimizer.
-        late_changes: completes a periodic checkpoint with what the script does after `step`.
-        completeness: learns whether the other workers have saved their parts too.
-        has_loaded_state: whether the registered objects get their state from a checkpoint.
-        before_state_dict: is called before this worker's state is read, by `state_dict` or for a checkpoint.
+        registered: The script's objects, such as its optimizer.
+        late_changes: Completes a periodic checkpoint with the script's changes after `step`.
+        completeness: Finds out whether the other workers have saved their parts too.
+        has_loaded_state: Whether the registered objects get their state from a checkpoint.
+        before_state_dict: Called before this worker's state is read, by `state_dict` or for a checkpoint.
     """
 
     def __init__(
@@ -52,7 +53,10 @@ class WorkerCheckpoints:
         facts: RoundFacts,
         written: set[str],
     ) -> None:
-        """Restore the checkpoint that the job resumes from, if any. Each later one adds its tensors to `written`."""
+        """Add the worker's progress to the store's saves, and restore the checkpoint that the job resumes from, if any.
+
+        Each later restore adds the names of the trained tensors to `written`.
+        """
         self._engine = engine
         self._store = store = engine.kvstore
         self._parameters = parameters
@@ -61,9 +65,12 @@ class WorkerCheckpoints:
         self._written = written
         self.before_state_dict: Callable[[], None] = lambda: None
         self.registered = registered
+
+        # The excluded state has a numbering of its own, so that the numbers of the script's objects do not shift.
         excluded_keys = copy.copy(keys)
-        excluded_keys.prefix = "kept state of excluded/"  # a numbering of its own, so that the script's does not shift
+        excluded_keys.prefix = "kept state of excluded/"
         self._excluded = RegisteredState(excluded_keys, parameters, replicated=False)
+
         self.late_changes = LateChanges(registered, untrained.frozen)
         self.completeness = CheckpointCheck(store, facts)
         self.has_loaded_state = bool(store.joined_at)
@@ -75,26 +82,34 @@ class WorkerCheckpoints:
             untrained.compare_loaded(has_own_state=not store.checkpoints.resumes_without_file)
 
     def register(self, stateful_objects: Iterable[Any], is_excluded_state: bool) -> None:
+        """Add objects to the registered state or, with `is_excluded_state`, to this rank's own excluded state."""
         (self._excluded if is_excluded_state else self.registered).add(*stateful_objects)
 
     def release_loaded(self) -> None:
-        """Training has begun, so no object that is registered from now on gets a checkpoint's state."""
+        """Release the loaded checkpoints once training has begun. Objects that are registered later get no state."""
         self.registered.release_checkpoints()
         self._excluded.release_checkpoints()
 
     def settle(self) -> None:
-        """Call it at the very end of a round's step. Then SIGTERM need not wait for the next one."""
+        """Let SIGTERM write the copied periodic checkpoint, unless late changes to it are expected.
+
+        Call this at the very end of a round's step, so that SIGTERM need not wait for the next step.
+        """
         if not self.late_changes.are_expected(self._engine.steps):
             self._store.checkpoints.steps.settle()
 
     def state_dict(self) -> dict[str, Any]:
+        """Call `before_state_dict`, and return the engine's state with its arrays converted to tensors."""
         self.before_state_dict()
         state = self._engine.state_dict()
         # By default `torch.load` refuses NumPy arrays.
         return state | {part: {key: _as_tensor(array) for key, array in state[part].items()} for part in _ARRAYS}
 
     def progress(self) -> dict[str, Any]:
-        """Return this worker's weights, modified frozen parameters and `state_dict`. It waits for a round in flight."""
+        """Return this worker's progress with its modified frozen parameters, and a flag if those are stale.
+
+        It waits for a round in flight.
+        """
         progress = self._trained_progress()
         if frozen := self._untrained.frozen.state_dict():
             progress["frozen"] = frozen
@@ -103,67 +118,90 @@ class WorkerCheckpoints:
         return progress
 
     def _trained_progress(self) -> dict[str, Any]:
-        """For the store's `save`, in which the frozen parameters have an entry of their own."""
+        """Return the worker's progress without the frozen parameters, which the store's `save` keeps separately."""
         return self._progress_of(self.state_dict())
 
     def _progress_of(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Return a progress dict: the engine's `state`, split into "counts" and "arrays", and the current "weights"."""
         counts = {name: value for name, value in state.items() if name not in _ARRAYS}
-        arrays = {part: list(state[part].items()) for part in _ARRAYS}  # names may look like numbers
+        arrays = {part: list(state[part].items()) for part in _ARRAYS}  # Pairs, since names may look like numbers.
         return {"counts": counts, "arrays": arrays, "weights": NamedTensors(self._tensors).state_dict()}
 
     def checkpoint_id(self, progress: Mapping[str, Any]) -> str:
-        """Return a text that is equal on all workers at this `progress`, and differs at other steps."""
+        """Return an id that is equal on all workers at this `progress`: the global weights' checksum and the step.
+
+        Under `balance`, the step is left out, because the workers are at different step counts.
+        """
         steps = self._engine.common_steps
         return f"{progress['counts']['checksum']} {'' if steps is None else steps}"
 
     def find_mismatch(self, trained_names: list[str]) -> str | None:
-        """Return a parameter that is trained now but not among these, or one of these that the model lacks."""
+        """Return a parameter that is trained now but not in `trained_names`, or one of those that the model lacks.
+
+        The result is None if there is no such name.
+        """
         lacking = set(trained_names) - self._parameters.tensors.keys() - self._parameters.frozen.keys()
         return min(lacking | (self._parameters.tensors.keys() - set(trained_names)), default=None)
 
     def restore_user_state(self, user_state: UserState) -> None:
-        """Take the job's entries, such as the length of its rounds. All workers call it, before `restore`."""
+        """Set the store's `user_state`, and have the engine follow its entries, such as the round length.
+
+        All workers must call this, before `restore`.
+        """
         self._store.user_state = user_state
         self._engine.follow_checkpoint()
 
     def restore(self, progress: Mapping[str, Any]) -> None:
-        """Continue from a result of `progress`, once the store has loaded the servers' state."""
+        """Restore the engine's state, the weights and the frozen parameters from a result of `progress`.
+
+        Call this once the store has loaded the servers' state. All trained tensors are marked as written.
+        """
         self._restore_progress(progress)
         self._untrained.load(progress.get("frozen", {}))
         self._untrained.compare_loaded(has_own_state=not progress.get("stale"))
         self._written.update(self._parameters.tensors)
 
     def restart_from(self, progress: Mapping[str, Any], user_state: UserState, restart: Callable[[int], None]) -> None:
-        """`restore` without the servers' state: `restart` makes these weights the global ones. All pass the same."""
+        """Restore `progress` and `user_state` without the servers' state, by making its weights the global ones.
+
+        `restart` is called with the saved step count. All workers must pass the same values.
+        """
         NamedTensors(self._tensors).load_state_dict(progress["weights"])
         restart(progress["counts"]["steps"])
         self.restore_user_state({name: value for name, value in user_state.items() if name != LAST_ROUND})
+
         counts = self._engine.state_dict()
         # The weights lack the others' steps since the last round, where the user state has the position in the data.
-        counts["riders"] = {} if user_state else progress["counts"].get("riders", {})  # gradkv 0.6 saved only these
+        counts["riders"] = {} if user_state else progress["counts"].get("riders", {})  # gradkv 0.6 saved only these.
         self.restore({**progress, **self._progress_of(counts)})
 
     def _restore_progress(self, progress: Mapping[str, Any]) -> None:
+        """Load the engine's state and the trained weights from `progress`, and correct those of another dtype."""
         arrays = {part: dict(pairs) for part, pairs in progress["arrays"].items()}
         self._engine.load_state_dict({**progress["counts"], **arrays})
         NamedTensors(self._tensors).load_state_dict(progress["weights"])
         self._engine.convert_restored(self._tensors(), dict(progress["weights"]["tensors"]))
 
     def restore_saved(self, checkpoint: Checkpoint) -> None:
-        """Continue where this worker was when it saved, or else from the end of the checkpoint's last round."""
+        """Restore this worker's saved progress from the store's `checkpoint`, or else the end of its last round."""
         self.restore(self.registered.saved_state(PROGRESS, checkpoint) or self._progress_at_last_round(checkpoint))
         self.has_loaded_state = True
 
     def _progress_at_last_round(self, checkpoint: Checkpoint) -> dict[str, Any]:
+        """Return a progress dict with the servers' weights, plus any unsent progress, at the last round's step.
+
+        This serves a checkpoint in which the worker has saved no progress of its own.
+        """
         store = self._store
         names = list(self._parameters.tensors)
         pulled = zip(names, store.pull(names), strict=True)
         weights = with_unsent_progress({name: host_view(one, name) for name, one in pulled}, checkpoint.registered)
+
         return {
             "counts": {"steps": steps_after(store, store.round, self._engine.status().sync_every)},
             "arrays": {"sent": []},
             "weights": {"tensors": [(name, _as_tensor(array)) for name, array in weights.items()]},
-            "stale": not checkpoint.registered,  # this worker has no file
+            "stale": not checkpoint.registered,  # This worker has no file.
         }
 
 

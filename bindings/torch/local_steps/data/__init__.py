@@ -1,9 +1,10 @@
-"""Shares a loader's data among the processes of a job. `kvstore.local_steps.sampling` decides who gets what.
+"""Shares a loader's data among the processes of a job. `kvstore.local_steps.sampling` assigns the samples.
 
 | file | job |
 |---|---|
 | `start` | compares the processes' data, and lets the rounds divide it |
 | `shared_loader` | the result of `share_data`, which also says when the job ends |
+| `passes` | keeps a script's own counts of batches and epochs from ending the job early |
 | `sampler`, `samples` | `ElasticSampler`, and each process's part of its replica's samples |
 | `batches` | lists the batches of a sampler that does more than shuffle |
 | `stream`, `datasets_internals` | read the shards of a stream; refuse one whose shards do not partition it |

@@ -25,27 +25,32 @@ from kvstore.wording import setting
 from torch.utils.data import BatchSampler, DataLoader
 
 _BATCHES_REPEATED = 8
+"""The number of batches that are listed a second time, to check that the sampler is reproducible."""
 _EPOCHS_KEPT = 3
-"""Epochs overlap, and a lost worker may leave batches of an earlier one."""
+"""The number of epochs whose batches are cached. Epochs overlap, and a lost worker may leave earlier batches."""
 
 
 class Batches:
-    """Attributes:
-    size: the number of batches in the first epoch. Later epochs are cut, or filled from their start, to match it.
-    checksum: of the first epoch's batches.
+    """The batches of a loader's sampler, listed reproducibly for each epoch so that the job can share them whole.
+
+    Attributes:
+        size: The number of batches in the first epoch. Later epochs are cut, or filled from their start, to match it.
+        checksum: The CRC-32 of the first epoch's batches.
     """
 
     def __init__(self, loader: DataLoader[Any], seed: int) -> None:
-        """Raises ParameterError if the loader's batches cannot be shared."""
+        """List and check the first epoch's batches. Raises `ParameterError` if they cannot be shared."""
         self._batch_sampler = self._sampler = loader.batch_sampler
         if type(loader.batch_sampler) is BatchSampler:
             self._sampler = loader.batch_sampler.sampler
         self._seed = seed
+
         if not isinstance(self._sampler, Sized):
             raise self._refused("a sampler with a length, since each machine lists the batches of an epoch")
         with seeded_temporarily(self._batch_sampler, seed):
             # The length of a sampler that packs, or avoids duplicates, is only an estimate.
             self._limit = len(self._batch_sampler) + len(loader.dataset)
+
         self._of_epoch = lru_cache(_EPOCHS_KEPT)(self._list)
         first = self._of_epoch(0)
         self._check(first)
@@ -53,15 +58,23 @@ class Batches:
         self.checksum = zlib.crc32(b"".join(first))
 
     def at(self, epoch: int, position: int) -> Any:
+        """Return the indices of the batch at `position` in `epoch`. A position beyond the epoch's end wraps around."""
         batches = self._of_epoch(epoch)
         return msgpack.decode(batches[position % len(batches)])
 
     def read(self, positions: Iterator[tuple[int, int]], begun: Fraction) -> Iterator[Any]:
-        """Return this process's batches. It has trained on the share `begun` of the first position already."""
+        """Return an iterator over the batches at these (epoch, position) pairs.
+
+        `begun` is the share of the first batch that this process has already trained on. Only `DivisibleBatches` uses
+        it.
+        """
         return starmap(self.at, positions)
 
     def _list(self, epoch: int, limit: int | None = None) -> list[bytes]:
-        """The batches are encoded, because a list of Python's integers takes eight times the memory."""
+        """Run the sampler with the seed of `epoch`, and return up to `limit` of its batches, encoded as msgpack.
+
+        They are encoded because a list of Python integers takes eight times the memory.
+        """
         with seeded_temporarily(self._batch_sampler, self._seed + epoch):
             for sampler in (self._batch_sampler, getattr(self._batch_sampler, "sampler", None)):
                 if sampler is not None and hasattr(sampler, "set_epoch"):
@@ -69,7 +82,10 @@ class Batches:
             return [msgpack.encode(self._plain(batch)) for batch in islice(self._batch_sampler, limit or self._limit)]
 
     def _plain(self, indices: Any) -> Any:
-        """Return indices as Python's integers. A batch of packed sequences is a list of lists."""
+        """Convert `indices` to nested lists of Python integers, or raise `ParameterError` for other types.
+
+        A batch of packed sequences is a list of lists.
+        """
         if hasattr(indices, "tolist"):
             indices = indices.tolist()
         if isinstance(indices, list | range):
@@ -80,13 +96,16 @@ class Batches:
             raise self._refused(f"a sampler that yields lists of integers, not {type(indices).__name__}") from None
 
     def _check(self, first: list[bytes]) -> None:
+        """Raise `ParameterError` if the `first` epoch is empty, endless, not reproducible, or repeats every sample."""
         if not 0 < len(first) < self._limit:
             raise self._refused("a sampler that yields at least one batch, and ends after an epoch")
+
         if self._list(0, _BATCHES_REPEATED) != first[:_BATCHES_REPEATED]:
             raise self._refused(
                 "a sampler whose order depends only on set_epoch and on seeded random number generators, since all "
                 "machines need the same batches"
             )
+
         draws = Counter(index for batch in first for index in _flattened(msgpack.decode(batch)))
         if min(draws.values(), default=0) > 1:
             raise self._refused(
@@ -95,15 +114,16 @@ class Batches:
             )
 
     def _refused(self, allowed: str) -> ParameterError:
+        """Return the `ParameterError` that refuses the loader's sampler, with `allowed` describing a valid one."""
         return wrong_parameter("share_data", "loader.sampler", type(self._sampler).__name__, allowed)
 
 
 class InOrder(BatchSampler):  # type: ignore[misc]  # torch is not read by mypy
-    """A framework's sampler whose order counts, but whose batch size may differ between machines."""
+    """Marks a framework's batch sampler whose order matters, but whose batch size may differ between machines."""
 
 
 class DivisibleBatches(Batches):
-    """The batches of an `InOrder` sampler at the job's batch size. A process with another size cuts them to its own."""
+    """The batches of an `InOrder` sampler at the job's batch size, which each process regroups to its own size."""
 
     def __init__(self, loader: DataLoader[Any], seed: int, job_size: int) -> None:
         own = loader.batch_sampler
@@ -112,16 +132,23 @@ class DivisibleBatches(Batches):
         self._own_size = own.batch_size
 
     def read(self, positions: Iterator[tuple[int, int]], begun: Fraction) -> Iterator[Any]:
+        """Return an iterator over the samples of the batches at `positions`, regrouped to this process's batch size.
+
+        If the sizes differ, a short batch is filled by repeating it, and the share `begun` of the first batch is
+        skipped.
+        """
         batches = super().read(positions, begun)
         job_size = self.size.parts
         if self._own_size == job_size:
             return batches
-        filled = (islice(cycle(batch), job_size) for batch in batches)  # an epoch's last batch may be short
+
+        filled = (islice(cycle(batch), job_size) for batch in batches)  # An epoch's last batch may be short.
         indices = islice(chain.from_iterable(filled), int(begun * job_size), None)
         return iter(BatchSampler(indices, self._own_size, drop_last=False))
 
 
 def _flattened(indices: Any) -> Iterator[int]:
+    """Yield the integers of arbitrarily nested lists."""
     if isinstance(indices, list):
         for inner in indices:
             yield from _flattened(inner)

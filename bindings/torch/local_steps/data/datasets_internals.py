@@ -35,7 +35,14 @@ _WHOLE_SOURCES = "all_exhausted_without_replacement"
 
 
 def check_stream(dataset: Any) -> str:
-    """Return a text that differs between processes whose shards are known to differ. Raises ParameterError."""
+    """Check that a stream can be divided by shards, and return a text that describes its order.
+
+    The text has its file names and the state of its random generators, so it differs between processes whose shards are
+    known to differ.
+
+    Raises:
+        ParameterError: The dataset has no usable shards, or uses an operation that would go wrong shard by shard.
+    """
     count = getattr(dataset, "num_shards", None)
     if not isinstance(count, int) or count < 1 or not callable(getattr(dataset, "shard", None)):
         allowed = (
@@ -43,17 +50,20 @@ def check_stream(dataset: Any) -> str:
             "`shard(num_shards, index)`, such as a datasets.IterableDataset"
         )
         raise wrong_parameter("share_data", "loader.dataset", type(dataset).__name__, allowed)
+
     if getattr(dataset, "_distributed", None) is not None:
         raise _refusal(_BY_NODE)
     if getattr(dataset, "_starting_state_dict", None) is not None:
         raise _refusal(
             "load_state_dict, which its shards ignore: remove it, since the job's checkpoints have the position"
         )
+
     order = []
     for iterable in _chain(getattr(dataset, "_ex_iterable", None)):
         _check_operation(iterable)
         order += _order_of(iterable)
     _check_interleaving(dataset)
+
     part = dataset.shard(count, 0)
     if part is dataset or not isinstance(part, Iterable):
         raise _refusal(
@@ -63,12 +73,16 @@ def check_stream(dataset: Any) -> str:
 
 
 def files_mixed(dataset: Any) -> int:
-    """Return how many files the dataset's `shuffle` reads at a time; 1 if it has none."""
+    """Return how many files the dataset's `shuffle` reads at a time, or 1 if it does not shuffle."""
     chain = _chain(getattr(dataset, "_ex_iterable", None))
     return max((getattr(iterable, "max_input_shards", 1) for iterable in chain), default=1)
 
 
 def _check_interleaving(dataset: Any) -> None:
+    """Refuse `interleave_datasets` with probabilities or a strategy that drops or repeats samples, else warn.
+
+    The interleaving that `shuffle` does internally is ignored.
+    """
     chain = list(_chain(getattr(dataset, "_ex_iterable", None)))
     interleaving = [iterable for iterable in chain if hasattr(iterable, "stopping_strategy")]
     if any(hasattr(iterable, "probabilities") for iterable in interleaving):
@@ -77,9 +91,11 @@ def _check_interleaving(dataset: Any) -> None:
             "end: use concatenate_datasets([...]).shuffle(seed=...), and list a source several times to give it more "
             f"weight. Or set {setting('share_data', False)}, and give each machine a seed of its own"
         )
+
     if interleaving and _shuffle_groups_files():
         shuffled = [iterable.ex_iterable for iterable in chain if hasattr(iterable, "buffer_size")]
         interleaving = [iterable for iterable in interleaving if iterable not in shuffled]
+
     for iterable in interleaving:
         if iterable.stopping_strategy != _WHOLE_SOURCES:
             raise _refusal(
@@ -94,14 +110,14 @@ def _check_interleaving(dataset: Any) -> None:
 
 
 def _shuffle_groups_files() -> bool:
-    """Whether `shuffle` interleaves the files of each shard with the class of `interleave_datasets`, as in 5.0."""
+    """Return whether `shuffle` interleaves each shard's files with the class of `interleave_datasets`, as in 5.0."""
     module = sys.modules["datasets.iterable_dataset"]
     mixes_files = "max_buffer_input_shards" in inspect.signature(module.IterableDataset.shuffle).parameters
     return mixes_files and not hasattr(module, "InterleavedShardsExamplesIterable")
 
 
 def _chain(iterable: Any) -> Iterator[Any]:
-    """Yield an iterable of `datasets` and all those that it reads from."""
+    """Yield an iterable of `datasets` and, recursively, all iterables that it reads from."""
     if iterable is None:
         return
     yield iterable
@@ -110,6 +126,7 @@ def _chain(iterable: Any) -> Iterator[Any]:
 
 
 def _check_operation(iterable: Any) -> None:
+    """Raise `ParameterError` if `iterable` is a skip, take, repeat or split by node, or uses `with_indices`."""
     if type(iterable).__name__ in _REFUSED:
         raise _refusal(_REFUSED[type(iterable).__name__])
     if getattr(iterable, "with_indices", False):
@@ -117,7 +134,10 @@ def _check_operation(iterable: Any) -> None:
 
 
 def _order_of(iterable: Any) -> list[str]:
-    """Return the state of its random generator and the names of its files, whose directories may differ."""
+    """Return the state of the iterable's random generator and the names of its files, as strings.
+
+    The files' directories are left out, since they may differ between machines.
+    """
     order = []
     if hasattr(iterable, "generator"):
         order.append(str(iterable.generator.bit_generator.state))
@@ -128,6 +148,7 @@ def _order_of(iterable: Any) -> list[str]:
 
 
 def _refusal(reason: str) -> ParameterError:
+    """Return the `ParameterError` that the stream cannot be divided, because it uses the operation in `reason`."""
     reason += remedy(script="", command=". Without streaming, the job can divide any dataset")
     return ParameterError(
         f"share_data cannot divide this stream by shards. It uses {reason}", parameter="loader.dataset"

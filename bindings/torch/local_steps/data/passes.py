@@ -1,4 +1,4 @@
-"""`Passes`: a `SharedLoader` in a loop that the user wrote, which counts batches, steps and epochs itself."""
+"""`Passes`: adapts a `SharedLoader` to a user's own loop, which counts batches, steps and epochs itself."""
 
 from __future__ import annotations
 
@@ -19,23 +19,28 @@ if TYPE_CHECKING:
 log = logging.getLogger("kvstore")
 
 MAX_IDLE_ITERATIONS = 10**6
-"""A loop that skips so many batches, or makes so many empty passes, is taken to be endless."""
+"""The number of skipped batches, or of empty passes, beyond which a loop is taken to be endless."""
 _CHECKED_STEPS = 4
+"""The number of initial steps whose batches are counted against `accumulation_steps`."""
 _READ_UNTIL_THE_END = (
     "Instead of calling next() a fixed number of times, read each step's batches with "
     "`while batches := list(itertools.islice(iterator, accumulation_steps)):`"
 )
 END_OF_PASS = f"this pass over the shared data has ended, which it may before len(loader). {_READ_UNTIL_THE_END}"
-"""The text of the `StopIteration`, which only a loop with a bare `next` gets to see."""
+"""The message of the `StopIteration`, which only a loop with a bare `next` sees."""
 
 
 class Passes:
-    """Keeps a script's own counts from ending the job early, or from skipping its data.
+    """Implements `len` and iteration for a `SharedLoader`, and checks the script's loop against the job.
+
+    A *pass* is one iteration over the loader. This class keeps a script's own counts from ending the job early, or from
+    skipping its data.
 
     Attributes:
-        limits: as in `LedgerPiggyback`.
-        drives_schedule: the job sets a scheduler, so the script does not derive its schedule from `length`.
-        may_skip: the script has asked for a checkpoint, whether or not the job has used it.
+        limits: The step counts at which the script may leave its loop, in the belief that it has seen all data.
+        drives_schedule: Whether the job sets a scheduler, so that the script does not derive its schedule from
+            `length`.
+        may_skip: Whether the script has asked for a checkpoint, whether or not the job has used it.
     """
 
     def __init__(self, loader: SharedLoader, settings: DataSettings, samples: Samples, link: WorkerLink) -> None:
@@ -49,6 +54,7 @@ class Passes:
         """The steps of a pass, according to a length that the script has read before training."""
         self._estimates: set[int] = set()
         """The lengths that the script has read before or during a pass."""
+
         self._until_epoch = math.inf
         self._last_epoch_of_script: int | None = None
         self._in_step = self._in_pass = self._empty_passes = 0
@@ -57,17 +63,24 @@ class Passes:
         samples.before_count = self._count_step
 
     def length(self) -> int:
-        """See `SharedLoader.__len__`."""
+        """Return `len(loader)`: an estimate of the batches in one pass, which is recorded for later warnings.
+
+        Normally it is the job's steps per epoch, times the accumulation. Before training, a job whose length may vary
+        and that drives the schedule returns at least one machine's whole epoch. At the end of a pass of varying length,
+        the result is the number of batches that the pass really had.
+        """
         loader = self._loader
         epochs = self._settings.epochs
         steps = math.ceil(loader.total_steps / (epochs or 1))
+
         if not loader.steps_taken:
             if epochs is not None and self.drives_schedule and self._may_vary:
-                steps = max(steps, self._samples.steps_per_epoch_alone)  # all other machines may leave
+                steps = max(steps, self._samples.steps_per_epoch_alone)  # All other machines may leave.
             self._announced = steps
             self.limits.add(self._steps_in_passes_of(steps))
         elif self._may_vary and self._in_pass and (loader.is_done or loader.epoch >= self._until_epoch):
             return self._in_pass
+
         self._estimates.add(steps * self._settings.accumulation_steps)
         return steps * self._settings.accumulation_steps
 
@@ -78,25 +91,35 @@ class Passes:
 
     @property
     def _may_vary(self) -> bool:
+        """Whether the length of a pass may change, because the shares of the data or the accumulation may."""
         return self._link.status.shares_may_change or self._loader.divides_accumulation
 
     @property
     def _follows_checkpoint(self) -> bool:
+        """Whether the script has loaded or asked for a checkpoint, and has not taken a step yet."""
         return (self.may_skip or self._samples.has_loaded) and not self._loader.steps_taken
 
     def _steps_in_passes_of(self, steps: int) -> int:
+        """Return the job's total steps if each pass has `steps` steps."""
         return math.ceil(steps * (self._settings.epochs or 1))
 
     def new_pass(self) -> Generator[Any, None, str]:
+        """Yield the batches of one pass, up to the end of the current epoch or of the job, and return `END_OF_PASS`.
+
+        A finished job gives an empty pass. After a checkpoint, the first step's batches are repeated for a script that
+        skips ahead. At its end, the pass warns if its length differs from one that the script has read.
+        """
         loader = self._loader
         if loader.is_done:
             self._count_empty_pass()
             return END_OF_PASS
+
         self._until_epoch = self._end_of_pass()
         self._in_pass = 0
         self._in_step = 0
         # With fixed shares, a resumed pass is shorter only as it would be without gradkv.
         self._is_rest_of_pass = self._link.steps > 0 and not (loader.steps_taken or self._may_vary)
+
         batches = loader.batches(self._until_epoch)
         try:
             if self._follows_checkpoint:
@@ -105,29 +128,39 @@ class Passes:
                 self._count_batch()
                 yield batch
         finally:
-            self._in_step = 0  # a script may look at some batches before it trains
+            self._in_step = 0  # A script may look at some batches before it trains.
             self._warn_of_other_length()
         return END_OF_PASS
 
     def _end_of_pass(self) -> float:
+        """Return the epoch at which the new pass ends, or infinity if it lasts until the end of the job.
+
+        After a checkpoint, this follows the epoch that the script will assume, and records in `limits` where the script
+        may stop.
+        """
         epoch = math.floor(self._loader.epoch)
         epochs = self._settings.epochs
         if self._follows_checkpoint and epochs is not None:
-            # Scripts derive their first epoch in this way. If it is ahead of the job's, they make too few passes.
+            # Scripts derive their first epoch in this way. If that is ahead of the job's epoch, they make too few
+            # passes.
             epoch = max(epoch, self._link.steps // self._samples.steps_per_epoch_alone)
             # A shorter length must not move the pass's end, since other processes may not have read it.
             if self._announced and (lead := self._link.steps // self._announced - epoch) > 0:
                 self._last_epoch_of_script = math.ceil(epochs) - lead
-            # After a checkpoint of an epoch, they allow only the other epochs' steps, although samples may be left.
+
+            # After a checkpoint at the end of an epoch, scripts allow only the remaining epochs' steps, although
+            # samples may be left.
             steps = self._announced or self._samples.steps_per_epoch_alone
             self.limits.add(self._link.steps + math.ceil((epochs - epoch) * steps))
+
         return math.inf if epochs is None or epoch + 1 >= epochs else epoch + 1
 
     def _repeat_until_step(self, batches: Iterator[Any]) -> Iterator[Any]:
-        """Repeat the first step's batches for a script that fast-forwards to where the job already is.
+        """Yield the first step's batches in a cycle until the script takes a step, since it may be fast-forwarding.
 
-        Wherever it stops skipping, the next batches of the cycle are those of the first step. A loop that computes a
-        loss from them, or skips more than any checkpoint explains, is dropping a bad batch instead, and needs new ones.
+        The job is already at the checkpoint's position. Wherever the script stops skipping, the next batches of the
+        cycle are those of the first step. A loop that computes a loss from them without a step, or skips more than any
+        checkpoint explains, is dropping a bad batch instead. The cycle then ends, so that it gets new batches.
         """
         loader = self._loader
         size = self._loader.accumulation_steps
@@ -135,6 +168,7 @@ class Passes:
         # The script's own count may be ahead of the job's, so allow a whole pass.
         longest_pass = loader.total_steps if self._settings.epochs is None else self._samples.steps_per_epoch_alone
         most = (max(self._link.steps, longest_pass) + 1) * self._settings.accumulation_steps
+
         for batch in islice(cycle(islice(batches, size)), most):
             nodes = count_autograd_nodes()
             yield batch
@@ -147,6 +181,7 @@ class Passes:
         self._in_step = size
 
     def _count_batch(self) -> None:
+        """Count a batch of the current step. Raise `ConfigError` if a resumed loop seems to skip batches forever."""
         self._in_step += 1
         if self._in_step > MAX_IDLE_ITERATIONS and self._follows_checkpoint:
             raise ConfigError(
@@ -155,6 +190,7 @@ class Passes:
             )
 
     def _count_empty_pass(self) -> None:
+        """Count a pass after the job's end, and raise `ConfigError` after `MAX_IDLE_ITERATIONS` of them."""
         self._empty_passes += 1
         if self._empty_passes > MAX_IDLE_ITERATIONS:
             raise ConfigError(
@@ -164,7 +200,10 @@ class Passes:
             )
 
     def before_first_backward(self) -> None:
-        """Warn a loop that reads a step's batches ahead. It is not refused, since it may handle the end of a pass."""
+        """Warn if the loop has read several batches ahead, and passes may be shorter than the `len` that it has read.
+
+        Such a loop is not refused, since it may handle the end of a pass.
+        """
         if self._in_step < 2 or self._announced is None:
             return
         if self._may_vary or self._steps_in_passes_of(self._announced) != self._loader.total_steps:
@@ -172,15 +211,25 @@ class Passes:
             log.warning(text, self._announced * self._settings.accumulation_steps, _READ_UNTIL_THE_END)
 
     def _count_step(self) -> None:
+        """Add a completed step to the pass, check the batch count of the first steps, and warn if the job has grown.
+
+        In the last pass that the script is expected to make, each step count is also added to `limits`.
+        """
         if self._loader.steps_taken < _CHECKED_STEPS:
             self._check_size(self._in_step)
+
         self._in_pass = self._in_pass + self._loader.accumulation_steps
         self._in_step = 0
+
         if self._until_epoch == self._last_epoch_of_script:
             self.limits.add(self._link.status.next_step)
         self._warn_of_longer_job()
 
     def _check_size(self, size: int) -> None:
+        """Raise `ConfigError` if a step of `size` batches shows that the loop does not use the declared accumulation.
+
+        Too few batches are refused at once, and too many only if they persist over the first steps.
+        """
         declared = self._settings.accumulation_steps
         if 0 < size < self._loader.accumulation_steps:
             raise ConfigError(
@@ -188,8 +237,10 @@ class Passes:
                 f"With shared data all steps are whole: change a test such as `index % {declared} == 0` to "
                 f"`(index + 1) % {declared} == 0`"
             )
+
         self._first_sizes.append(size)
-        # Not at once, since a loop may drop a bad batch now and then.
+
+        # A single long step is tolerated, since a loop may drop a bad batch now and then.
         if size > declared and self._first_sizes[1:] == [size] * (_CHECKED_STEPS - 1):
             raise ConfigError(
                 f"the loop takes an optimizer step after every {size} batches, but the job expects {declared}: pass "
@@ -198,11 +249,12 @@ class Passes:
             )
 
     def _warn_of_other_length(self) -> None:
-        """Warn once if a pass has run to its end, and differs from a length that the script has read."""
+        """Warn once if a pass has run to its end, and its length differs from one that the script has read."""
         loader = self._loader
         wrong = self._estimates - {self._in_pass}
         if self._has_warned_of_length or not (wrong and self._in_pass) or self._is_rest_of_pass:
             return
+
         if self._link.steps >= loader.total_steps or loader.epoch >= self._until_epoch:
             self._has_warned_of_length = True
             log.warning(
@@ -214,6 +266,7 @@ class Passes:
             )
 
     def _warn_of_longer_job(self) -> None:
+        """Warn once if the job now needs more steps than the `len(loader)` read before training implied."""
         if self._has_warned or self._announced is None:
             return
         if (limit := self._steps_in_passes_of(self._announced)) < self._loader.total_steps:

@@ -1,7 +1,7 @@
-"""One process's part of its replica's samples, behind `ElasticSampler`.
+"""`Samples`: one process's part of its replica's samples, behind `ElasticSampler`.
 
 All processes of a replica draw the same sequence from equal readers, and each takes every n-th sample. Only a round or
-a checkpoint changes the leader's reader in another way, and the others then copy it.
+a checkpoint changes the leader's reader in another way, and the other processes then copy it.
 """
 
 from __future__ import annotations
@@ -26,18 +26,25 @@ from kvstore.wording import remedy, setting
 log = logging.getLogger("kvstore")
 
 MAX_GROWING_STEPS = 20
-"""Prefetching has a fixed depth. A lead that grows in this many steps in a row means a wrong `samples_per_step`."""
+"""The number of consecutive steps with a growing lead that shows a wrong `samples_per_step`.
+
+Prefetching has a fixed depth, so it cannot explain such growth.
+"""
 
 
 class Samples:
-    """`ledger` is None in all processes but the leader. `per_step` is a fraction for `DivisibleBatches`.
+    """Yields one process's sample indices of the shared data, and counts them as trained step by step.
+
+    The argument `ledger` is None in all processes but the leader.
 
     Attributes:
-        divides, limits: as in the ledger.
-        share: the share of `per_step` that the next step has.
-        steps_taken: by this process. Unlike the job's count, it also rises with a joiner's first step.
-        has_loaded: the position in the data is that of a checkpoint which the script has loaded.
-        before_count: is called in each step.
+        per_step: The samples in each step of this process. It is a fraction for `DivisibleBatches`.
+        divides: Whether the job divides its gradient accumulation.
+        limits: The step counts at which the script may leave its loop, shared with the ledger.
+        share: The fraction of `per_step` that the next step has.
+        steps_taken: The steps of this process. Unlike the job's count, it also rises with a joiner's first step.
+        has_loaded: Whether the position in the data is that of a checkpoint which the script has loaded.
+        before_count: Called in each step, before its samples are counted.
     """
 
     _reader_type: type[Reader] = Reader
@@ -57,6 +64,7 @@ class Samples:
         """How many indices this process has yielded beyond its steps."""
         self._last_lead = self._growing_steps = 0
         self._iterator: object = None
+
         self.share = Fraction(1)
         self.divides = False
         self.steps_taken = 0
@@ -67,32 +75,34 @@ class Samples:
 
     @property
     def epoch(self) -> int:
+        """The number of epochs of which the rounds have counted every sample."""
         return self._reader.ledger.epoch
 
     @property
     def plan(self) -> Plan:
-        """It exists under `LocalSteps.share_data`."""
+        """The job's current plan. It exists only under `LocalSteps.share_data`."""
         assert self._reader.ledger.plan is not None
         return self._reader.ledger.plan
 
     def epochs_at(self, step: int) -> float:
-        """It exists under `LocalSteps.share_data`."""
+        """Return the epochs that the job has trained at `step`. This works only under `LocalSteps.share_data`."""
         return self._reader.ledger.epochs_at(step)
 
     def keep_accumulation(self) -> None:
-        """Use the script's whole accumulation, from the current step on. Every process calls it."""
+        """Stop dividing the script's gradient accumulation from the current step on. Every process must call this."""
         self.share = Fraction(1)
         if self._ledger is not None:
             self._ledger.offer(1)
 
     @property
     def fewest_steps_per_epoch(self) -> int:
-        """The length of an epoch if every slot had a replica like this one."""
+        """The steps in an epoch, rounded down, if every slot had a replica like this one."""
         ledger = self._reader.ledger
         return ledger.size // (ledger.workers * self._replica.size * self.per_step)
 
     @property
     def steps_per_epoch_alone(self) -> int:
+        """The steps in an epoch, rounded up, if this replica trained alone."""
         return math.ceil(self._reader.ledger.size / (self.per_step * self._replica.size))
 
     @property
@@ -102,18 +112,21 @@ class Samples:
 
     @property
     def repeats_goal(self) -> bool:
-        """As in the ledger, so only the leader knows it."""
+        """Whether the job has resumed from a checkpoint with the same target. It is always False in a follower."""
         return self._ledger is not None and self._ledger.repeats_goal
 
     def epoch_alone(self, steps: int) -> float:
-        """Return the epochs that this replica trains in so many steps without gradkv."""
+        """Return the epochs that this replica would train in `steps` steps without gradkv."""
         size = self._reader.ledger.size
         per_step = self.per_step * self._replica.size
         epochs, rest = divmod(steps, self.steps_per_epoch_alone)
         return epochs + float(rest * per_step / size)
 
     def continue_run(self, steps: int, epoch: float | None) -> None:
-        """Skip the data that a run without gradkv has trained on, by the first worker's `epoch` or batch size."""
+        """Skip the data that a run without gradkv has trained on in `steps` steps. Every process must call this.
+
+        The first worker's `epoch` counts. If that is None, it is derived from that worker's batch size.
+        """
         own = self.epoch_alone(steps) if epoch is None else epoch
         with self._link.call() as worker:
             if worker is not None and self._ledger is not None:
@@ -121,16 +134,20 @@ class Samples:
                 self._ledger.continue_run(steps, epochs[epochs.root], self.framework_order is not None)
 
     def indices(self) -> Iterator[int]:
+        """Yield this process's shuffled dataset indices without end. Starting a new iterator invalidates this one."""
         for place in self._places():
             yield self._reader.index(place, self.framework_order)
 
     def positions(self) -> Iterator[tuple[int, int]]:
-        """As `indices`, for items that have an order already; see `Reader.position`."""
+        """Yield this process's unshuffled (epoch, position) pairs without end, for items that already have an order."""
         for place in self._places():
             yield self._reader.position(place)
 
     def _places(self) -> Iterator[int]:
-        """Yield this process's places in the reader's draws, without end. What was prefetched earlier comes first."""
+        """Yield this process's indices into the reader's `drawn` list without end: every n-th, for n processes.
+
+        Samples that an earlier iterator has prefetched come first. An outdated iterator raises `ConfigError`.
+        """
         self._lead = self._last_lead = 0
         self._iterator = token = object()
         while self._iterator is token:
@@ -142,7 +159,10 @@ class Samples:
         )
 
     def count_step(self) -> None:
-        """Raises ConfigError if the script draws another number of samples in each step than it has declared."""
+        """Mark one step's samples of the whole replica as trained, and report them to the ledger in the leader.
+
+        Raises `ConfigError` if the script draws fewer samples than it has declared, or keeps drawing more.
+        """
         self.before_count()
         completed, begun = divmod(self.begun + self.per_step * self.share, 1)
         lead = self._lead - completed
@@ -154,9 +174,11 @@ class Samples:
                 "gradient accumulation steps. With share_data, pass accumulation_steps and train on the loader that "
                 "it returns"
             )
+
         self._lead = self._last_lead = lead
         self.begun = begun
         self.steps_taken += 1
+
         self._draw_until(completed * self._replica.size)
         self._reader.train(completed * self._replica.size)
         if self._ledger is not None:
@@ -164,41 +186,63 @@ class Samples:
 
     @contextmanager
     def round(self, step: int) -> Iterator[None]:
-        """Enclose the round at this step. Before it, the leader's reader has to cover what any process prefetched."""
+        """Enclose the round at `step`, and afterwards copy the leader's reader to the followers, also after an error.
+
+        Before the round, every reader draws as far as any process has prefetched, so that the leader's row covers those
+        samples.
+        """
         if self._ledger is not None:
             self._ledger.step = step
         self._draw_until(max(self._replica.run_on_all_ranks(lambda: self._lead)) * self._replica.size)
+
         try:
             yield
-        except Exception:  # it has reached all processes, and training may continue
+        except Exception:  # The error has reached all processes, and training may continue.
             self.follow_leader()
             raise
         self.follow_leader()
 
     def _draw_until(self, count: int) -> None:
+        """Have the reader draw until it has `count` samples that are not trained yet."""
         self._reader.draw_until(count)
 
     def follow_leader(self, is_new_position: bool = False) -> None:
-        """Copy the leader's reader. At a new position, the samples that iterators have prefetched must not count."""
+        """Copy the leader's reader and its share of the accumulation to all processes, which must all call this.
+
+        With `is_new_position`, a checkpoint was loaded. Existing iterators then become invalid, so that their
+        prefetched samples do not count, and the job is planned again.
+        """
         if is_new_position:
-            self._iterator, self._lead, self.begun = None, 0, Fraction()
+            self._iterator = None
+            self._lead = 0
+            self.begun = Fraction()
             self.has_loaded = True
-            with self._link.call():  # new parts change the status, whose factors the next optimizer step applies
+
+            # A new division changes the status, whose factors the next optimizer step applies. The call updates it.
+            with self._link.call():
                 if self._ledger is not None:
                     self._ledger.step = self._link.steps
                     self._ledger.plan_start()
+
         if self._ledger is not None:
-            self._reader, self.divides = self._ledger.reader, self._ledger.divides
+            self._reader = self._ledger.reader
+            self.divides = self._ledger.divides
             self.share = self._ledger.share_of_accumulation()
+
         if self._replica.size > 1:
             own = self._ledger and (msgspec.json.encode(self._reader).decode(), str(self.share), self.divides)
             text, share, self.divides = self._replica.leader_value(own)
             if self._ledger is None:
-                self._reader, self.share = msgspec.json.decode(text, type=self._reader_type), Fraction(share)
+                self._reader = msgspec.json.decode(text, type=self._reader_type)
+                self.share = Fraction(share)
 
 
 def warn_if_elastic(store: KVStore) -> None:
-    """Call it at the first step of a script without an `ElasticSampler`. One worker that began the job warns."""
+    """Warn that the job does not share its data, if it is elastic.
+
+    Call this at the first step of a script without an `ElasticSampler`. Only the lowest live rank warns, and only if it
+    began the job.
+    """
     if store.checkpoints.elastic and store.rank == store.workers[0] and not store.replaces:
         advice = remedy(
             script="Pass share_data=True to a framework's LocalStepsCallback, or call local.share_data(loader), unless "

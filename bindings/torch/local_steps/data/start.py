@@ -26,7 +26,10 @@ _BATCH_SIZE = "the job's batch size"
 
 
 def job_batch_size(replica: Replica, link: WorkerLink, own: int) -> int:
-    """Return the size of the batches that the job counts: that of its checkpoint, or else of its first worker."""
+    """Return the batch size by which the job counts batches: its checkpoint's, or else its first worker's.
+
+    The leader warns if that differs from its `own`.
+    """
     size: int = replica.leader_value(link.run(lambda worker: _agree_on_batch_size(worker.kvstore, own)))
     if size != own and replica.position == 0:
         log.warning(
@@ -39,6 +42,7 @@ def job_batch_size(replica: Replica, link: WorkerLink, own: int) -> int:
 
 
 def _agree_on_batch_size(store: KVStore, own: int) -> int:
+    """Return the first worker's batch size on all workers. That is the checkpoint's if it has one, or else `own`."""
     saved = decode(store.checkpoints.library_state.description).get(Subject.DATA, Part())
     size = int(saved.settings.get(_BATCH_SIZE, own))
     # A worker that joins later has missed the first call. The scheduler repeats agreed settings to it.
@@ -49,8 +53,15 @@ def _agree_on_batch_size(store: KVStore, own: int) -> int:
 
 
 def compare_data(replica: Replica, link: WorkerLink, loader: DataLoader[Any], data: Data) -> None:
+    """Describe this process's dataset, and compare it within the replica and with the other workers'.
+
+    A stream is described by its shards and seed, and other data by its length and some samples. Shared batches add
+    their number and checksum.
+    """
     part = Part(accepts=accepts_mismatch())
-    if isinstance(data, Stream):  # reading it could take minutes, to fill a shuffle buffer
+
+    # A stream is not read, because filling its shuffle buffer could take minutes.
+    if isinstance(data, Stream):
         part.settings = {name: str(value) for name, value in data_settings(data.size, data.seed).items()}
     else:
         part.settings = {DATASET_LENGTH: str(len(loader.dataset))}
@@ -60,6 +71,7 @@ def compare_data(replica: Replica, link: WorkerLink, loader: DataLoader[Any], da
         part.settings["checksum of the batches (by batch size, drop_last and seed)"] = str(data.checksum)
     if isinstance(data, DivisibleBatches):
         part.settings[_BATCH_SIZE] = str(data.size.parts)
+
     compare_in(replica, Subject.DATA, part, member="this worker's process")
     link.run(lambda worker: worker.description.compare(Subject.DATA, part))
 
@@ -73,12 +85,20 @@ def start_sharing(
     settings: DataSettings | None,
     job_runs_loop: bool,
 ) -> Samples:
+    """Start dividing a dataset of `size` samples, or a stream, and return this process's `Samples`.
+
+    The processes of the replica first compare their settings. The leader then attaches the ledger to the rounds and,
+    with `settings`, plans the job. `per_step` is the number of samples in each step of this process. `job_runs_loop` is
+    passed to `LoopEngine.share_samples`.
+    """
     stream = None
     if isinstance(size, Stream):
         stream = size
         size = stream.size
         seed = stream.seed
+
     replica.check_settings("ElasticSampler", data_settings(size, seed) | {"samples_per_step": str(per_step)})
+
     ledger = None
     with link.call() as worker:
         if worker is not None and replica.position == 0:
@@ -88,6 +108,7 @@ def start_sharing(
                 offered = settings.accumulation_steps if settings.may_divide else 1
                 samples = per_step * replica.size
                 ledger.plan_job(settings.epochs, settings.steps, samples, offered, settings.ends_by_data)
+
     if stream is not None:
         return StreamSamples(replica, link, ledger, per_step, stream)
     return Samples(replica, link, ledger, per_step)

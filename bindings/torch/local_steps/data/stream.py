@@ -28,44 +28,52 @@ from torch.utils.data import DataLoader, IterableDataset
 log = logging.getLogger("kvstore")
 
 SPARE_OPEN_SHARDS = 3
-"""So many stay open besides those that are being read. Each may hold a connection and a shuffle buffer."""
+"""The number of shards that stay open besides those being read. Each may hold a connection and a shuffle buffer."""
 _END = object()
 
 
 @dataclass
 class _OpenShard:
+    """The iterator of a shard that is being read, and the offset of the sample that it yields next."""
+
     items: Iterator[Any]
     offset: int = 0
 
 
 class Stream:
-    """Reads a dataset's samples by shard and cursor.
+    """Reads a streaming dataset's samples by shard and cursor, and caches them.
 
     Attributes:
-        size, seed: identify the data in the ledger. `seed` also covers the order that the dataset itself has.
-        width: how many shards to read at a time, to mix as many files as the dataset's own shuffle would.
-        keeps_uncounted: whether samples stay in memory until a round has counted them. A late worker reads them again.
+        size, seed: Identify the data in the ledger. `seed` also covers the dataset's own order.
+        width: The number of shards to read at a time, to mix as many files as the dataset's own shuffle would.
+        keeps_uncounted: Whether samples stay in memory until a round has counted them. A late worker reads them again.
             If it had to reopen their shard for that, it could be late for every further round.
     """
 
     def __init__(self, dataset: Any, seed: int, keeps_uncounted: bool) -> None:
-        """Raises ParameterError if the dataset has no shards that partition it."""
+        """Check and describe `dataset`. Raises `ParameterError` if it has no shards that partition it."""
         order = check_stream(dataset)
         self.size = ShardCount(dataset.num_shards)
         self.seed = zlib.crc32(f"{seed} {order}".encode())
-        files_per_shard = max(self.size // SHARDS, 1)  # the dataset mixes these itself
+        files_per_shard = max(self.size // SHARDS, 1)  # The dataset mixes these itself.
         self.width = math.ceil(files_mixed(dataset) / files_per_shard)
         self.keeps_uncounted = keeps_uncounted
+
         self._dataset = dataset
         self._shard_seed = seed
         self._open: dict[tuple[int, int], _OpenShard] = {}
-        """By shard and epoch, the least recently read first."""
+        """The open shards by shard and epoch, the least recently read first."""
         self._items: dict[Sample, Any] = {}
 
     def exists(self, sample: Sample) -> bool:
-        """Read the sample, and keep it for `item`."""
+        """Read `sample` and cache it for `item`, and return False if its shard ends before it.
+
+        The shard is opened again if it has already been read past the sample. The least recently read shard is closed
+        if too many are open.
+        """
         if sample in self._items:
             return True
+
         shard, cursor = sample
         epoch, offset = divmod(cursor, LENGTH)
         opened = self._open.pop((shard, epoch), None)
@@ -74,6 +82,7 @@ class Stream:
         item = next(islice(opened.items, offset - opened.offset, None), _END)
         if item is _END:
             return False
+
         self._items[sample] = item
         opened.offset = offset + 1
         self._open[shard, epoch] = opened
@@ -82,7 +91,10 @@ class Stream:
         return True
 
     def item(self, sample: Sample) -> Any:
-        """Return a copy, since a collate function may change it. Raises ConfigError if the shard has become shorter."""
+        """Return a shallow copy of the sample's item, since a collate function may change it.
+
+        Raises `ConfigError` if the shard has become shorter since the sample was drawn.
+        """
         if not self.exists(sample):
             raise ConfigError(
                 f"share_data: a shard of the stream ends before its sample {sample[1] % LENGTH}, which was read "
@@ -91,12 +103,15 @@ class Stream:
         return copy.copy(self._items[sample])
 
     def keep_only(self, samples: Container[Sample]) -> None:
+        """Drop all cached items except those of `samples`."""
         self._items = {sample: item for sample, item in self._items.items() if sample in samples}
 
     def drop_counted(self, cursors: Sequence[int]) -> None:
+        """Drop the cached items that lie before their shard's cursor, which rounds have counted."""
         self.keep_only({(shard, cursor) for shard, cursor in self._items if cursor >= cursors[shard]})
 
     def _shard(self, shard: int, epoch: int) -> Iterable[Any]:
+        """Return the part of the dataset that the ledger's `shard` maps to by a seeded permutation, set to `epoch`."""
         count = min(int(self.size), SHARDS)
         part: Any = self._dataset.shard(count, shuffled(shard, count, self._shard_seed, 0))
         if hasattr(part, "set_epoch"):
@@ -106,7 +121,10 @@ class Stream:
 
 
 class StreamSamples(Samples):
-    """Every process of a replica reads all of the replica's samples, because only reading shows where a shard ends."""
+    """One process's part of a shared stream, which yields items instead of indices.
+
+    Every process of a replica reads all of the replica's samples, because only reading shows where a shard ends.
+    """
 
     _reader_type = StreamReader
     _reader: StreamReader
@@ -124,29 +142,36 @@ class StreamSamples(Samples):
         self._warned_of_padding = False
 
     def loader_like(self, loader: DataLoader[Any]) -> DataLoader[Any]:
-        """Return a loader of this process's samples that batches them as `loader` does."""
+        """Return a loader of this process's items that batches and collates them as `loader` does.
+
+        It has no worker processes, and warns if `loader` has some.
+        """
         if loader.num_workers and self._replica.position == 0:
             text = "share_data reads a stream in the training process, so the loader's num_workers=%d has no effect"
             log.warning(text, loader.num_workers)
         return DataLoader(_Items(self), loader.batch_size, collate_fn=loader.collate_fn, pin_memory=loader.pin_memory)
 
     def items(self) -> Iterator[Any]:
+        """Yield this process's items of the stream without end."""
         for place in self._places():
             self._draw_until(place + 1)
             yield self._stream.item(self._reader.drawn[place])
 
     def count_step(self) -> None:
+        """Count the step as `Samples` does, and drop its cached items unless the stream `keeps_uncounted`."""
         super().count_step()
         if not self._stream.keeps_uncounted:
             self._stream.keep_only(set(self._reader.drawn))
 
     @contextmanager
     def round(self, step: int) -> Iterator[None]:
+        """Enclose a round as `Samples` does, and then drop the cached items that the ledger has counted."""
         with super().round(step):
             yield
         self._stream.drop_counted(self._reader.ledger.cursors)
 
     def _draw_until(self, count: int) -> None:
+        """Read the stream until `count` samples are drawn, and warn once if padding had to replace empty shards."""
         padding = self._reader.padding
         self._reader.read_until(count, self._stream.exists, self._stream.width)
         if self._reader.padding != padding and not self._warned_of_padding and self._replica.position == 0:
@@ -158,7 +183,7 @@ class StreamSamples(Samples):
 
 
 class _Items(IterableDataset[Any]):  # type: ignore[misc]  # torch is not read by mypy
-    """The dataset of the inner loader."""
+    """The iterable dataset of the inner loader, which yields `StreamSamples.items`."""
 
     def __init__(self, samples: StreamSamples) -> None:
         self._samples = samples

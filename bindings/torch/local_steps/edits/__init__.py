@@ -1,4 +1,4 @@
-"""Follows the weights that a script loads or edits between steps.
+"""Detects and handles the weights that a script loads or edits between steps.
 
 | file | job |
 |---|---|

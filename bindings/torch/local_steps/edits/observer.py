@@ -24,65 +24,84 @@ from kvstore.wording import setting
 
 
 def watches_frozen(store: KVStore) -> bool:
-    """Whether this worker reports edits of frozen parameters.
+    """Return whether this worker reports edits of frozen parameters: it has peers, and has begun the job.
 
     To a worker that has joined later, a parameter that changes all the time, such as an EMA teacher's, looks like a new
-    edit. So it reports none, and follows the others.
+    edit. So that worker reports none, and follows the others.
     """
     return store.num_workers > 1 and not store.replaces
 
 
 def serve_leader(edits: ProcessEdits, gathered: GatheredParameters) -> None:
-    """Let the leader's `EditObserver` reach this process's shards. Every process of the replica calls it."""
+    """Register the requests through which the leader's `EditObserver` reaches this process's shards.
+
+    Every process of the replica must call this.
+    """
     gathered.requests.add("edits", lambda method, *arguments: getattr(edits, method)(*arguments))
     gathered.requests.add("forget loaded", gathered.forget_loaded)
 
 
 class EditObserver:
-    """`LocalSteps` calls it within a `WorkerLink.call`, around the methods of the worker or in their place."""
+    """Reports loaded weights to a worker, and keeps the library's own writes from counting as the script's edits.
+
+    It also equalizes frozen parameters that all workers have edited. `LocalSteps` calls it within a `WorkerLink.call`,
+    around the methods of the worker or in their place.
+    """
 
     def __init__(
         self, worker: Worker, parameters: Parameters, edits: ProcessEdits, gathered: GatheredParameters | None
     ) -> None:
-        """`gathered` is None unless the worker acts for a sharded model."""
+        """Observe the model of `worker`. `gathered` is None unless the worker acts for a sharded model."""
         self._worker = worker
         self._parameters = parameters
         self._edits = edits
         self._gathered = gathered
         self._frozen = _FrozenObserver(worker, parameters, edits, self._in_every_shard)
-        worker.checkpoints.before_state_dict = self.detect  # the store's own `save` bypasses `LocalSteps`
+        worker.checkpoints.before_state_dict = self.detect  # The store's own `save` bypasses `LocalSteps`.
 
     def detect(self) -> None:
-        """Report weights that were loaded or reinitialized since the last optimizer step."""
+        """Report the weights that were loaded or reinitialized since the last optimizer step to the worker."""
         self._in_every_shard(self._edits.detect)
         self.report_loaded_shards()
 
     def accept(self) -> None:
-        """Take all changes since `detect` as known, because the library has made them."""
+        """Take the current trained weights as known in every shard, because the library has made the recent changes."""
         self._in_every_shard(self._edits.accept)
 
     def report_loaded_shards(self) -> None:
-        """Pass on the edits that processes have found in their shards. Those of a whole model are passed on at once."""
+        """Gather the parameters in whose shards any process has found an edit, and pass them to `set_weights`.
+
+        This does nothing for a model that is not sharded, whose edits are reported at once, or outside of a call.
+        """
         gathered = self._gathered
         if gathered is None or not gathered.requests.are_served:
             return
+
         gathered.scatter(self._worker.take_written())
         with gathered.loaded() as names:
             if names:
                 self._worker.set_weights(names)
-                self._worker.take_written()  # the shards have these values already, or have been trained since
+                self._worker.take_written()  # The shards have these values already, or have been trained since.
 
     def before_round(self) -> None:
+        """Report loaded weights to the worker, and announce any edit of frozen parameters with the round."""
         self.detect()
         self._frozen.before_round()
 
     def before_idle_round(self) -> None:
-        """The script does not run between these rounds, so it misses the edits that other workers make."""
-        self.accept()  # the worker may have caught up
+        """Accept the current weights, and abstain from the comparison of frozen edits in the next round.
+
+        The script does not run between idle rounds, so it misses the edits that other workers make.
+        """
+        self.accept()  # The worker may have caught up.
         self._frozen.abstain()
 
     def after_round(self, has_written: bool) -> None:
-        """Raises ConfigError if frozen parameters were edited on some workers only."""
+        """Accept the weights if the round `has_written` them, and equalize frozen parameters that all workers edited.
+
+        The start of a round also ends the detector's window. Raises `ConfigError` if frozen parameters were edited on
+        some workers only.
+        """
         if has_written:
             self.accept()
         if self._worker.engine.is_at_round:
@@ -90,18 +109,23 @@ class EditObserver:
         self._frozen.after_round()
 
     def equalize(self) -> None:
-        """`Worker.equalize`, after a call that has written the weights. Neither may count as the script's edit."""
+        """Run `Worker.equalize` after a call that has written the weights. Neither counts as a script's edit."""
         self.accept()
         self._worker.equalize()
         self._frozen.accept(list(self._parameters.frozen))
-        self.detect()  # this worker may have received weights that rank 0 had loaded
+        self.detect()  # This worker may have received weights that rank 0 had loaded.
 
     def restart(self, steps: int) -> None:
+        """Restart the worker at step count `steps`, forget the loaded shards, and equalize the workers."""
         self._worker.restart(steps)
-        self._forget_loaded_shards(list(self._parameters.tensors))  # the next round would send them a second time
+        self._forget_loaded_shards(list(self._parameters.tensors))  # The next round would send them a second time.
         self.equalize()
 
     def rebind(self, change: Change, ends_run: bool) -> None:
+        """Apply a `change` of the model's parameters to the worker, and update the edit detection for it.
+
+        Newly defined and frozen tensors are taken as known, and replaced tensors are examined for loaded weights.
+        """
         self._worker.rebind(change, ends_run)
         self._forget_loaded_shards([*change.defined, *change.removed])
         self._in_every_shard(self._edits.after_rebind, list(change.defined), list(change.replaced))
@@ -109,7 +133,11 @@ class EditObserver:
         self._frozen.accept(list(change.frozen))
 
     def expect_load(self, is_done: bool) -> None:
-        """Keep a resumed job from undoing a load of weights. `is_done`: the worker has them, so they are no edit."""
+        """Prepare the edit detection for a deliberate load of weights, which a resumed job must not undo.
+
+        With `is_done`, the worker already has the loaded weights, so they are accepted instead of being reported as an
+        edit.
+        """
         self._in_every_shard(self._edits.trust_next_edit)
         self._forget_loaded_shards(list(self._parameters.tensors))
         if self._gathered is not None:
@@ -119,22 +147,29 @@ class EditObserver:
             self._frozen.accept_restored()
 
     def _in_every_shard(self, method: Callable[..., Any], *arguments: Any) -> list[Any]:
-        """Call a method of `ProcessEdits` in each process that holds a part of the model, and return the results."""
+        """Call a method of `ProcessEdits` in each process that holds a part of the model, and return the results.
+
+        For a sharded model, the worker's writes are scattered first, and the list is empty outside of a call.
+        """
         gathered = self._gathered
         if gathered is None:
             return [method(*arguments)]
-        if not gathered.requests.are_served:  # in `LocalSteps.state_dict`, which is no collective
+        if not gathered.requests.are_served:  # This happens in `LocalSteps.state_dict`, which is not a collective.
             return []
         gathered.scatter(self._worker.take_written())
         return gathered.requests.run("edits", method.__name__, *arguments)
 
     def _forget_loaded_shards(self, names: list[str]) -> None:
+        """Have every process drop its noted loads of these parameters, if the model is sharded and a call is open."""
         if self._gathered is not None and self._gathered.requests.are_served:
             self._gathered.requests.run("forget loaded", names)
 
 
 class _FrozenObserver:
-    """Equalizing is a collective, so a worker that has edited frozen parameters first learns whether all have."""
+    """Compares the workers' edits of frozen parameters through the rounds, and equalizes those that all have made.
+
+    Equalizing is a collective, so a worker that has edited frozen parameters first learns whether all workers have.
+    """
 
     def __init__(
         self, worker: Worker, parameters: Parameters, edits: ProcessEdits, in_every_shard: Callable[..., list[Any]]
@@ -144,43 +179,60 @@ class _FrozenObserver:
         self._edits = edits
         self._in_every_shard = in_every_shard
         self._abstains = worker.kvstore.replaces
-        """See `watches_frozen`."""
+        """Whether this worker has joined later, and so never reports an edit; see `watches_frozen`."""
         self._was_restored = False
         """Whether another worker has set frozen parameters since the last round began."""
         self._edited: list[str] = []
-        """The edit that the rounds carry."""
+        """The names of the edited frozen parameters, whose checksum the rounds carry."""
         self._forget_edit()
 
     def before_round(self) -> None:
+        """Look for edited frozen parameters, and put a checksum of their names into the round's facts.
+
+        This happens only if the next step sends the facts, and no earlier edit is still undecided. A worker whose
+        frozen state is stale or was just restored abstains instead.
+        """
         is_stale = self._worker.untrained.check_stale()
         # Reading the frozen weights is most of a round's cost under LoRA, so only a step that sends the facts does it.
         if self._edited or not self._worker.engine.sends_tables_next:
             return
+
         edited = set[str]().union(*self._in_every_shard(self._edits.edited_frozen))
         edited -= self._worker.untrained.take_settled()
         was_restored = self._was_restored
         self._was_restored = False
-        if not self._abstains and (is_stale or was_restored):  # it cannot tell a new edit from a teacher's changes
+
+        # Such a worker cannot distinguish a new edit from a teacher's changes.
+        if not self._abstains and (is_stale or was_restored):
             self.abstain()
             return
+
         self._edited = [name for name in self._frozen if name in edited]
         if self._edited:
             self._worker.facts.set(Fact.FROZEN_EDIT, zlib.crc32(repr(self._edited).encode()) or 1)  # 0 means no edit
             self._worker.facts.set(Fact.ABSTAINS, 0)
 
     def abstain(self) -> None:
+        """Tell the other workers that this one cannot judge edits of frozen parameters, unless it is reporting one."""
         if not self._edited:
             self._worker.facts.set(Fact.ABSTAINS, 1)
 
     def after_round(self) -> None:
+        """Equalize the edited frozen parameters if all workers that do not abstain have reported the same edit.
+
+        Nothing is decided until a completed round has carried this worker's edit or abstention, and has included all
+        workers. Raises `ConfigError` if this worker's edit differs from another's.
+        """
         store = self._worker.kvstore
         if self.accept_restored():
             self._was_restored = True
+
         received, abstains = map(self._worker.facts.received, (Fact.FROZEN_EDIT, Fact.ABSTAINS))
         if not (received.get(store.rank) or abstains.get(store.rank)):
-            return  # no completed round has carried an edit of this worker
+            return  # No completed round has carried an edit of this worker.
         if not received.keys() >= set(store.workers):
-            return  # a late worker would miss the collective, so the next round decides
+            return  # A late worker would miss the collective, so the next round decides.
+
         edits = {rank: edit for rank, edit in received.items() if not abstains[rank]}
         edited = self._edited
         self._forget_edit()
@@ -197,26 +249,34 @@ class _FrozenObserver:
             )
 
     def accept(self, names: list[str]) -> None:
-        """Note that all workers have the same values of these tensors."""
+        """Take the values of these frozen tensors as known, since all workers have the same ones.
+
+        The pending edit is dropped if `names` covers it.
+        """
         self._in_every_shard(self._edits.accept_frozen, names)
         if self._edited and set(names) >= set(self._edited):
             self._forget_edit()
 
     def accept_restored(self) -> bool:
-        """Take the values that a checkpoint or another worker has set as known. Return whether there are any."""
+        """Take the frozen values that a checkpoint or another worker has set as known.
+
+        Return whether there were any.
+        """
         names = self._worker.untrained.take_restored()
         if names:
             self._in_every_shard(self._edits.accept_frozen, names)
         return bool(names)
 
     def _equalize(self, edited: list[str]) -> None:
+        """Gather the workers' `edited` names, and equalize the parameters in the first list that is not empty."""
         edited_by_rank = self._worker.kvstore.group_at_round().all_gather(edited, "the names of edited parameters")
-        first: list[str] = next(filter(None, edited_by_rank.values()), [])  # a worker that abstains has none
+        first: list[str] = next(filter(None, edited_by_rank.values()), [])  # A worker that abstains has none.
         names = [name for name in first if name in self._frozen]
         self._worker.equalize_frozen(names)
         self.accept(names)
 
     def _forget_edit(self) -> None:
+        """Drop the pending edit, and reset this worker's facts about frozen edits to their defaults."""
         self._edited = []
         self._worker.facts.clear(Fact.FROZEN_EDIT)
         self._worker.facts.clear(Fact.ABSTAINS)

@@ -17,13 +17,17 @@ from torch.optim import Optimizer
 log = logging.getLogger("kvstore")
 
 UNOBSERVED_FROM = 3
-"""From this many calls of `LocalSteps.step` since a given optimizer's step, another optimizer may be training."""
+"""The number of `LocalSteps.step` calls without a given optimizer's step from which another may be training."""
 WARN_FROM = 30
-"""The same count for a warning. A GradScaler skips fewer steps while it searches for its scale."""
+"""The number of such calls that causes a warning. A GradScaler skips fewer steps while it searches for its scale."""
 
 
 class ProcessEdits:
-    """PyTorch calls `before_step` and `after_step`. A worker has one, and so has every process that holds shards."""
+    """Detects loaded weights and edited frozen parameters among the tensors of one process.
+
+    A worker has one, and so does every process that holds shards. The optimizers' hooks call `before_step` and
+    `after_step`.
+    """
 
     def __init__(
         self,
@@ -34,10 +38,13 @@ class ProcessEdits:
         resumed: bool,
         watches_frozen: bool,
     ) -> None:
-        """Args:
-        report: gets the names of trained parameters that were loaded, before an optimizer changes them.
-        enabled: `detect_edits`. If it is False, no weight is read.
-        resumed: as for `Edits`.
+        """Create the detectors, and start observing the optimizers' steps.
+
+        Args:
+            report: Called with the names of trained parameters that were loaded, before an optimizer changes them.
+            enabled: The setting `detect_edits`. If it is False, no weight is read.
+            resumed: Whether the job has resumed, which is passed to `Edits`.
+            watches_frozen: Whether to detect edits of frozen parameters too.
         """
         self._parameters = parameters
         self._optimizers = optimizers
@@ -50,59 +57,74 @@ class ProcessEdits:
         optimizers.observe(self)
 
     def before_step(self, optimizer: Optimizer) -> None:
-        """Ignore the optimizers of other models: they may be stepping in another thread."""
+        """Detect and report loaded weights before `optimizer` steps, if it trains this model.
+
+        The optimizers of other models are ignored, since they may be stepping in another thread.
+        """
         if self._parameters.names_in(optimizer) or self._optimizers.copies.masters_of(optimizer):
             self._steps_since_optimizer = 0
             self._edits.before_step(optimizer)
             self._report_updates()
 
     def after_step(self, optimizer: Optimizer) -> None:
+        """Tell the detector that `optimizer` has stepped, so that its changes do not count as edits."""
         self._edits.after_step(optimizer)
 
     def count_local_step(self) -> None:
+        """Count a call of `LocalSteps.step`, and warn if no known optimizer steps, or one trains unknown parameters."""
         self._steps_since_optimizer += 1
         self._warn_of_unobserved_optimizer()
         self._warn_of_untracked_parameters()
 
     def detect(self) -> None:
-        """Report weights that were loaded or reinitialized since the last optimizer step."""
+        """Report weights that were loaded or reinitialized since the last optimizer step.
+
+        This does nothing if an unobserved optimizer seems to be training, or Schedule-Free is in evaluation mode.
+        """
         if self._optimizers.are_given and self._steps_since_optimizer >= UNOBSERVED_FROM:
-            return  # another optimizer's progress would look like an edit, and rank 0's would replace the mean
+            return  # Another optimizer's progress would look like an edit, and rank 0's would replace the mean.
         if self._optimizers.copies.awaits_train_mode:
-            return  # so would the weights that Schedule-Free has swapped in for an evaluation
+            return  # The weights that Schedule-Free has swapped in for an evaluation would look like an edit too.
         self._edits.detect(self._edits.optimized())
         self._report_updates()
 
     def accept(self) -> None:
-        """Take all changes since `detect` as known, because the library has made them."""
+        """Take the current values of all trained parameters as known, because the library has written them."""
         self._edits.accept(self._parameters.tensors)
 
     def end_window(self) -> None:
+        """Start the detector's next window of steps over which it measures how far the weights move."""
         self._edits.end_window()
 
     def trust_next_edit(self) -> None:
+        """Stop undoing external updates in a resumed job, because the script is loading a checkpoint on purpose."""
         self._edits.trust_next_edit()
 
     def after_rebind(self, defined: list[str], replaced: list[str]) -> None:
+        """Take the newly `defined` parameters as known, and report the `replaced` ones whose values were loaded."""
         self._edits.accept(defined)
         self._edits.detect(replaced)
         self._report_updates()
 
     def edited_frozen(self) -> list[str]:
-        """Return the frozen parameters that have changed since the last call."""
+        """Return the names of the frozen parameters that have changed since the last call."""
         return list(self._frozen_edits.changed(self._parameters.frozen))
 
     def accept_frozen(self, names: list[str]) -> None:
+        """Take the current values of these frozen parameters as known, so that they are not reported as edited."""
         self._frozen_edits.accept({name: self._parameters.frozen[name] for name in names})
 
     def _report_updates(self) -> None:
+        """Pass the names of the newly detected loads, if there are any, to the `report` callback."""
         updated = self._edits.take()
         if updated:
             self._report(updated)
 
     def _warn_of_unobserved_optimizer(self) -> None:
+        """Warn once if none of the given optimizers has stepped the model in `WARN_FROM` steps."""
         if self._steps_since_optimizer < WARN_FROM or not self._warns_of_unobserved or not self._optimizers.are_given:
             return
+
         self._warns_of_unobserved = False
         advice = remedy(
             script="Call local.add_optimizer(optimizer) for a new optimizer. For a loop that has none, pass",
@@ -117,9 +139,11 @@ class ProcessEdits:
         )
 
     def _warn_of_untracked_parameters(self) -> None:
+        """Warn once if an optimizer trains parameters that `LocalSteps` does not synchronize."""
         untracked = [tensor for tensor in self._edits.untracked if id(tensor) not in self._parameters.names]
         if not untracked or self._warned_of_untracked:
             return
+
         self._warned_of_untracked = True
         advice = remedy(
             script="If the ranks share them, call local.rebind(model) on every rank. If each rank has its own, create "

@@ -18,12 +18,19 @@ from torch.optim import Optimizer
 
 _TORCHAO_ADAMS = {f"{rule}{precision}" for rule in ("Adam", "AdamW") for precision in ("8bit", "4bit", "Fp8")}
 _NEGLIGIBLE = 1e-6
+"""The size below which the excess of a `_BiasCorrection` is ignored."""
 _HOOKED: weakref.WeakKeyDictionary[Optimizer, _ScaledAdam] = weakref.WeakKeyDictionary()
-"""An optimizer may pass to a new `LocalSteps` although the old one was never closed. It must not be scaled twice."""
+"""The current hooks of each optimizer.
+
+An optimizer may pass to a new `LocalSteps` although the old one was never closed, and must not be scaled twice.
+"""
 
 
 def is_adam(optimizer: Optimizer) -> bool:
-    """Whether it is Adam or AdamW of PyTorch, bitsandbytes or torchao. Many other optimizers have `betas` too."""
+    """Return whether `optimizer` is an Adam or AdamW of PyTorch, bitsandbytes or torchao.
+
+    The check is by class, because many other optimizers have `betas` too.
+    """
     for parent in type(optimizer).__mro__:
         package = parent.__module__.partition(".")[0]
         if package == "bitsandbytes":
@@ -34,7 +41,15 @@ def is_adam(optimizer: Optimizer) -> bool:
 
 
 class InnerScaling:
-    """`scaling` returns the current factors. `before_hooking` adds the hooks that set the script's learning rate."""
+    """Hooks Adam optimizers so that each step uses the learning rate and beta1 that `auto_scale` has scaled.
+
+    If any known optimizer is not an Adam, none is scaled. `close()` removes the hooks.
+
+    Args:
+        scaling: Returns the current factors.
+        before_hooking: Called with an optimizer before it is hooked. It adds the hooks that set the script's learning
+            rate.
+    """
 
     def __init__(self, scaling: Callable[[], Scaling], before_hooking: Callable[[Optimizer], None]) -> None:
         self._scaling = scaling
@@ -43,6 +58,7 @@ class InnerScaling:
         self.close = weakref.finalize(self, _remove_hooks, self._optimizers)
 
     def add(self, optimizers: Iterable[Optimizer]) -> None:
+        """Record new optimizers, and hook those that are Adam, in place of any hooks of an earlier `LocalSteps`."""
         for optimizer in optimizers:
             if optimizer in self._optimizers:
                 continue
@@ -52,17 +68,21 @@ class InnerScaling:
                 if optimizer in _HOOKED:
                     _HOOKED[optimizer].close()
                 self._optimizers[optimizer] = _HOOKED[optimizer] = _ScaledAdam(optimizer, weakref.proxy(self))
+
         self.order_hooks()
 
     def order_hooks(self) -> None:
-        """Call it when hooks may have been added. One that saw scaled values could save them, or build on them."""
+        """Make the scaling hooks the innermost ones around each optimizer's step.
+
+        Call this when other hooks may have been added. A hook that saw scaled values could save them, or build on them.
+        """
         for optimizer, scaled in self._optimizers.items():
             if scaled is not None:
                 scaled.order_hooks(optimizer)
 
     @property
     def obstacle(self) -> str | None:
-        """Why the rule cannot be applied, or None."""
+        """The reason why `auto_scale` cannot be applied, such as no optimizer or one that is not Adam, or else None."""
         if not self._optimizers:
             return "LocalSteps was not given the inner optimizer. Pass it as optimizer="
         for optimizer, scaled in self._optimizers.items():
@@ -75,25 +95,28 @@ class InnerScaling:
 
     @property
     def current(self) -> Scaling:
+        """The factors for the next step, which are neutral while there is an `obstacle`."""
         return Scaling() if self.obstacle else self._scaling()
 
     def restore(self) -> None:
-        """Put the script's values back after an optimizer step that has raised, for which PyTorch has no hook."""
+        """Restore the script's learning rates and betas after a step has raised, for which PyTorch has no hook."""
         for scaled in filter(None, self._optimizers.values()):
             scaled.restore()
 
 
 def _remove_hooks(optimizers: weakref.WeakKeyDictionary[Optimizer, _ScaledAdam | None]) -> None:
+    """Restore the script's values in each hooked optimizer, and remove its scaling hooks."""
     for scaled in filter(None, optimizers.values()):
         scaled.close()
 
 
 @dataclass
 class _BiasCorrection:
-    """Adam divides its first moment by 1 - beta1 ** step: the sum of the gradients' weights, if beta1 is constant.
+    """Corrects Adam's bias correction for one parameter group after the power of its beta1 has changed.
 
-    After a change of `power`, that sum is larger by `excess`, which decays as the moment does. The learning rate makes
-    up for it, since the moment itself may be quantized.
+    Adam divides its first moment by 1 - beta1 ** step, which is the sum of the gradients' weights if beta1 is constant.
+    After a change of `power`, that sum is larger by `excess`, which decays as the moment does. The learning rate
+    compensates for it, since the moment itself may be quantized.
     """
 
     power: int
@@ -101,31 +124,33 @@ class _BiasCorrection:
     excess: float = 0.0
 
     def change_power(self, power: int, beta1: float, step: int) -> None:
+        """Switch to a new `power` of beta1 after `step` optimizer steps, and add the resulting error to `excess`."""
         self.excess += beta1 ** (power * step) - beta1 ** (self.power * step)
         self.power = power
         self.step = step
 
     def factor(self, beta1: float) -> float:
-        """Return the factor for the learning rate of the next step."""
+        """Return the factor for the next learning rate that compensates for `excess`, or 1 if that is negligible."""
         if abs(self.excess) < _NEGLIGIBLE:
             return 1.0
         assumed = 1 - beta1 ** (self.power * (self.step + 1))
         return assumed / (assumed + self.excess * beta1**self.power)
 
     def count_step(self, beta1: float) -> None:
+        """Advance by one optimizer step and decay `excess`, unless it is already negligible."""
         if abs(self.excess) >= _NEGLIGIBLE:
             self.step += 1
             self.excess *= beta1**self.power
 
 
 class _ScaledAdam:
-    """The hooks of one optimizer."""
+    """The hooks of one Adam optimizer, which scale its learning rates and beta1 only for the duration of a step."""
 
     def __init__(self, optimizer: Optimizer, owner: InnerScaling) -> None:
         self._owner = owner
         self._corrections: dict[int, _BiasCorrection] = {}
         self._replaced: list[tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = []
-        """During a step: each parameter group, the script's values, and the scaled ones."""
+        """During a step: each parameter group, with the script's values and the scaled ones."""
         self._handles = [
             optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)),
             optimizer.register_step_post_hook(torch.compiler.disable(self._after_step)),
@@ -134,31 +159,39 @@ class _ScaledAdam:
         ]
 
     def restore(self) -> None:
+        """Put the script's values back into the parameter groups that are currently scaled."""
         for group, original, scaled in self._replaced:
             _put_back(group, original, scaled)
         self._replaced = []
 
     def close(self) -> None:
+        """Restore the script's values, and remove the hooks."""
         self.restore()
         for handle in self._handles:
             handle.remove()
         self._handles = []
 
     def order_hooks(self, optimizer: Optimizer) -> None:
+        """Make this object's pre-hook the last before the optimizer's step, and its post-hook the first after it."""
         if self._handles:
             make_innermost(optimizer, *self._handles[:2])
 
     def _before_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """A closure runs first, with the script's values: under Lightning it is the whole training step."""
+        """Scale the parameter groups before a step, and return the step's arguments.
+
+        A closure is wrapped instead, so that it runs with the script's values and the scaling follows it. Under
+        Lightning, the closure is the whole training step.
+        """
         self.restore()
-        closure = args[1] if len(args) > 1 else kwargs.get("closure")  # `args` begins with the optimizer
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")  # `args` begins with the optimizer.
         if not callable(closure):
             self._scale(optimizer)
             return args, kwargs
 
         def closure_then_scale() -> Any:
+            """Run the closure with the script's values, then scale the parameter groups, and return the loss."""
             self.restore()
             loss = closure()
             self._scale(optimizer)
@@ -169,18 +202,26 @@ class _ScaledAdam:
         return args, kwargs | {"closure": closure_then_scale}
 
     def _after_step(self, *_: object) -> None:
+        """Advance the bias corrections by one step, and restore the script's values."""
         for index, (_group, original, _scaled) in enumerate(self._replaced):
             self._corrections[index].count_step(original["betas"][0])
         self.restore()
 
     def _scale(self, optimizer: Optimizer) -> None:
-        self.restore()  # the hooks run twice if a subclass calls its parent's step
+        """Replace each group's learning rate and beta1 with the scaled values, and remember the originals.
+
+        The learning rate is multiplied by `lr_factor` and the bias correction's factor, and beta1 is raised to
+        `beta1_power`.
+        """
+        self.restore()  # The hooks run twice if a subclass calls its parent's step.
         scaling = self._owner.current
+
         for index, group in enumerate(optimizer.param_groups):
             beta1, *other_betas = group["betas"]
             correction = self._corrections.setdefault(index, _BiasCorrection(scaling.beta1_power))
             if correction.power != scaling.beta1_power:
                 correction.change_power(scaling.beta1_power, float(beta1), _steps_of(optimizer, group))
+
             scaled = {
                 "lr": group["lr"] * (scaling.lr_factor * correction.factor(beta1)),
                 "betas": (beta1**scaling.beta1_power, *other_betas),
@@ -189,18 +230,23 @@ class _ScaledAdam:
             group.update(scaled)
 
     def _unscale_state_dict(self, optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
-        """A hook that was added since the last `order_hooks` may read the state within the step."""
+        """Put the script's values into a `state_dict` that was taken during a step.
+
+        A hook that was added since the last `order_hooks` may read the state within the step.
+        """
         for saved, (_, original, scaled) in zip(state_dict["param_groups"], self._replaced, strict=False):
             _put_back(saved, original, scaled)
 
 
 def _put_back(group: dict[str, Any], original: dict[str, Any], scaled: dict[str, Any]) -> None:
+    """Restore the `original` values in a parameter group, for each setting that still holds its `scaled` value."""
     for name, value in original.items():
-        if group[name] is scaled[name]:  # else a scheduler has set it since a step that failed
+        if group[name] is scaled[name]:  # Otherwise a scheduler has set it since a step that failed.
             group[name] = value
 
 
 def _steps_of(optimizer: Optimizer, group: dict[str, Any]) -> int:
+    """Return the optimizer's step count for the first parameter of `group` that has one, or 0."""
     for parameter in group["params"]:
         if "step" in optimizer.state.get(parameter, {}):
             return int(optimizer.state[parameter]["step"])

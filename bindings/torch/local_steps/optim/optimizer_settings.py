@@ -1,7 +1,7 @@
-"""The inner optimizers' settings: what the rounds compare, and what a resumed job makes equal.
+"""Reads the inner optimizers' settings for comparison among workers, and makes them equal in a resumed job.
 
 As in PyTorch, a checkpoint's settings replace the script's. A machine that has loaded no optimizer state would train
-with the script's, so it takes those of a machine that has.
+with the script's settings, so it takes those of a machine that has.
 """
 
 from __future__ import annotations
@@ -37,7 +37,10 @@ _MOMENTA = ("betas", "momentum")
 
 
 class _Loaded(msgspec.Struct):
-    """The settings of an optimizer that has loaded a checkpoint. 'lr' is the rate before any schedule."""
+    """The kind and per-group settings of an optimizer that has loaded a checkpoint.
+
+    'lr' is the rate before any schedule.
+    """
 
     kind: str
     groups: list[dict[str, float | tuple[float, ...]]]
@@ -45,20 +48,25 @@ class _Loaded(msgspec.Struct):
 
 @dataclass
 class _Watched:
+    """An optimizer's condition when it was added, which shows later whether it has loaded a checkpoint."""
+
     groups: list[dict[str, Any]]
-    """The list that the optimizer had when it was added. `load_state_dict` replaces it."""
+    """The `param_groups` list that the optimizer had when it was added. `load_state_dict` replaces that list."""
     betas: list[Any]
-    """The script's, by group."""
+    """The script's betas, by parameter group."""
     had_state: bool
     has_adopted: bool = False
 
 
 class OptimizerSettings:
-    """Every process of a replica has one, and they make the same calls.
+    """Tracks one process's inner optimizers, and gives them the checkpoint's settings if they have not loaded it.
+
+    Every process of a replica has one, and they all make the same calls.
 
     Attributes:
-        are_due: whether `agree` has something to do. All workers that began the job have the same value.
-        lack_checkpoint: the framework has not loaded the job's checkpoint here, even if the optimizers have state.
+        are_due: Whether `agree` has something to do. All workers that began the job have the same value.
+        lack_checkpoint: Whether the framework has not loaded the job's checkpoint here, even if the optimizers have
+            state.
     """
 
     def __init__(self, replica: Replica, link: WorkerLink, schedules: Schedules) -> None:
@@ -71,15 +79,18 @@ class OptimizerSettings:
         self.are_due: bool = replica.leader_value(store is not None and (store.replaces or store.checkpoints.resuming))
 
     def add(self, stateful_objects: Iterable[Any]) -> None:
-        """Watch the optimizers among these. Call it before they load a checkpoint."""
+        """Start watching the optimizers among these objects. Call this before they load a checkpoint."""
         for stateful in stateful_objects:
-            with suppress(ParameterError):  # it is no optimizer
+            with suppress(ParameterError):  # The object is not an optimizer.
                 if isinstance(stateful, Optimizer) and (optimizer := unwrap(stateful)) not in self._optimizers:
                     betas = [group.get("betas") for group in optimizer.param_groups]
                     self._optimizers[optimizer] = _Watched(optimizer.param_groups, betas, bool(optimizer.state))
 
     def compared(self) -> list[float]:
-        """Return the present values for `JobChecks`."""
+        """Return the learning rate, beta1, beta2 and weight decay of the first `GROUPS` groups, as one flat list.
+
+        `JobChecks` compares them. Momentum counts as beta1, and a missing or unreadable value is NaN.
+        """
         groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
         values: list[float] = []
         for group in groups[:GROUPS]:
@@ -88,10 +99,15 @@ class OptimizerSettings:
         return values
 
     def agree(self) -> None:
-        """Give all workers the checkpoint's settings. It is a collective if `are_due`, so call it before a step."""
+        """If `are_due`, give the optimizers that have loaded no checkpoint the settings of a worker's that have.
+
+        It is then a collective of all processes, so call it before a step. Settings are adopted only by an optimizer of
+        the same kind with the same number of groups.
+        """
         if not self.are_due:
             return
         self.are_due = False
+
         own: list[_Loaded | None] = []
         for optimizer, watched in self._optimizers.items():
             has_loaded = watched.had_state or optimizer.param_groups is not watched.groups
@@ -100,6 +116,7 @@ class OptimizerSettings:
             loaded = _Loaded(kind_of(optimizer), list(map(_read, optimizer.param_groups)))
             own.append(loaded if has_loaded and not self.lack_checkpoint else None)
         self.lack_checkpoint = False
+
         adopted = self._link.run(lambda worker: msgspec.to_builtins(_to_adopt(worker.kvstore, own)))
         adopted = msgspec.convert(self._replica.leader_value(adopted), list[_Loaded | None])
         for optimizer, of_job in zip(self._optimizers, adopted, strict=False):
@@ -109,13 +126,17 @@ class OptimizerSettings:
         self.update_schedules()
 
     def update_schedules(self) -> None:
-        """Give the schedulers the base rates that were adopted. Call it after one has been registered."""
+        """Give the schedulers the base learning rates that were adopted. Call this after one has been registered."""
         for optimizer, watched in self._optimizers.items():
             if watched.has_adopted and all("initial_lr" in group for group in optimizer.param_groups):
                 self._schedules.recompute(optimizer, [float(group["initial_lr"]) for group in optimizer.param_groups])
 
     def _repair(self, optimizer: Optimizer, script_betas: list[Any]) -> None:
-        """gradkv 0.6.0 saved the values of `auto_scale`, which raises beta1 to a power and multiplies the rate."""
+        """Undo a scaled beta1 in a loaded optimizer, and then recompute its learning rates from the schedulers.
+
+        gradkv 0.6.0 saved the values of `auto_scale`, which raises beta1 to a power and multiplies the rate. They are
+        recognized by a beta1 that is a power of the script's.
+        """
         was_scaled = False
         for group, betas in zip(optimizer.param_groups, script_betas, strict=False):
             if betas and "max_momentum" not in group and _is_power(_number(group["betas"][0]), _number(betas[0])):
@@ -125,6 +146,10 @@ class OptimizerSettings:
             self._schedules.recompute(optimizer)
 
     def _adopt(self, optimizer: Optimizer, loaded: _Loaded) -> None:
+        """Overwrite the optimizer's settings that differ from `loaded`, and warn about them in the leader.
+
+        The learning rate is written to `initial_lr` if the group has that.
+        """
         changes = {}
         for group, settings in zip(optimizer.param_groups, loaded.groups, strict=True):
             own = _read(group)
@@ -137,7 +162,10 @@ class OptimizerSettings:
 
 
 def _to_adopt(store: KVStore, own: list[_Loaded | None]) -> list[_Loaded | None]:
-    """Return the job's settings for each optimizer of this worker that has loaded nothing."""
+    """Return the job's settings for each optimizer whose entry in `own` is None, and None for the others.
+
+    The job's settings are those of the first worker that has loaded any. All workers must call this.
+    """
     by_rank = store.group.all_gather(own, _TOPIC, list[_Loaded | None])
     job: list[_Loaded | None] = next((loaded for loaded in by_rank.values() if any(loaded)), [])
     # A worker that joins later has missed that call. The scheduler repeats agreed settings to it.
@@ -147,7 +175,9 @@ def _to_adopt(store: KVStore, own: list[_Loaded | None]) -> list[_Loaded | None]
 
 
 def _read(group: dict[str, Any]) -> dict[str, float | tuple[float, ...]]:
-    names = _ADOPTED if "max_momentum" in group else _ADOPTED + _MOMENTA  # otherwise a scheduler cycles them
+    """Return the finite numeric settings of a parameter group that can be adopted, with the base rate as 'lr'."""
+    # A group with `max_momentum` has a scheduler that cycles its momenta.
+    names = _ADOPTED if "max_momentum" in group else _ADOPTED + _MOMENTA
     values = {"lr": group.get("initial_lr", group.get("lr"))} | {name: group.get(name) for name in names}
     settings: dict[str, float | tuple[float, ...]] = {}
     for name, value in values.items():
@@ -163,13 +193,17 @@ def _as_tuple(value: Any) -> tuple[Any, ...]:
 
 
 def _number(value: Any) -> float:
-    """NaN for what cannot be read without waiting for a device."""
+    """Return a number or a one-element CPU tensor as a float, and NaN for anything else.
+
+    Reading a tensor on a device would have to wait for that device.
+    """
     if isinstance(value, float | int) or (isinstance(value, Tensor) and value.is_cpu and value.numel() == 1):
         return float(value)
     return math.nan
 
 
 def _is_power(value: float, base: float) -> bool:
+    """Return whether `value` is `base` raised to an integer power above 1, with both between 0 and 1."""
     if not 0 < value < base < 1:
         return False
     exponent = math.log(value) / math.log(base)

@@ -17,20 +17,27 @@ from torch.optim import Optimizer
 
 
 class InnerOptimizers:
-    """Holds the given optimizers weakly, so that one which the script has replaced frees its state.
+    """The optimizers that train the model in one process, with the hooks that observe their steps.
 
-    `are_given` is False for a script that has passed none. All optimizers of the process then count.
-    `copies` gets those that are given or registered, and else those that step the model.
+    The given optimizers are held weakly, so that one which the script has replaced frees its state.
+
+    Attributes:
+        are_given: False if the script has passed no optimizer. All optimizers of the process then count.
+        copies: Tracks the weight copies of the given or registered optimizers, or else of those that step the model.
     """
 
     def __init__(self, given: Optimizer | Iterable[Optimizer] | None, copies: WeightCopies) -> None:
-        """Raises ParameterError if one is not an optimizer."""
+        """Add the `given` optimizers, or hook all optimizers of the process if that is None.
+
+        Raises `ParameterError` if an object is not an optimizer.
+        """
         self.are_given = False
         self.copies = copies
-        self.given: WeakKeyDictionary[Optimizer, None] = WeakKeyDictionary()  # unlike a set, it keeps their order
+        self.given: WeakKeyDictionary[Optimizer, None] = WeakKeyDictionary()  # Unlike a set, it keeps their order.
         self._hooks: StepHooks | None = None
         self._global_hooks = ExitStack()
         """The hooks on all optimizers of the process, which last until one is given."""
+
         if given is None:
             self._hook_all(StepHooks(copies))
         elif isinstance(given, Iterable):
@@ -39,7 +46,10 @@ class InnerOptimizers:
             self.add([given])
 
     def add(self, optimizers: Iterable[Optimizer]) -> bool:
-        """Return whether one is new. Raises as the constructor, and then nothing has changed."""
+        """Add optimizers to the given ones, stop observing all others, and return whether one is new to `copies`.
+
+        If an object is not an optimizer, this raises `ParameterError` and changes nothing.
+        """
         optimizers = list(optimizers)
         self.given.update(dict.fromkeys(map(unwrap, optimizers)))
         self.are_given = True
@@ -48,13 +58,14 @@ class InnerOptimizers:
         return self.follow_copies(optimizers)
 
     def follow_copies(self, stateful_objects: Iterable[Any]) -> bool:
-        """Pass the optimizers among these objects to `copies`. Return whether one is new to it."""
+        """Pass the optimizers among these objects to `copies`, and return whether one is new to it."""
         added = False
         for stateful in stateful_objects:
             inner = None
             with suppress(ParameterError):
-                inner = unwrap(getattr(stateful, "base", stateful))  # that attribute is `ScheduleFreeWrapper`'s
+                inner = unwrap(getattr(stateful, "base", stateful))  # That attribute is `ScheduleFreeWrapper`'s.
                 added |= self.copies.add(inner)
+
             # A wrapper may have state of its own, as Lookahead's has.
             state = getattr(stateful, "state", None) if hasattr(stateful, "param_groups") else None
             has_own_state = isinstance(state, dict) and (inner is None or state is not inner.state)
@@ -68,14 +79,17 @@ class InnerOptimizers:
         self._update_hooks()
 
     def with_state(self, parameters: Parameters) -> list[tuple[Optimizer, Tensor]]:
-        """Return each optimizer with each of the model's parameters, or their masters, for which it has state."""
+        """Return (optimizer, tensor) for each parameter of the model, or master copy, that an optimizer has state for.
+
+        If no optimizers were given, all optimizers of the process are searched.
+        """
         trained = {id(tensor) for tensor in (parameters.tensors | parameters.excluded).values()}
         optimizers = list(self.given) if self.are_given else discovery.find_optimizers()
         trained.update(id(master) for optimizer in optimizers for master in self.copies.masters_of(optimizer))
         return [(optimizer, tensor) for optimizer in optimizers for tensor in optimizer.state if id(tensor) in trained]
 
     def close(self) -> None:
-        """Remove the hooks."""
+        """Remove all hooks, and close `copies`."""
         self.copies.close()
         self._global_hooks.close()
         if self._hooks is not None:
@@ -83,6 +97,7 @@ class InnerOptimizers:
             self._hooks = None
 
     def _update_hooks(self) -> None:
+        """Attach the observer, if there is one, to the given optimizers, or to all optimizers if none were given."""
         if self._hooks is None:
             return
         if not self.are_given:
@@ -91,4 +106,5 @@ class InnerOptimizers:
             self._hooks.add(optimizer)
 
     def _hook_all(self, hooks: StepHooks) -> None:
+        """Run `hooks` around the step of every optimizer in the process, until one is given or `close` is called."""
         self._global_hooks.callback(discovery.AllOptimizerHooks(hooks).close)

@@ -1,4 +1,4 @@
-"""Stops a job whose optimizer undoes its rounds. It checks the first round that can tell, and then costs nothing."""
+"""Stops a job whose optimizer undoes its rounds. It checks until one round gives enough evidence, and is then free."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from kvstore.wording import remedy, setting
 
 
 def _undone(step: int) -> str:
+    """Return the error message that the optimizer's step has undone the round at `step`."""
     advice = remedy(
         script="Pass it to LocalSteps as optimizer=..., and name the copies with weight_copies='an entry of its state' "
         "or with weight_copies={parameter: copy}",
@@ -25,7 +26,10 @@ def _undone(step: int) -> str:
 
 
 class RoundCheck:
-    """Every process calls `before_step` and `after_step` in `LocalSteps.step`, and all reach the same decision."""
+    """Samples the weights around a round, to detect an optimizer that restores its own copy of the old weights.
+
+    Every process calls `before_step` and `after_step` in `LocalSteps.step`, and all reach the same decision.
+    """
 
     def __init__(
         self,
@@ -41,7 +45,10 @@ class RoundCheck:
         self._parameters = parameters
         self._copies = copies
         self._tries = 0 if copies.named.denies_copies or sync_every < SHORTEST_ROUND else 2 * (fragments or 1) + 2
-        """With a delay, the steps that begin rounds write nothing."""
+        """The number of rounds left to examine, or 0 once the check is over.
+
+        It allows for a delay, with which the steps that begin rounds write nothing.
+        """
         self._steps = 0
         self._early: list[Sample] = []
         self._previous: Sample | None = None
@@ -50,20 +57,27 @@ class RoundCheck:
         """The weights one step before the last round, just before it, and after it."""
 
     def before_step(self) -> None:
-        """Raises ConfigError if the optimizer's step has undone the round before it."""
+        """Judge the previous round if it was sampled, and sample the weights in the first steps and before a round.
+
+        Raises `ConfigError` if the optimizer's step has undone that round.
+        """
         if not self._tries:
             return
+
         self._steps += 1
         if self._around_round:
             self._decide()
+
         if len(self._early) < 2:
             self._early.append(self._sample())
         if self._tries and self._previous is not None and self._link.status.syncs_next:
             self._around_round = [self._previous, self._sample()]
 
     def after_step(self) -> None:
+        """Sample the weights if a watched round has just run, or the next step has a round of several workers."""
         if not self._tries:
             return
+
         status = self._link.status
         if self._around_round:
             self._around_round.append(self._sample())
@@ -71,25 +85,33 @@ class RoundCheck:
         self._previous = self._sample() if is_due else None
 
     def reset(self) -> None:
+        """Drop all samples and restart the step count. The number of remaining tries is kept."""
         self._steps = 0
         self._early = []
         self._previous = None
         self._around_round = []
 
     def _decide(self) -> None:
+        """Weigh the samples around the last round in all processes, and raise `ConfigError` if the round was undone.
+
+        The check ends if the evidence is sufficient, and otherwise uses up one try.
+        """
         samples = self._around_round
         self._around_round = []
-        if len(samples) < 3:  # the round has failed
+        if len(samples) < 3:  # The round has failed.
             return
+
         own = weigh(self._early[0], self._early[1], samples[0], samples[1], samples[2], self._sample())
         by_process = self._replica.run_on_all_ranks(lambda: list(own))
         evidence = Evidence(*(sum(values) for values in zip(*by_process, strict=True)))
+
         self._tries = 0 if evidence.is_enough else self._tries - 1
         if not self._tries:
-            self.reset()  # frees the samples
+            self.reset()  # This frees the samples.
         if evidence.is_undone:
             raise ConfigError(_undone(self._link.steps), parameter="weight_copies")
 
     def _sample(self) -> Sample:
+        """Return a sample of the trained weights, except those whose copies in the optimizer are already handled."""
         safe = self._copies.accounted_for()
         return sample({name: tensor for name, tensor in self._parameters.tensors.items() if name not in safe})

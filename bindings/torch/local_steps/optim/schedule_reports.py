@@ -1,4 +1,4 @@
-"""Where each worker's schedulers are at a round. A worker that has skipped steps learns the job's positions from it."""
+"""Sends the positions of each worker's schedulers with the rounds, for workers that have skipped steps."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
 
 MAX_SCHEDULERS = 8
-"""The table is defined before the script registers its schedulers, so it has a fixed size."""
+"""The number of schedulers that a worker can report. The table is defined before the script registers them."""
 
 
 class Report(NamedTuple):
-    """One scheduler of one worker, during the `local.step()` that began a round."""
+    """The position of one worker's scheduler during the `local.step()` that began the round at `step`."""
 
     step: int
     position: int
@@ -22,11 +22,14 @@ class Report(NamedTuple):
     """Whether the worker has skipped steps for which this scheduler was not corrected."""
     is_per_step: bool
     first_step: int
-    """If `is_per_step`, the step count at which its position was 0."""
+    """If `is_per_step`, the step count at which the scheduler's position was 0."""
 
 
 class ScheduleReports(Piggyback):
-    """The table has a `Report` for each worker and scheduler. Rounds begin after step 0, so zeros mean none."""
+    """A piggyback whose table has a `Report` for each worker and scheduler.
+
+    Rounds begin after step 0, so a row of zeros means that there is no report.
+    """
 
     def __init__(self, store: KVStore) -> None:
         super().__init__("schedules", (store.num_workers, MAX_SCHEDULERS, len(Report._fields)))
@@ -34,30 +37,37 @@ class ScheduleReports(Piggyback):
         self._pushed_step = 0
 
     def send(self, reports: Sequence[Report]) -> None:
-        """Send these with the next rounds, in the order in which the schedulers were registered."""
+        """Send `reports` with the next rounds. They are in the order in which the schedulers were registered."""
         for index, report in enumerate(reports[:MAX_SCHEDULERS]):
             self.own[self._rank, index] = report
 
     def withdraw(self) -> None:
-        """Send none until the next `send`: this worker's schedulers do not move while it is idle."""
+        """Clear this worker's reports until the next `send`, since its schedulers do not move while it is idle."""
         self.own[self._rank] = 0
 
     def before_round(self) -> NDArray:
+        """Remember the step of this worker's reports, so that `received` recognizes them, and return the table."""
         self._pushed_step = Report(*self.own[self._rank, 0].tolist()).step
         return self.own
 
     def received(self, index: int) -> tuple[Report | None, Report | None]:
-        """Return a scheduler's reports in the last completed round: the job's, and this worker's."""
+        """Return the job's report and this worker's report of scheduler number `index` in the last completed round.
+
+        The job's report is that of the lowest rank that is not stale, or else the furthest one. Either may be None.
+        """
         if index >= MAX_SCHEDULERS:
             return None, None
+
         reports = {}
         for rank, (step, position, is_stale, is_per_step, first_step) in enumerate(self.result[:, index].tolist()):
             if step:
                 reports[rank] = Report(step, position, bool(is_stale), bool(is_per_step), first_step)
+
         of_job = next((report for report in reports.values() if not report.is_stale), None)
-        if of_job is None:  # skipped steps only ever leave a scheduler behind
+        if of_job is None:  # Skipped steps only ever leave a scheduler behind.
             of_job = max(reports.values(), key=lambda report: report.position, default=None)
+
         own = reports.get(self._rank)
-        if own is not None and own.step != self._pushed_step:  # it is from the worker that had this rank before
+        if own is not None and own.step != self._pushed_step:  # It is from the worker that had this rank before.
             own = None
         return of_job, own

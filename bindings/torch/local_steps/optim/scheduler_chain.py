@@ -13,15 +13,18 @@ from torch.optim.lr_scheduler import LRScheduler
 
 
 class _State(NamedTuple):
+    """A snapshot of a chain: each scheduler's position and `state_dict`, and the optimizer's learning rates."""
+
     positions: list[int]
     state_dicts: list[dict[str, Any]]
     learning_rates: list[float]
 
 
 class SchedulerChain:
-    """Many schedulers compute a learning rate from the previous one, so they cannot be told their position.
+    """The learning-rate schedulers of one optimizer, which can be moved to any position together.
 
-    A later position is reached by stepping. For an earlier one, all schedulers first return to a saved state.
+    Many schedulers compute a learning rate from the previous one, so their position cannot simply be assigned. A later
+    position is reached by stepping. For an earlier one, all schedulers first return to a saved state.
     """
 
     def __init__(self, optimizer: Any) -> None:
@@ -31,13 +34,16 @@ class SchedulerChain:
         self._latest: _State | None = None
 
     def add(self, scheduler: Any) -> None:
-        """Call it before the scheduler loads a checkpoint. It can never return to a position before its current one."""
+        """Append `scheduler`, and save its current state as the earliest one that it can return to.
+
+        Call this before the scheduler loads a checkpoint.
+        """
         self._schedulers.append(scheduler)
         self._latest = None
         # The optimizer may have loaded a checkpoint already, so its own rates may belong to another position.
         try:
-            rates = LRScheduler.get_last_lr(scheduler)  # a subclass may return something else
-        except AttributeError:  # it has a `step` of its own, which does not record them
+            rates = LRScheduler.get_last_lr(scheduler)  # A subclass may return something else.
+        except AttributeError:  # It has a `step` of its own, which does not record the rates.
             rates = None
         self._initial = _State(
             [*self._initial.positions, scheduler.last_epoch],
@@ -46,22 +52,32 @@ class SchedulerChain:
         )
 
     def move_to(self, positions: Mapping[Any, int]) -> None:
-        """Set these schedulers to their positions. The others keep theirs."""
+        """Move each scheduler in `positions` to its position, and leave the others at theirs.
+
+        If any has to go back, all are first restored to the latest saved state from which stepping reaches the targets.
+        """
         wanted = [positions.get(scheduler, scheduler.last_epoch) for scheduler in self._schedulers]
         if not _can_reach(self._positions(), wanted):
             for state in filter(None, (self._latest, self._initial)):
                 if _can_reach(state.positions, wanted):
-                    self._restore(_with_base_rates(state, self._base_rates()))  # a checkpoint may have set them
+                    # A checkpoint may have set the base rates.
+                    self._restore(_with_base_rates(state, self._base_rates()))
                     break
+
         for scheduler, position in zip(self._schedulers, wanted, strict=True):
             _advance(scheduler, position - scheduler.last_epoch)
         state_dicts = [copy.deepcopy(scheduler.state_dict()) for scheduler in self._schedulers]
         self._latest = _State(self._positions(), state_dicts, self._learning_rates())
 
     def recompute(self, base_rates: Sequence[float] | None = None) -> None:
-        """Derive the present learning rates again: from these base rates if they are new, or with None in any case."""
+        """Recompute the learning rates by replaying the schedulers from their initial state to their positions.
+
+        With `base_rates`, those replace the schedulers' base rates, and nothing happens if they are unchanged or the
+        schedulers have none.
+        """
         if base_rates is not None and self._base_rates() in ([], list(base_rates)):
             return
+
         positions = dict(zip(self._schedulers, self._positions(), strict=True))
         self._restore(_with_base_rates(self._initial, base_rates or self._base_rates()))
         self._latest = None
@@ -77,6 +93,7 @@ class SchedulerChain:
         return [float(group["lr"]) for group in self.optimizer.param_groups]
 
     def _restore(self, state: _State) -> None:
+        """Load a snapshot into the schedulers, and set the optimizer's learning rates from it."""
         for scheduler, state_dict in zip(self._schedulers, state.state_dicts, strict=True):
             scheduler.load_state_dict(copy.deepcopy(state_dict))
         for group, rate in zip(self.optimizer.param_groups, state.learning_rates, strict=False):
@@ -84,21 +101,28 @@ class SchedulerChain:
 
 
 def set_setting(group: dict[str, Any], name: str, value: Any) -> None:
-    if isinstance(group[name], Tensor):  # a compiled step refers to this tensor
+    """Set `group[name]` to `value`, in place if the setting is a tensor."""
+    if isinstance(group[name], Tensor):  # A compiled step refers to this tensor.
         group[name].fill_(value)
     else:
         group[name] = value
 
 
 def _base_rates_in(state_dicts: Sequence[dict[str, Any]]) -> list[float]:
+    """Return the first `base_lrs` in these schedulers' state dicts or their inner ones, or an empty list."""
     found = (part["base_lrs"] for part in with_inner_states(state_dicts) if "base_lrs" in part)
     return [float(rate) for rate in next(found, ())]
 
 
 def _with_base_rates(state: _State, new: Sequence[float]) -> _State:
+    """Return a copy of the snapshot with `new` base rates, and its learning rates scaled in proportion.
+
+    The snapshot itself is returned if the base rates are unchanged, or their number does not match.
+    """
     old = _base_rates_in(state.state_dicts)
     if old == list(new) or not len(old) == len(new) == len(state.learning_rates):
         return state
+
     rates = [rate / was * now if was else now for rate, was, now in zip(state.learning_rates, old, new, strict=True)]
     state_dicts = copy.deepcopy(state.state_dicts)
     for part in with_inner_states(state_dicts):
@@ -109,10 +133,12 @@ def _with_base_rates(state: _State, new: Sequence[float]) -> _State:
 
 
 def _can_reach(positions: list[int], wanted: list[int]) -> bool:
+    """Return whether no position is beyond its `wanted` one, so that stepping forward reaches all of them."""
     return all(position <= target for position, target in zip(positions, wanted, strict=True))
 
 
 def _advance(scheduler: Any, steps: int) -> None:
+    """Step `scheduler` `steps` times, without PyTorch's warnings about the order of calls."""
     if steps <= 0:
         return
     with warnings.catch_warnings():

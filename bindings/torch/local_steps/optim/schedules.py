@@ -35,10 +35,12 @@ log = logging.getLogger("kvstore")
 
 @dataclass
 class _Entry:
+    """One scheduler, with the observations of how the script steps it and whether it lags behind the job."""
+
     scheduler: Any
     chain: SchedulerChain
     position: Callable[[], int] | None = None
-    """Set by `Schedules.drive`. The other fields are then unused."""
+    """Returns the position for a scheduler that `Schedules.drive` controls. The other fields are then unused."""
     stride: int = 1
     """How far one call of the script advances the scheduler."""
     steps_later: bool | None = None
@@ -53,33 +55,46 @@ class _Entry:
     is_stale: bool = False
     """Whether the worker has skipped steps for which it was not corrected."""
     followed_step: int = 0
-    """That of the last report that it was corrected by."""
+    """The step of the last report by which the scheduler was corrected."""
     has_warned: bool = False
 
     def observe(self) -> None:
-        """Call it once in each training step, after the script has had its turn to step the scheduler."""
+        """Note whether the script has stepped the scheduler since the last call, and update `is_per_step`.
+
+        Call this once in each training step, after the script has had its turn to step the scheduler.
+        """
         is_stepped = self.scheduler.last_epoch == self.last_position + self.stride
         self.is_per_step = is_stepped and self.was_stepped is not False
         self.was_stepped = is_stepped
         self.last_position = self.scheduler.last_epoch
 
     def move_to(self, position: int) -> None:
+        """Move the scheduler to `position`, without that counting as a step by the script."""
         self.chain.move_to({self.scheduler: position})
         self.last_position = self.scheduler.last_epoch
 
     def report(self, step: int) -> Report:
+        """Return the scheduler's current position and flags as a `Report` for the round at `step`."""
         return Report(step, self.scheduler.last_epoch, self.is_stale, self.is_per_step, self.first_step)
 
     def follow(self, of_job: Report, own: Report | None, last_jump: int) -> None:
-        """Take the job's report of a round, in which this worker reported `own`, if anything."""
+        """Correct the scheduler by the job's report of a round. A report that was already followed is ignored.
+
+        A scheduler that steps in every training step only takes over `first_step`. Any other moves to the reported
+        position, plus its own advance since its report `own`. It stays stale if the step count has jumped, at
+        `last_jump`, after the report.
+        """
         if of_job.step == self.followed_step:
             return
+
         self.followed_step = of_job.step
         self.is_per_step = self.was_stepped = of_job.is_per_step
         self.first_step = of_job.first_step
         if of_job.is_per_step:
-            return  # the step count gives the position
-        since_report = 0  # with a delay, the script has gone on since
+            return  # The step count gives the position.
+
+        # With a delay, the script has continued since the report.
+        since_report = 0
         if own is not None:
             since_report = self.scheduler.last_epoch - own.position
         self.move_to(of_job.position + since_report)
@@ -87,7 +102,10 @@ class _Entry:
 
 
 class Schedules(StepObserver):
-    """Every process of a replica has one, and they make the same calls."""
+    """Keeps one process's learning-rate schedulers at the job's step, also when the step count jumps.
+
+    Every process of a replica has one, and they all make the same calls.
+    """
 
     def __init__(self, layout: Layout, link: WorkerLink) -> None:
         self._layout = layout
@@ -95,21 +113,27 @@ class Schedules(StepObserver):
         self._entries: dict[Any, _Entry] = {}
         self._hooks = StepHooks(self)
         self._step_jumps = 0
-        """How many of the worker's `step_jumps` are known here."""
+        """How many of the worker's `step_jumps` this object has already handled."""
         self._last_jump: int | None = None
         """The step count after the last jump."""
         self._has_new_step = False
         """Whether `local.step()` was called since the last optimizer step."""
+
         recorded = layout.replica.leader_value(layout.store and layout.store.checkpoints.library_state.schedulers)
         self._recorded = msgspec.json.decode(recorded or "[]", type=list[Report])
         """The reports in the checkpoint that the job has resumed from."""
 
     @contextmanager
     def registering(self, stateful_objects: Iterable[Any]) -> Iterator[None]:
-        """Enclose the registration of these objects, in which they may load a checkpoint."""
+        """Enclose the registration of these objects, in which the schedulers among them may load a checkpoint.
+
+        Afterwards, a scheduler that has loaded nothing, or belongs to a worker that has skipped steps, is moved to the
+        position that the job's checkpoint records.
+        """
         entries = [self._entry(scheduler) for scheduler in filter(is_schedule, stateful_objects)]
         before = [entry.scheduler.last_epoch for entry in entries]
         yield
+
         is_new_to_job = self._link.status.step_jumps > self._step_jumps
         for entry, position in zip(entries, before, strict=True):
             entry.last_position = entry.scheduler.last_epoch
@@ -124,15 +148,21 @@ class Schedules(StepObserver):
                 entry.first_step = self._link.steps - entry.last_position // entry.stride
 
     def describe(self, scheduler: Any, stride: int, steps_later: bool) -> None:
-        """Say how a framework steps a scheduler, before that is registered. See `_Entry`."""
+        """Declare how a framework steps `scheduler`. Call this before the scheduler is registered.
+
+        Args:
+            scheduler: The scheduler to track.
+            stride: How far one call of the script advances it.
+            steps_later: Whether it may be stepped after `local.step()`, up to the next optimizer step.
+        """
         entry = self._entry(scheduler)
         entry.stride = stride
         entry.steps_later = steps_later
 
     def drive(self, scheduler: Any, position: Callable[[], int]) -> None:
-        """Set a scheduler to `position()` now and before each step of its optimizer, whatever the script does.
+        """Set `scheduler` to `position()` now and before each step of its optimizer, whatever the script does.
 
-        Raises ParameterError: that is no optimizer of torch.optim.
+        Raises `ParameterError` if that optimizer is not one of `torch.optim`.
         """
         self._hooks.add(scheduler.optimizer)
         entry = self._entry(scheduler)
@@ -140,10 +170,14 @@ class Schedules(StepObserver):
         entry.chain.move_to({scheduler: position()})
 
     def hook(self, optimizer: Optimizer) -> None:
-        """Hook an optimizer now, so that its later hooks see the learning rate of schedulers that are yet to come."""
+        """Hook `optimizer` now, so that later hooks see the learning rates of schedulers that are added later."""
         self._hooks.add(optimizer)
 
     def before_local_step(self, is_round: bool) -> None:
+        """Observe the schedulers that the script steps before `local.step()`, and report all positions at a round.
+
+        The first call also finds out on which side of `local.step()` the script steps each scheduler.
+        """
         for entry in self._registered_only():
             if entry.steps_later is None:
                 entry.steps_later = entry.scheduler.last_epoch == entry.last_position
@@ -153,10 +187,16 @@ class Schedules(StepObserver):
             self._send_reports()
 
     def after_local_step(self, steps_before: int, is_round: bool) -> None:
+        """Mark the schedulers as stale if the step count has jumped, and correct the stale ones where possible.
+
+        `steps_before` is the step count before this step. After a round, the other workers' reports are used, which is
+        a collective of the replica.
+        """
         link = self._link
         has_jumped = link.status.step_jumps > self._step_jumps or link.steps != steps_before + 1
         self._step_jumps = link.status.step_jumps
         self._has_new_step = True
+
         if has_jumped:
             self._last_jump = link.steps
             for entry in self._registered_only():
@@ -164,12 +204,13 @@ class Schedules(StepObserver):
         # The condition is the same in all processes of the replica, whatever they do with their schedulers.
         if is_round and self._last_jump is not None and self._registered_only():
             self._follow_reports(self._last_jump)
+
         for entry in self._registered_only():
             if not entry.steps_later:
                 self._catch_up(entry)
 
     def rebase(self) -> None:
-        """Take the schedulers' present positions as those of the present step count."""
+        """Take the schedulers' present positions as the correct ones for the present step count."""
         for entry in self._entries.values():
             entry.last_position = entry.scheduler.last_epoch
             entry.first_step = self._link.steps - entry.last_position // entry.stride
@@ -179,20 +220,24 @@ class Schedules(StepObserver):
         return [entry.scheduler.last_epoch // entry.stride for entry in self._entries.values()]
 
     def adopt(self, positions: Sequence[int]) -> None:
-        """Take another replica's `positions`, after loading its checkpoint."""
+        """Move the schedulers, except driven ones, to another replica's `positions` after loading its checkpoint."""
         for entry, position in zip(self._entries.values(), positions, strict=False):
             if entry.position is None:
                 entry.chain.move_to({entry.scheduler: position * entry.stride})
         self.rebase()
 
     def recompute(self, optimizer: Optimizer, base_rates: Sequence[float] | None = None) -> None:
-        """See `SchedulerChain.recompute`."""
+        """Recompute the learning rates of the schedulers of `optimizer`, from new `base_rates` if they are given."""
         for chain in {entry.chain for entry in self._entries.values()}:
             if optimizer_in(chain.optimizer) is optimizer:
                 chain.recompute(base_rates)
 
     def before_update(self) -> None:
-        """The next training step is about to change the weights, so the script has stepped all schedulers."""
+        """Observe and correct the schedulers that the script steps after `local.step()`, once for each step.
+
+        Call this when the next training step is about to change the weights. The script has stepped all schedulers by
+        then.
+        """
         if self._has_new_step:
             self._has_new_step = False
             for entry in self._registered_only():
@@ -201,20 +246,27 @@ class Schedules(StepObserver):
                     self._catch_up(entry)
 
     def before_step(self, optimizer: Optimizer) -> None:
-        """The optimizers' pre-hook."""
+        """Correct the late schedulers, and move the driven schedulers of `optimizer` to their current positions.
+
+        This is the optimizers' pre-hook.
+        """
         self.before_update()
+
         positions = {}
         chain = None
         for entry in self._entries.values():
             if entry.position is not None and unwrap(entry.chain.optimizer) is optimizer:
-                positions[entry.scheduler], chain = entry.position(), entry.chain
+                positions[entry.scheduler] = entry.position()
+                chain = entry.chain
         if chain is not None:
             chain.move_to(positions)
 
     def close(self) -> None:
+        """Remove the hooks from the optimizers."""
         self._hooks.close()
 
     def _entry(self, scheduler: Any) -> _Entry:
+        """Return the entry of `scheduler`. A new one joins its optimizer's chain, and that optimizer is hooked."""
         if scheduler not in self._entries:
             chains = (entry.chain for entry in self._entries.values())
             chain = next((chain for chain in chains if chain.optimizer is scheduler.optimizer), None)
@@ -222,20 +274,27 @@ class Schedules(StepObserver):
                 chain = SchedulerChain(scheduler.optimizer)
             chain.add(scheduler)
             self._entries[scheduler] = _Entry(scheduler, chain)
-            with suppress(ParameterError):  # a script's own class has no hooks, so the binding calls `before_update`
+
+            # A script's own optimizer class has no hooks, so the binding calls `before_update` instead.
+            with suppress(ParameterError):
                 self._hooks.add(scheduler.optimizer)
         return self._entries[scheduler]
 
     def _registered_only(self) -> list[_Entry]:
+        """Return the entries of the schedulers that the script steps itself, without those that `drive` controls."""
         return [entry for entry in self._entries.values() if entry.position is None]
 
     def _catch_up(self, entry: _Entry) -> None:
-        """Call it once the script has had its turn to step the scheduler for the last training step."""
+        """Move a stale scheduler that steps in every training step to the position for the job's step count.
+
+        Call this once the script has had its turn to step the scheduler for the last training step.
+        """
         if entry.is_stale and entry.is_per_step:
             entry.move_to((self._link.steps - entry.first_step) * entry.stride)
             entry.is_stale = False
 
     def _send_reports(self) -> None:
+        """In a worker, put the schedulers' positions into the next round's table and into the checkpoint state."""
         worker = self._link.worker
         if worker is None:
             return
@@ -244,11 +303,15 @@ class Schedules(StepObserver):
         worker.kvstore.checkpoints.library_state.schedulers = json.dumps(reports)
 
     def _follow_reports(self, last_jump: int) -> None:
-        """Correct the stale schedulers by the last round's reports. A collective of the replica."""
+        """Correct the stale schedulers by the last round's reports, and warn about those that may remain behind.
+
+        This is a collective of the replica.
+        """
         worker = self._link.worker
         indices = range(len(self._entries))
         received = self._layout.replica.leader_value(worker and list(map(worker.schedule_reports.received, indices)))
         pairs = msgspec.convert(received, list[tuple[Report | None, Report | None]])
+
         for entry, (of_job, own) in zip(self._entries.values(), pairs, strict=False):
             if not entry.is_stale or entry.position is not None:
                 continue
@@ -258,6 +321,7 @@ class Schedules(StepObserver):
                 self._warn(entry)
 
     def _warn(self, entry: _Entry) -> None:
+        """Warn once that the scheduler of `entry` may be behind the job, if its position is below the step count."""
         if entry.has_warned or entry.scheduler.last_epoch >= self._link.steps:
             return
         entry.has_warned = True

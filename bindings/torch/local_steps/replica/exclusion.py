@@ -1,4 +1,4 @@
-"""Leaves to each rank what DDP leaves to it: tensors that DDP ignores, and those outside of the part that it wraps."""
+"""Excludes from synchronization the tensors that DDP leaves to each rank: those that it ignores or does not wrap."""
 
 from __future__ import annotations
 
@@ -18,12 +18,17 @@ log = logging.getLogger("kvstore")
 
 
 def parameters_of(model: Source, exclude: Exclude, ddp: Any) -> tuple[Parameters, Wrappers, list[Any]]:
-    """Return the model's tensors, its `Wrappers`, and the current ones. `exclude=()` shares tensors outside of DDP."""
+    """Return the model's `Parameters`, its `Wrappers`, and the list of its current DDP wrappers.
+
+    Besides `exclude`, the parameters exclude the tensors that DDP ignores and, with a warning, those outside of the
+    part that it wraps. An empty collection as `exclude` shares the latter instead.
+    """
     is_collection = isinstance(exclude, Iterable) and not isinstance(exclude, str | nn.Module | Tensor)
     items: list[Any] = [] if exclude is None else [*exclude] if is_collection else [exclude]
     parameters = Parameters(model, items)
     wrappers = Wrappers(ddp, parameters)
     ddps = wrappers.of(parameters)
+
     outside = _outside_of(ddps, parameters.source) if items or exclude is None else []
     if names := _shared_names(parameters, outside):
         _warn(
@@ -31,6 +36,7 @@ def parameters_of(model: Source, exclude: Exclude, ddp: Any) -> tuple[Parameters
             "so each rank keeps its own, as under DDP. Name them in `exclude` to silence this warning, or pass "
             f"{setting('exclude', ())} to share them between the ranks",
         )
+
     ignored = [tensor for tensor in _ignored_by(ddps) if _shared_names(parameters, [tensor])]
     if names or ignored:
         parameters = Parameters(parameters.source, [*items, *outside, *ignored])
@@ -38,7 +44,7 @@ def parameters_of(model: Source, exclude: Exclude, ddp: Any) -> tuple[Parameters
 
 
 def check_left_alone(parameters: Parameters, ddps: Iterable[Any]) -> None:
-    """Raise ConfigError if a DDP, once it is narrowed to its replica, would still mix an excluded parameter."""
+    """Raise `ConfigError` if a DDP wrapper, narrowed to its replica, would still average an excluded parameter."""
     for ddp in (ddp for ddp in ddps if len(ranks_of(ddp)) > 1):
         excluded = set(map(id, parameters.excluded.values())) - set(map(id, _ignored_by([ddp])))
         if names := [name for name, p in ddp.module.named_parameters() if p.requires_grad and id(p) in excluded]:
@@ -50,13 +56,17 @@ def check_left_alone(parameters: Parameters, ddps: Iterable[Any]) -> None:
 
 
 def check_late_wrapper(parameters: Parameters, ddps: list[Any]) -> None:
-    """Call it when DDP has wrapped the model after `LocalSteps` was created."""
+    """Check wrappers that were created after `LocalSteps`, and warn about shared tensors that they do not cover.
+
+    Raises `ConfigError` if one of them would average an excluded parameter.
+    """
     check_left_alone(parameters, ddps)
     if names := _shared_names(parameters, [*_outside_of(ddps, parameters.source), *_ignored_by(ddps)]):
         _warn(names, "but LocalSteps shares them between the ranks. If each rank has its own, name them in `exclude`")
 
 
 def _warn(names: list[str], consequence: str) -> None:
+    """Warn on rank 0 that DDP does not cover the tensors `names`, followed by the `consequence`."""
     if dist.get_rank() == 0:
         log.warning("DDP does not cover %r (%d tensors in all), %s", names[0], len(names), consequence)
 
@@ -79,10 +89,14 @@ def _ignored_by(ddps: Iterable[Any]) -> list[Tensor]:
 
 
 def _outside_of(ddps: Iterable[Any], source: Source) -> list[nn.Module | Tensor]:
-    """Return the largest submodules, and the single tensors, of `source` that none of the wrappers contains."""
+    """Return the largest submodules, and the single tensors, of `source` that none of the wrappers contains.
+
+    The list is empty if there are no wrappers.
+    """
     covered = {id(tensor) for ddp in ddps for _, tensor in named_tensors(ddp.module)}
 
     def search(module: nn.Module) -> list[nn.Module | Tensor]:
+        """Return the largest submodules and single tensors of `module` that no wrapper covers."""
         tensors = {id(tensor) for _, tensor in named_tensors(module)}
         if tensors <= covered:
             return []

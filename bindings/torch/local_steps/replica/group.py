@@ -23,16 +23,29 @@ from kvstore.values.dtypes import NDArray
 log = logging.getLogger("kvstore")
 
 BARRIER_WARNING_SECONDS = 60.0
+"""How long a process waits in `barrier` before it warns."""
 _SIZE_BYTES = 8
 _HEAD_BYTES = 4096
-"""So much of a message is gathered together with its size. Most messages then need only one collective."""
+"""The bytes of a message that are gathered together with its size. Most messages then need only one collective."""
 
 
 class Replica(Group):
-    """This process's replica. `rank` is that in the default process group. `position` counts from 0, the leader."""
+    """The group of processes in this process's replica, with collectives among them.
+
+    Attributes:
+        rank: This process's rank in the default process group, or 0 in a replica that has no group.
+        position: Its index in the replica. The leader has 0.
+        size: The number of processes in the replica.
+    """
 
     def __init__(self, replicas: Sequence[Sequence[int]] = (), device_group: Any = None) -> None:
-        """`replicas`: the ranks of all replicas, the same in every process. `device_group`: for tensors on a GPU."""
+        """Find this process's replica, and create Gloo subgroups if any replica has several processes.
+
+        Args:
+            replicas: The ranks of all replicas, the same in every process. By default, the replica is this process
+                alone.
+            device_group: The process group for tensors on a GPU.
+        """
         self._ranks: Sequence[int] = (0,)
         self.position = 0
         self._device_group = device_group
@@ -45,13 +58,17 @@ class Replica(Group):
         self.rank = self._ranks[self.position]
 
     def all_gather_json(self, text: bytes, topic: str) -> Gathered[bytes]:
+        """Gather every process's encoded `text`, and return the texts by rank. `topic` is not used."""
         parts = self.all_gather_bytes(np.frombuffer(text, np.uint8))
         return Gathered({rank: part.tobytes() for rank, part in zip(self._ranks, parts, strict=True)})
 
     def transfer(
         self, data: NDArray | None, sizes: Mapping[int, int], receivers: Collection[int], topic: str
     ) -> dict[int, NDArray]:
-        """Links within a replica are fast, so each sender simply broadcasts."""
+        """Broadcast the bytes of each sender in `sizes`, and return them by sender if this rank is in `receivers`.
+
+        Links within a replica are fast, so all processes simply receive everything.
+        """
         received: dict[int, NDArray] = {}
         for sender, size in sizes.items():
             buffer = np.empty(size, np.uint8)
@@ -64,18 +81,22 @@ class Replica(Group):
         return received
 
     def check_settings(self, owner: str, settings: Mapping[str, object]) -> None:
-        """The values need not fit JSON, so their texts are compared."""
+        """Compare `settings` within the replica by their text, since the values need not be serializable as JSON."""
         texts = {name: _as_text(value) for name, value in settings.items()}
         super().check_settings(f"{owner} within one replica", texts)
 
     def leader_value(self, value: Any) -> Any:
-        """Return the leader's `value`, which must fit JSON."""
+        """Return the leader's `value`, which must be serializable as JSON. Every process must call this."""
         return self.run_on_all_ranks(lambda: value)[0]
 
     def barrier(self, call: str) -> None:
-        """Wait until every process has entered the public method `call`. Raises ConfigError if one is in another."""
+        """Wait until every process has entered the public method `call`, and warn if that takes long.
+
+        Raises `ConfigError` if a process is in another method.
+        """
         if self.size == 1:
             return
+
         remedy = f"call {call} in every process, not only on rank 0"
         text = "rank %d is waiting for the other processes of its replica: %s"
         warning = threading.Timer(BARRIER_WARNING_SECONDS, log.warning, (text, dist.get_rank(), remedy))
@@ -84,13 +105,16 @@ class Replica(Group):
             calls = self.run_on_all_ranks(lambda: call)
         finally:
             warning.cancel()
+
         if any(other != call for other in calls):
             raise ConfigError(f"the other processes of replica {list(self._ranks)} made another call: {remedy}")
 
     def all_gather_bytes(self, data: NDArray) -> list[NDArray]:
-        """Return the bytes of every process, of any size, by position."""
+        """Return the bytes of every process, by position. Their sizes may differ."""
         if self.size == 1:
             return [data]
+
+        # The first all-gather has each size and the first bytes. A second one is needed only for longer messages.
         own_size = np.array([len(data)], np.int64).view(np.uint8)
         heads = self._all_gather_padded(np.concatenate([own_size, data[:_HEAD_BYTES]]), _SIZE_BYTES + _HEAD_BYTES)
         sizes = heads.view(np.int64)[:, 0]
@@ -100,6 +124,7 @@ class Replica(Group):
         return [part[:size] for part, size in zip(parts, sizes, strict=True)]
 
     def _all_gather_padded(self, data: NDArray, length: int) -> NDArray:
+        """All-gather `data`, padded with zeros to `length` bytes, and return an array with a row for each process."""
         rows = np.zeros((self.size + 1, length), np.uint8)
         rows[-1, : len(data)] = data
         *received, own = map(torch.from_numpy, rows)
@@ -107,9 +132,13 @@ class Replica(Group):
         return rows[:-1]
 
     def broadcast(self, tensors: Iterable[torch.Tensor]) -> None:
-        """Give all processes the leader's values, in place. Buffers also get the leader's shapes."""
+        """Overwrite `tensors` in all processes with the leader's values, packing small ones into buckets.
+
+        A tensor that is not sharded is first resized to the leader's shape, which may differ for buffers.
+        """
         if self.size == 1:
             return
+
         tensors = [tensor for tensor in tensors if has_elements(tensor)]
         shapes, devices = self._survey(tensors, lambda: [list(tensor.shape) for tensor in tensors])
         items = []
@@ -119,6 +148,7 @@ class Replica(Group):
             if (stored := as_stored(tensor)).numel():
                 kind = (its_devices, stored.dtype) if type(stored) is torch.Tensor else None
                 items.append(((stored, "cpu" in its_devices), kind, stored.nbytes))
+
         for bucket in buckets(items):
             members, uses_host = zip(*bucket, strict=True)
             if len(members) == 1:
@@ -127,12 +157,14 @@ class Replica(Group):
                 self._broadcast_packed(members, uses_host[0])
 
     def _broadcast_one(self, tensor: torch.Tensor, uses_host: bool) -> None:
+        """Broadcast the leader's bytes into `tensor`, through a copy on the CPU if `uses_host`."""
         dense = (tensor.cpu() if uses_host else tensor).contiguous()
         dist.broadcast(dense.view(-1).view(torch.uint8), self._ranks[0], self._group_for(dense))
         if dense is not tensor:
             tensor.copy_(dense)
 
     def _broadcast_packed(self, tensors: Sequence[torch.Tensor], uses_host: bool) -> None:
+        """Pack `tensors` into one flat buffer, broadcast it, and copy the values back in the followers."""
         flat = pack(tensors)
         self._broadcast_one(flat, uses_host)
         if self.position == 0:
@@ -143,15 +175,17 @@ class Replica(Group):
                 tensor.data.copy_(value)
 
     def leader_bytes(self, data: NDArray | None) -> NDArray:
-        """Return the leader's bytes, which are empty if it passes None."""
+        """Broadcast the leader's `data` and return it in every process, or an empty array if the leader passes None."""
         received = self.broadcast_bytes(data, "the leader's state")
         return np.empty(0, np.uint8) if received is None else received
 
     def average_differing(self, tensors: Collection[torch.Tensor]) -> bool:
-        """Give all processes the mean of each tensor whose values differ, in place. Return whether there is one."""
+        """Replace each tensor whose checksum differs between processes with its mean. Return whether there was one."""
         found, devices = self._survey(tensors, lambda: checksums(tensors))
         differs = [len(set(by_process)) > 1 for by_process in found]
-        # One by one: in a bucket, the order of a sum, and so its rounding, would depend on the other tensors.
+
+        # Reduce the tensors one by one. In a bucket, the order of a sum, and so its rounding, would depend on the other
+        # tensors.
         for tensor, its_devices in itertools.compress(zip(tensors, devices, strict=True), differs):
             stored = as_stored(tensor)
             device = "cpu" if "cpu" in its_devices else stored.device
@@ -163,17 +197,20 @@ class Replica(Group):
     def _survey(
         self, tensors: Collection[torch.Tensor], describe: Callable[[], list[Any]]
     ) -> tuple[list[tuple[Any, ...]], list[tuple[str, ...]]]:
-        """Return for each tensor its descriptions and its devices, by position.
+        """Gather each process's `describe()` entry and device for each tensor, and return them as two lists of tuples.
 
-        If it is on the CPU in any process, all send it from there, since they have to use the same group.
+        The lists are by tensor, and the tuples by position. Callers need the devices because all processes must use the
+        same group: a tensor that is on the CPU in any process is sent from the CPU in all.
         """
         by_process = self.run_on_all_ranks(lambda: (describe(), [str(tensor.device) for tensor in tensors]))
         descriptions, devices = zip(*by_process, strict=True)
         return list(zip(*descriptions, strict=True)), list(zip(*devices, strict=True))
 
     def _group_for(self, tensor: torch.Tensor) -> Any:
+        """Return the replica's Gloo group for a CPU tensor, and otherwise its device group."""
         return self._group if tensor.device.type == "cpu" else self._device_group
 
 
 def _as_text(value: object) -> str:
+    """Return `str(value)`, with a mapping's items sorted first."""
     return str(dict(sorted(value.items())) if isinstance(value, Mapping) else value)

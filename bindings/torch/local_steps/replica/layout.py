@@ -57,7 +57,7 @@ from kvstore.terminal import inform
 log = logging.getLogger("kvstore")
 
 USE_LAUNCH = "start each machine's `torchrun --standalone` with `gradkv launch` or `gradkv join`"
-"""The remedy for all that a job per shard cannot do."""
+"""The advice in errors about features that a job per shard does not support."""
 
 _SEPARATE_STORES: list[KVStore] = []
 """Keeps the stores of separate jobs open, so that the process stays in them."""
@@ -66,10 +66,16 @@ _USED_CHECKPOINTS: set[str] = set()
 
 
 def split(nodes: Sequence[str], replica_size: int | None) -> list[list[int]]:
-    """Divide ranks into replicas, given the machine of each. Raises ParameterError."""
+    """Divide the ranks into replicas, given the machine name of each rank, and return their lists of ranks.
+
+    By default, each machine is a replica, or each process if there is only one machine. Otherwise replicas have
+    `replica_size` consecutive ranks. Raises `ParameterError` if that size does not divide the ranks, or puts several
+    processes into a single replica.
+    """
     ranks = list(range(len(nodes)))
     if replica_size is None and len(set(nodes)) > 1:
         return ranks_by_host(dict(enumerate(nodes)))
+
     size = replica_size or 1
     if len(nodes) % size or (size == len(nodes) > 1):
         raise refused("replica_size", size, f"a divisor of the {len(nodes)} processes that leaves two replicas or more")
@@ -77,46 +83,56 @@ def split(nodes: Sequence[str], replica_size: int | None) -> list[list[int]]:
 
 
 def has_job() -> bool:
-    """Whether a launcher or a process group lets this process find the others."""
+    """Return whether a launcher or a process group lets this process find the other processes of a job."""
     return bool(os.environ.get(ENVIRONMENT["root_uri"]) or rank_and_size() or find_adapter(os.environ))
 
 
 def saved_by_more(path: str | Path, workers: int) -> bool:
-    """Whether a checkpoint of the store has files of more than so many workers."""
+    """Return whether the store's checkpoint at `path` has a file of a rank beyond the first `workers` ranks.
+
+    A missing or unreadable checkpoint gives False.
+    """
     with contextlib.suppress(CheckpointError, OSError):
         return max(find_checkpoint(path).ranks(), default=0) >= workers
     return False
 
 
 class Layout:
-    """This process's place in the job. Every process creates it, and calls `narrow_new_wrappers` in every step.
+    """This process's place in the job: its replica, and its store if it is a worker.
 
-    store: None unless this process is a worker.
-    index, count: the number of its replica, and how many there are.
-    rank, processes: its number among the processes of all replicas, and how many there are.
-    nested: whether its process group is one worker of the job.
-    gathers_shards: whether the model is sharded over the replica, and the leader exchanges all of it.
-    job_per_shard: whether the model is sharded over the replica, and each process exchanges its shard.
+    Every process creates it, and calls `narrow_new_wrappers` in every step. To *narrow* a DDP wrapper is to restrict
+    its all-reduce to one replica.
+
+    Attributes:
+        store: The store of the job, or None unless this process is a worker.
+        index, count: The number of this process's replica, and the number of replicas.
+        rank, processes: Its number among the processes of all replicas, and the number of those processes.
+        nested: Whether its whole process group is one worker of the job.
+        gathers_shards: Whether the model is sharded over the replica, and the leader exchanges all of it.
+        job_per_shard: Whether the model is sharded over the replica, and each process exchanges its own shard.
     """
 
     def __init__(self, parameters: Parameters, ddps: list[Any], kvstore: Store, replica_size: int | None) -> None:
         """Join or start the job, and narrow those of the model's `ddps` that span all processes.
 
+        The errors of `kvstore.create` may be raised too.
+
         Raises:
-            ConfigError: the model communicates between replicas in a way that cannot be narrowed.
-            ParameterError: `replica_size` does not fit. Else as `kvstore.create`.
+            ConfigError: The model communicates between replicas in a way that cannot be narrowed.
+            ParameterError: `replica_size` does not fit.
         """
         self.store: KVStore | None = None
         self.replica = Replica()
         self.nested = self.gathers_shards = self.job_per_shard = False
         self.sigterm: Watch | None = None
-        """In a follower, until `close`: its leader may need one more step of the replica to save."""
+        """A follower's handler of SIGTERM, until `close`. Its leader may need one more step of the replica to save."""
         self._replica_size = replica_size
         self._replicas: list[list[int]] = []
-        """The groups to which a DDP over all processes is narrowed; empty if it is left alone."""
+        """The groups to which a DDP over all processes is narrowed. Empty if such a DDP is left alone."""
         self._narrow_group: Any = None
         self._seen_wrappers: WeakSet[Any] = WeakSet()
         self._narrowed_wrappers: WeakSet[Any] = WeakSet()
+
         shards = wrappers.sharding_ranks(parameters)
         check_averaging(parameters.source)
         if not ddps and (replica_size or 1) not in (1, len(shards)):
@@ -125,6 +141,7 @@ class Layout:
                 replica_size,
                 "None, since no DDP wraps the model: wrap it first, and pass the wrapper as `ddp`",
             )
+
         self.rank, self.processes = rank_and_size() or (0, 1)
         self.index = 0
         self.count = 1
@@ -139,13 +156,14 @@ class Layout:
                 self._join_existing(kvstore, ddps, shards)
         else:
             self._start(str(kvstore), ddps, shards)
+
         self._narrow(ddps)
         self.group_spans_job = bool(self._replicas)
         """Whether all processes of the job are known to be those of the default process group."""
 
     @property
     def near_ranks(self) -> list[int]:
-        """The ranks that may communicate with this one in every step; empty unless `group_spans_job`."""
+        """The ranks of this replica, which may communicate in every step. Empty unless `group_spans_job`."""
         return next((ranks for ranks in self._replicas if dist.get_rank() in ranks), [])
 
     @property
@@ -155,11 +173,12 @@ class Layout:
 
     @property
     def has_followers(self) -> bool:
+        """Whether the replica has several processes, of which only the leader is a worker."""
         return self.replica.size > 1 and not self.job_per_shard
 
     @property
     def shards(self) -> int:
-        """The number of parts in which workers hold the model."""
+        """The number of parts in which workers hold the model: the replica's size with a job per shard, or else 1."""
         return self.replica.size if self.job_per_shard else 1
 
     @property
@@ -168,7 +187,10 @@ class Layout:
         return 0 if self.is_follower else self.replica.position
 
     def run_on_all_replicas(self, action: Callable[[], None], topic: str, context: str) -> None:
-        """Call `action` in every process. If it fails in one, the others raise CheckpointError, with `context`."""
+        """Call `action` in every process of the job. If it fails in one, the others raise `CheckpointError`.
+
+        `topic` names the collective, and `context` is added to the error's message.
+        """
         workers = SingleProcessGroup() if self.store is None else self.store.group
         # An error spreads from a follower to its leader, to the other leaders, and to their followers.
         within_replica = partial(self.replica.run_on_all_ranks, action)
@@ -177,10 +199,12 @@ class Layout:
     def narrow_new_wrappers(self, parameters: Parameters, ddp_wrappers: wrappers.Wrappers) -> bool:
         """Narrow each DDP that has wrapped the model since the last call, and return whether there is one.
 
-        Raises as the constructor.
+        The result is always False unless the job narrows wrappers. Raises `ConfigError` if a wrapper cannot be
+        narrowed, or a narrowed one has got a communication hook.
         """
         for ddp in self._narrowed_wrappers:
             wrappers.check_hooks(ddp)
+
         if not self._replicas:
             return False
         ddps = ddp_wrappers.of(parameters, self._seen_wrappers)
@@ -188,9 +212,13 @@ class Layout:
         return bool(ddps)
 
     def close(self) -> None:
-        """Leave a separate job, which no later binding can use, and stop watching for SIGTERM."""
+        """Stop watching for SIGTERM, and close the store if it is a separate job's, which no later binding can use.
+
+        If that job has trained, its checkpoint paths are recorded so that no later run resumes from them.
+        """
         if self.sigterm is not None:
             self.sigterm.close()
+
         BESIDE_SEPARATE_JOBS.clear()
         if self.store in _SEPARATE_STORES:
             _SEPARATE_STORES.remove(self.store)
@@ -199,11 +227,17 @@ class Layout:
             self.store.close()
 
     def _join_as_worker(self, kvstore: Store) -> None:
+        """Open the store if necessary, and make this process a replica of its own, with the store's rank and size."""
         self.store = self.store or open_store(kvstore)
         self.rank = self.index = self.store.rank
         self.processes = self.count = self.store.num_workers
 
     def _join_existing(self, kvstore: Store, ddps: list[Any], shards: list[int]) -> None:
+        """Join a job whose workers are already determined: as one worker for the process group, or as one per process.
+
+        The group is one worker if a DDP spans it, all processes create `LocalSteps`, and the launcher has given them
+        the same worker name. Raises `ConfigError` for a sharded model, whose processes cannot each be a worker.
+        """
         rank = self.rank
         size = self.processes
         if len(shards) > 1:
@@ -212,15 +246,19 @@ class Layout:
                 "Launch all processes with torchrun, pass no store, and do not call kvstore.create before; or "
                 f"{USE_LAUNCH}"
             )
+
         rendezvous = Rendezvous("LocalSteps", [node_name(), worker_name()])
-        if rank == 0:  # it is a worker in any case, and the job should not wait for it
+        if rank == 0:  # It is a worker in any case, and the job should not wait for it.
             self.store = open_store(kvstore)
+
         spanning = [ddp for ddp in ddps if len(wrappers.ranks_of(ddp)) == size]
         if spanning and not _all_arrived(rendezvous, size):
             log.warning("not all processes of this DDP model created LocalSteps, so the script must update the others")
             self._seen_wrappers.update(ddps)
             self._join_as_worker(kvstore)
             return
+
+        # Unless the launcher has started all processes as one worker, each is a worker of its own.
         names = {name for _, name in rendezvous.values(range(size), 0)} if spanning else {None}
         if len(names) > 1 or None in names:
             self._join_as_worker(kvstore)
@@ -232,26 +270,42 @@ class Layout:
         self._join_nested(kvstore, spanning[0].process_group)
 
     def _join_nested(self, kvstore: Store, device_group: Any) -> None:
-        """Make the process group one replica, with its first process as the worker."""
+        """Make the whole process group one replica, whose first process opens the store as its worker.
+
+        Every process then derives its rank from that worker's. Raises `ParameterError` if `replica_size` differs from
+        the group's size.
+        """
         rank = self.rank
         size = self.processes
         if self._replica_size not in (None, size):
             raise refused("replica_size", self._replica_size, f"None: these {size} processes are one worker of the job")
-        self.nested, self.replica = True, Replica([range(size)], device_group)
+
+        self.nested = True
+        self.replica = Replica([range(size)], device_group)
         self.replica.run_on_all_ranks(partial(self._open_in_leader, kvstore))
         place = None if self.store is None else (self.store.rank, self.store.num_workers)
         self.index, self.count = self.replica.leader_value(place)
-        self.rank, self.processes = self.index * size + rank, self.count * size
+        self.rank = self.index * size + rank
+        self.processes = self.count * size
 
     def _open_in_leader(self, kvstore: Store) -> None:
+        """Open the store if this process is the leader and has none yet."""
         if self.replica.position == 0 and self.store is None:
             self.store = open_store(kvstore)
 
     def _start(self, name: str, ddps: list[Any], shards: list[int]) -> None:
+        """Divide the process group into replicas, and start a job for them, because no launcher has created one.
+
+        Replicas follow the model's DDP subgroups or meshes, or else the machines or `replica_size`. Their leaders form
+        a separate job, or with a sharded model each position in the mesh does. If replicas are single processes, or the
+        checkpoint requires it, every process joins the store `name` as a worker instead.
+        """
         rank = self.rank
         size = self.processes
         config = read_config(os.environ, ())
         wrappers.check_has_replicas(shards)
+
+        # Each process publishes its machine, and the ranks with which it shares the model.
         widest = max(ddps, key=lambda ddp: len(wrappers.ranks_of(ddp)), default=None)
         own = shards or ([rank] if widest is None else wrappers.ranks_of(widest))
         path = config.resume or config.snapshot_dir
@@ -259,12 +313,14 @@ class Layout:
         per_process = bool(rank == 0 and path and 1 < len(own) < size and saved_by_more(path, size - 1))
         rendezvous = Rendezvous("LocalSteps", [node_name(), own, per_process])
         nodes, groups, per_process_by_rank = zip(*rendezvous.values(range(size), start_timeout(config)), strict=True)
+
         if len(own) == size:
             replicas = split(nodes, self._replica_size)
         else:
             replicas = [list(ranks) for ranks in sorted(set(map(tuple, groups)))]
             if self._replica_size not in (None, len(own)):
                 raise refused("replica_size", self._replica_size, f"None: the model's group has {len(own)} processes")
+
         self.job_per_shard = len(shards) > 1
         if self.job_per_shard:
             _check_sharded(replicas, config)
@@ -272,6 +328,7 @@ class Layout:
             self._replicas = split(nodes, self._replica_size)
             self._join_as_worker(name)
             return
+
         self._replicas = replicas
         self._narrow(ddps)
         self.replica = Replica(replicas, None if widest is None else widest.process_group)
@@ -282,16 +339,23 @@ class Layout:
         BESIDE_SEPARATE_JOBS.update(snapshot_dir="", resume="", dashboard="off", root_port=next_port)
 
     def _start_separate_job(self, name: str, config: Config) -> None:
+        """Create the store of a new job for the processes at this position in all replicas.
+
+        A follower creates none. Raises `ConfigError` if an earlier run of this process has used the same checkpoint
+        directory.
+        """
         position = self.replica.position
         introduction = introduce()
         if position and not self.job_per_shard:
             return
+
         self._checkpoint_paths = {config.snapshot_dir, config.resume} - {""}
         if used := self._checkpoint_paths & _USED_CHECKPOINTS:
             raise ConfigError(
                 f"a second training run would resume from the first one's checkpoint in {min(used)}: start each run "
                 f"with a KVSTORE_CHECKPOINT_DIR of its own, or {USE_LAUNCH}"
             )
+
         settings = {"root_port": config.root_port and config.root_port + position}
         adapter = ProcessGroup(introduction, [ranks[position] for ranks in self._replicas], start_timeout(config))
         with separate_job(adapter, settings | ({"dashboard": "off"} if position else {})) as job:
@@ -299,11 +363,17 @@ class Layout:
         _SEPARATE_STORES.append(self.store)
 
     def _narrow(self, ddps: list[Any]) -> None:
+        """Restrict the all-reduce of each new wrapper in `ddps` that spans all processes to this process's replica.
+
+        The subgroups are created on first use. If several workers still share a DDP model, the store is told to expect
+        identical pushes, and rank 0 warns.
+        """
         new = [ddp for ddp in ddps if ddp not in self._seen_wrappers]
         size = sum(map(len, self._replicas))
         spanning = [ddp for ddp in new if len(wrappers.ranks_of(ddp)) == size]
         for ddp in spanning:
             wrappers.check_narrowable(ddp)
+
         for ddp in spanning:
             if self._narrow_group is None:
                 backend = None if ddp.process_group == dist.group.WORLD else dist.get_backend(ddp.process_group)
@@ -312,6 +382,7 @@ class Layout:
             narrow(ddp, self._narrow_group)
             self._narrowed_wrappers.add(ddp)
         self._seen_wrappers.update(new)
+
         shared_by = max((len(wrappers.ranks_of(ddp)) for ddp in new), default=1)
         if not isinstance(self.store, DistStore) or shared_by <= self.replica.size:
             return
@@ -324,6 +395,7 @@ class Layout:
             )
 
     def _log_narrowing(self, size: int) -> None:
+        """Tell the user, on rank 0, that DDP over `size` processes has been narrowed to replicas."""
         if dist.get_rank() == 0:
             sizes = " or ".join(map(str, sorted(set(map(len, self._replicas)))))
             now = "each process trains on its own" if sizes == "1" else f"it all-reduces within replicas of {sizes}"
@@ -331,7 +403,11 @@ class Layout:
 
 
 def _job_exists(kvstore: Store, processes: int) -> bool:
-    """Whether the job's workers are given, and not for this process group to choose."""
+    """Return whether the job's workers are already determined, and so not for this process group to choose.
+
+    They are if `kvstore` is not the name of a synchronous distributed store, a job is configured or joined, or the
+    launcher has more workers than `processes`.
+    """
     if not isinstance(kvstore, str) or not store_name(kvstore).endswith("_sync"):
         return True
     if os.environ.get(ENVIRONMENT["root_uri"]) or joined(kvstore):
@@ -341,17 +417,25 @@ def _job_exists(kvstore: Store, processes: int) -> bool:
 
 
 def _is_one_worker(size: int) -> bool:
-    """Whether the launcher has started all processes of the process group as one worker. All of them call it."""
+    """Return whether the launcher has started all `size` processes of the process group as one worker.
+
+    All of them must call this.
+    """
     names = set(Rendezvous("LocalSteps", worker_name()).values(range(size), _join_timeout()))
     return len(names) == 1 and None not in names
 
 
 def _join_timeout() -> float:
+    """Return the seconds for which a process waits for others to start, according to the environment."""
     return start_timeout(read_config(os.environ, ()))
 
 
 def _all_arrived(rendezvous: Rendezvous, size: int) -> bool:
-    """Whether every process creates LocalSteps. A script may do so in one process per machine, and broadcast itself."""
+    """Wait up to the join timeout, and return whether all `size` processes have created `LocalSteps`.
+
+    A script may create it in only one process per machine, and broadcast the weights itself. The first verdict is
+    stored for all processes. One that arrives after the others have given up raises `ConfigError`.
+    """
     arrived = not rendezvous.missing([str(rank) for rank in range(size)], _join_timeout())
     if arrived and rendezvous.store.compare_set("came", "", "all") != b"all":
         raise ConfigError(
@@ -361,6 +445,7 @@ def _all_arrived(rendezvous: Rendezvous, size: int) -> bool:
 
 
 def _check_sharded(replicas: list[list[int]], config: Config) -> None:
+    """Raise `ConfigError` if a job per shard has replicas of different sizes, or has periodic checkpoints."""
     if len(set(map(len, replicas))) > 1:
         sizes = [len(ranks) for ranks in replicas]
         raise ConfigError(

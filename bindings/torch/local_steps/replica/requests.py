@@ -19,19 +19,25 @@ _TOPIC = "a call of LocalSteps"
 
 
 class _Request(msgspec.Struct):
+    """The name and arguments of a function that the leader asks all processes to run."""
+
     name: str
     arguments: list[Any]
 
 
 class _Message(msgspec.Struct):
-    """It has either a request, from the leader, or a process's outcome."""
+    """One process's contribution to the all-gather: either a request from the leader, or its outcome of the call."""
 
     request: _Request | None = None
     outcome: Any = None
 
 
 class Requests:
-    """`are_served`: whether the followers are waiting for this process's call, so that it may use `run`."""
+    """A table of named functions that the leader can run in all processes of its replica during a call.
+
+    Attributes:
+        are_served: Whether the followers are waiting for this process's call, so that it may use `run`.
+    """
 
     def __init__(self, replica: Replica) -> None:
         self.are_served = False
@@ -39,7 +45,10 @@ class Requests:
         self._functions: dict[str, Callable[..., Any]] = {}
 
     def add(self, name: str, function: Callable[..., Any]) -> None:
-        """Every process adds its own function under the same name. Arguments and results must fit JSON."""
+        """Register `function` under `name`. Every process must add its own function under the same name.
+
+        Arguments and results must be serializable as JSON.
+        """
         self._functions[name] = function
 
     def remove(self, name: str) -> None:
@@ -50,7 +59,7 @@ class Requests:
 
     @contextmanager
     def during_call(self) -> Iterator[None]:
-        """Enclose a call of the worker. `exchange_outcomes` has to follow, also after an error."""
+        """Set `are_served` while a call of the worker runs. `exchange_outcomes` must follow, also after an error."""
         self.are_served = True
         try:
             yield
@@ -58,21 +67,29 @@ class Requests:
             self.are_served = False
 
     def run(self, name: str, *arguments: Any) -> list[Any]:
-        """In the leader: return the function's results in all processes, by position. Raises if it fails in one."""
+        """Run the function `name` in all processes, and return their results by position. Only the leader calls this.
+
+        It raises if the function fails in any process.
+        """
         assert self.are_served, "no follower would answer"
         request = _Request(name, list(arguments))
         self._replica.all_gather(_Message(request=request), _TOPIC)
         return self._execute(request)
 
     def exchange_outcomes(self, own: Any) -> list[Any]:
-        """Return every process's outcome of a call, as JSON data. Until the leader has one, answer its requests."""
+        """Gather and return every process's outcome of a call, as JSON data.
+
+        Until the leader sends its outcome, a follower runs the leader's requests here.
+        """
         while True:
             messages: list[_Message] = list(self._replica.all_gather(_Message(outcome=own), _TOPIC, _Message).values())
             request = messages[0].request
             if request is None:
                 return [message.outcome for message in messages]
-            with suppress(Exception):  # the leader gets the error too, and decides whether its call fails
+
+            with suppress(Exception):  # The leader gets the error too, and decides whether its call fails.
                 self._execute(request)
 
     def _execute(self, request: _Request) -> list[Any]:
+        """Run the request's function in this process, and return the results of all processes, which all call this."""
         return self._replica.run_on_all_ranks(partial(self._functions[request.name], *request.arguments))

@@ -1,4 +1,4 @@
-"""The settings that hold where each shard of a model has a job of its own."""
+"""Restricts the settings of a model that has a separate job for each of its shards."""
 
 from __future__ import annotations
 
@@ -13,7 +13,11 @@ SHARDS_REASON = f"for a sharded model under torchrun alone, whose shards must ta
 
 
 def settings_for_shards(settings: Settings) -> Settings:
-    """Return the settings with a fixed delay. Raises ParameterError if others depend on timing."""
+    """Return `settings` for a job per shard, with `delay="auto"` replaced by the longest fixed delay.
+
+    Raises `ParameterError` for `balance`, `round_deadline`, `sync_every="auto"` and scaling by diversity, since all
+    shards must take the same steps.
+    """
     if settings.balance:
         raise refused("balance", settings.balance, f"False {SHARDS_REASON}")
     if settings.round_deadline is not None:
@@ -23,4 +27,5 @@ def settings_for_shards(settings: Settings) -> Settings:
         raise refused("sync_every", settings.sync_every, f"a number of steps {SHARDS_REASON}")
     if settings.follows_diversity:
         raise refused("auto_scale", settings.auto_scale, f"True or False, without divide_accumulation, {SHARDS_REASON}")
+
     return replace(settings, delay=longest_delay(settings.sync_every)) if settings.delay == "auto" else settings

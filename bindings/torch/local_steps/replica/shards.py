@@ -14,7 +14,11 @@ from torch import Tensor
 
 
 def all_gather(items: Iterable[tuple[str, Tensor, Tensor]]) -> Iterator[tuple[str, Tensor]]:
-    """Take triples of a name, a tensor, and this process's part of it on any device. Yield the whole tensors."""
+    """Gather sharded tensors in buckets, and yield each name with the whole tensor.
+
+    Each item is a name, a tensor, and this process's part of that tensor on any device. For a tensor that is not
+    sharded, the part itself is yielded.
+    """
     by_sharding = (((name, tensor, part), _row_sharding(tensor), _whole_bytes(tensor)) for name, tensor, part in items)
     for bucket in buckets(by_sharding):
         names, tensors, parts = zip(*bucket, strict=True)
@@ -23,7 +27,10 @@ def all_gather(items: Iterable[tuple[str, Tensor, Tensor]]) -> Iterator[tuple[st
 
 
 def scatter(pairs: Iterable[tuple[Any, Tensor | None]], replica: Replica) -> None:
-    """Set each DTensor to the leader's whole tensor. Followers pass None for that."""
+    """Set each DTensor's local shard from the leader's whole tensor, in buckets.
+
+    `pairs` has the DTensor and the whole tensor, for which followers pass None.
+    """
     from torch.distributed.tensor import DTensor, Replicate
 
     for bucket in buckets(((tensor, whole), tensor.dtype, _whole_bytes(tensor)) for tensor, whole in pairs):
@@ -31,6 +38,8 @@ def scatter(pairs: Iterable[tuple[Any, Tensor | None]], replica: Replica) -> Non
         on_device = [torch.empty(one.shape, dtype=one.dtype, device=one.device_mesh.device_type) for one in tensors]
         copy_all((target, whole.detach()) for target, whole in zip(on_device, wholes, strict=True) if whole is not None)
         replica.broadcast(on_device)
+
+        # Every process now has the whole tensors, and cuts out its own shards.
         shards = []
         for tensor, whole in zip(tensors, on_device, strict=True):
             mesh = tensor.device_mesh
@@ -44,7 +53,10 @@ def _whole_bytes(tensor: Tensor) -> int:
 
 
 def _row_sharding(tensor: Any) -> Hashable:
-    """Return its kind for `buckets`; None unless one dimension of the mesh divides its rows, as FSDP2's default is."""
+    """Return the key by which `buckets` groups a DTensor that is sharded by rows: its mesh, placements and dtype.
+
+    The result is None unless exactly one mesh dimension divides the tensor's rows, as by FSDP2's default.
+    """
     if not is_sharded(tensor) or not tensor.numel():
         return None
     from torch.distributed.tensor import Shard
@@ -56,6 +68,7 @@ def _row_sharding(tensor: Any) -> Hashable:
 
 
 def _gather_one(tensor: Any, part: Tensor) -> Tensor:
+    """Return the whole tensor from every process's `part` of the DTensor `tensor`, or `part` if it is not sharded."""
     if not is_sharded(tensor):
         return part
     from torch.distributed.tensor import DTensor
@@ -67,15 +80,21 @@ def _gather_one(tensor: Any, part: Tensor) -> Tensor:
 
 
 def _gather_rows(tensors: Sequence[Any], parts: Sequence[Tensor]) -> list[Tensor]:
-    """Each part is padded to the size of the first process's. Only the last parts of a tensor are smaller."""
+    """Gather several DTensors that are sharded by rows in one collective, and return the whole tensors.
+
+    Each of this process's `parts` is padded to the size of the first process's part. Only the last parts of a tensor
+    are smaller.
+    """
     from torch.distributed.tensor import DTensor
 
     mesh = tensors[0].device_mesh
     placements = tensors[0].placements
     count = next(mesh.size(dim) for dim, placement in enumerate(placements) if placement.is_shard())
     sizes = [math.ceil(tensor.shape[0] / count) * math.prod(tensor.shape[1:]) for tensor in tensors]
+
     own = torch.zeros(sum(sizes), dtype=tensors[0].dtype, device=mesh.device_type)
     copy_all((slot[: part.numel()].view(part.shape), part) for slot, part in zip(own.split(sizes), parts, strict=True))
+
     by_process = DTensor.from_local(own, mesh, placements, run_check=False).full_tensor().view(count, -1)
     padded = zip(by_process.split(sizes, dim=1), tensors, strict=True)
     return [slots.reshape(-1)[: tensor.numel()].view(tensor.shape) for slots, tensor in padded]

@@ -1,4 +1,4 @@
-"""The DDP wrappers and the FSDP2 sharding of a model, and whether DDP's all-reduce can be narrowed to one replica."""
+"""Finds the DDP wrappers and FSDP2 sharding of a model, and checks that DDP can be narrowed to one replica."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ class Wrappers:
     """
 
     def __init__(self, given: nn.Module | Iterable[nn.Module] | None, parameters: Parameters) -> None:
-        """Raises ParameterError if one is not a DDP wrapper of these parameters."""
+        """Add the `given` wrappers. Raises `ParameterError` if one is not a DDP wrapper of these parameters."""
         self._are_given = given is not None
         self._given: WeakKeyDictionary[Any, None] = WeakKeyDictionary()
-        """An ordered set: all processes must handle the wrappers in the same order."""
+        """The known wrappers as an ordered set, since all processes must handle them in the same order."""
         if given is None:
             return
         if isinstance(given, nn.Module) or not isinstance(given, Iterable):
@@ -40,8 +40,11 @@ class Wrappers:
             self.add(wrapper, parameters)
 
     def add(self, wrapper: nn.Module, parameters: Parameters) -> None:
-        """Raises as the constructor."""
-        found = contained_in(wrapper)  # `torch.compile` may be around it
+        """Record the DDP wrappers that `wrapper` is or contains, and turn off the search for other wrappers.
+
+        Raises `ParameterError` if there is none, or none has any of the trained parameters.
+        """
+        found = contained_in(wrapper)  # `torch.compile` may be around it.
         if not found:
             allowed = "a DistributedDataParallel, a sequence of them, or () if there is none"
             raise refused("ddp", type(wrapper).__name__, allowed)
@@ -51,13 +54,18 @@ class Wrappers:
         self._are_given = True
 
     def of(self, parameters: Parameters, known: Container[Any] = ()) -> list[Any]:
-        """Return the wrappers that all-reduce some of these parameters, except the `known` ones."""
+        """Return the live DDP wrappers that all-reduce some of these parameters, except the `known` ones.
+
+        If the script has given none, all wrappers in the process are searched. Without a process group, the list is
+        empty.
+        """
         if not (dist.is_available() and dist.is_initialized()):
             return []
         for ddp in contained_in(parameters.source):
             self._given[ddp] = None
 
         def is_wanted(ddp: Any) -> bool:
+            """Return whether `ddp` is not yet known, still has its process group, and has trained parameters."""
             return ddp not in known and bool(ranks_of(ddp)) and _reduces_some(ddp, parameters)
 
         if self._are_given:
@@ -73,11 +81,12 @@ def contained_in(model: object) -> list[Any]:
 
 
 def _reduces_some(ddp: Any, parameters: Parameters) -> bool:
+    """Return whether the wrapper contains any of the trained parameters."""
     return any(id(tensor) in parameters.names for tensor in ddp.parameters())
 
 
 def ranks_of(ddp: Any) -> list[int]:
-    """Return the ranks of a wrapper's process group; none if the group has been destroyed."""
+    """Return the sorted ranks of a wrapper's process group, or an empty list if the group has been destroyed."""
     try:
         return sorted(dist.get_process_group_ranks(ddp.process_group))
     except (KeyError, ValueError):
@@ -91,7 +100,10 @@ def check_hooks(ddp: Any) -> None:
 
 
 def check_narrowable(ddp: Any) -> None:
-    """Raise ConfigError if `narrow` would leave some collective over all processes in every step."""
+    """Raise `ConfigError` if `ddp` has a communication hook, or a SyncBatchNorm layer over all processes.
+
+    `narrow` would leave their collectives in every step.
+    """
     if hook := comm_hook_name(ddp):
         _refuse_hook(hook)
     for name, layer in ddp.module.named_modules():
@@ -103,6 +115,7 @@ def check_narrowable(ddp: Any) -> None:
 
 
 def _refuse_hook(name: str) -> None:
+    """Raise the `ConfigError` that the communication hook `name` would all-reduce between machines."""
     raise ConfigError(
         f"this DDP model spans all processes and has the communication hook {name}, which would all-reduce between "
         "machines in every step. Remove the hook, since LocalSteps compresses its own traffic, or give both DDP and "
@@ -111,9 +124,9 @@ def _refuse_hook(name: str) -> None:
 
 
 def sharding_ranks(parameters: Parameters) -> list[int]:
-    """Return the ranks over which these parameters are sharded; none if they are ordinary tensors.
+    """Return the sorted ranks over which the trained parameters are sharded, or an empty list if they are not.
 
-    Raises ConfigError: FSDP1 manages them.
+    Raises `ConfigError` if FSDP1 manages them.
     """
     ranks: set[int] = set()
     independent = independent_shards(parameters.source)
@@ -126,13 +139,13 @@ def sharding_ranks(parameters: Parameters) -> list[int]:
 
 
 def is_split(parameters: Parameters) -> bool:
-    """Whether some of the model's tensors, trained or frozen, are spread over several processes."""
+    """Return whether any of the model's tensors, trained or frozen, is sharded over several processes."""
     tensors = parameters.tensors | parameters.frozen
     return any(is_sharded(tensor) and tensor.device_mesh.size() > 1 for tensor in tensors.values())
 
 
 def check_has_replicas(shards: list[int]) -> None:
-    """Raise ConfigError if the result of `sharding_ranks` is all of a process group that spans the job."""
+    """Raise `ConfigError` if the ranks `shards` are the whole process group, which leaves only one replica."""
     if len(shards) > 1 and len(shards) == dist.get_world_size():
         raise ConfigError(
             f"this model is sharded on a mesh of all {len(shards)} processes (FSDP2 or HSDP), which communicate in "
@@ -154,7 +167,7 @@ def check_sharded_over_all(parameters: Parameters) -> None:
 
 
 def reshard(model: object) -> None:
-    """Make an FSDP2 model show its sharded parameters: after a forward pass it may show gathered copies."""
+    """Reshard all FSDP2 modules of `model`, which may still hold gathered parameters after a forward pass."""
     kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", None)
     if kind is not None and isinstance(model, nn.Module):
         for module in model.modules():

@@ -20,7 +20,10 @@ from torch import nn
 
 
 class FinalState:
-    """Leaves out the frozen parameters that no worker has changed, so that a base model is not copied to the host."""
+    """Makes the workers' models equal at the end of training, and exchanges their final notes.
+
+    It leaves out the frozen parameters that no worker has changed, so that a base model is not copied to the host.
+    """
 
     def __init__(
         self, store: KVStore, parameters: Parameters, modified: ModifiedFrozen, round_deadline: float | None
@@ -31,19 +34,24 @@ class FinalState:
         self._parameters = parameters
         self._modified = modified
         self.note: Any = None
-        """A value that fits JSON, which `equalize` sends to all workers."""
+        """A value, serializable as JSON, that `equalize` sends to all workers."""
         self.notes: dict[int, Any] = {}
-        """Those of the last `equalize`, by rank. All workers have the weights of the first."""
+        """The notes of the last `equalize`, by rank. All workers have the weights of the first of those ranks."""
 
     def equalize(self, is_stale: bool, in_job_dtypes: Mapping[str, NDArray]) -> list[str]:
-        """Return the names of the frozen parameters and buffers that may have been overwritten. All workers call it.
+        """Give all workers the same trained parameters, buffers and modified frozen parameters. All must call this.
 
-        `is_stale`: this worker's untrained state is not the job's; see `Handover`.
-        `in_job_dtypes`: they stand in for trained parameters of other dtypes, so that rounding is no difference.
+        Args:
+            is_stale: Whether this worker's untrained state is not the job's; see `Handover`.
+            in_job_dtypes: Copies that replace trained parameters of other dtypes, so that rounding is not a difference.
+
+        Returns:
+            The names of the frozen parameters and buffers that may have been overwritten.
         """
         frozen = self._parameters.frozen
         buffers = shared_buffers(self._parameters)
         changed: list[str] = []
+
         if self._store.num_workers > 1:
             changed = self._changed_on_any_worker()
             untrained = {**buffers, **{name: frozen[name] for name in changed}}
@@ -53,11 +61,15 @@ class FinalState:
             differed = equalize_workers(self._store, tensors, "the final model", untrained, stale, any_precision=True)
             for name in stand_ins.keys() & differed:
                 as_stored(self._parameters.tensors[name]).copy_(stand_ins[name].detach())
+
         return [*changed, *(name for name in buffers if name in frozen)]
 
     def _changed_on_any_worker(self) -> list[str]:
+        """Return the names of the frozen parameters that any worker has modified, and gather the workers' `notes`."""
         own = self._modified.find(exact=True)
-        # The first collective after the last round. The later ones do not wait for a worker that misses its deadline.
+
+        # This is the first collective after the last round. Later ones do not wait for a worker that misses its
+        # deadline.
         group = self._store.group_at_round(self._deadline)
         by_rank = group.all_gather((own, self.note), "the end of training", tuple[set[str], Any])
         self.notes = {rank: note for rank, (_, note) in by_rank.items()}

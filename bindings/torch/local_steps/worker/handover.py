@@ -24,12 +24,16 @@ log = logging.getLogger("kvstore")
 
 
 class Handover:
-    """`is_stale`: whether this worker's untrained state is not the job's. The owner sets it, and a fetch clears it."""
+    """Requests the job's untrained state while this worker's is stale, and serves other workers' requests.
+
+    Attributes:
+        is_stale: Whether this worker's untrained state is not the job's. The owner sets it, and a fetch clears it.
+    """
 
     def __init__(
         self, store: KVStore, facts: RoundFacts, frozen: FrozenState, modules: Callable[[], Mapping[int, Any]]
     ) -> None:
-        """`modules` returns the registered modules that no optimizer trains, by their number."""
+        """Start with state that is not stale. `modules` returns the registered, untrained modules by their number."""
         self.is_stale = False
         self._store = store
         self._facts = facts
@@ -40,20 +44,25 @@ class Handover:
 
     @property
     def has_state(self) -> bool:
-        """Whether the script has anything that may need a handover."""
+        """Whether the model has frozen parameters, or the script has registered untrained modules."""
         tensors = self._frozen.modified.frozen.values()
         return any(isinstance(tensor, nn.Parameter) for tensor in tensors) or bool(self._modules())
 
     def before_round(self) -> None:
+        """Put a new random request id into the round's facts if this worker's state is stale, and otherwise 0."""
         request = 0
         if self.is_stale and self.has_state:
-            # Unique, since a joiner's first table may have a request of the worker that had its rank before.
+            # The id is unique, since a joiner's first table may have a request of the worker that had its rank before.
             request = secrets.choice(range(1, 2**62))
             self._own_requests.add(request)
         self._facts.set(Fact.STATE_REQUEST, request)
 
     def after_round(self) -> bool:
-        """Serve the requests of the last completed round, once. Return whether this worker has received state."""
+        """Handle the last completed round's requests once, and return whether this worker has received state.
+
+        The lowest rank without a request posts its state, and the requesters fetch and load it. If all workers are
+        stale, the lowest rank's state becomes the job's.
+        """
         store = self._store
         received = self._facts.received(Fact.STATE_REQUEST)
         requests = {rank: value for rank, value in received.items() if value}
@@ -61,18 +70,19 @@ class Handover:
         self._last_requests = requests
         if not (requests and is_new):
             return False
+
         is_requester = self.is_stale and requests.get(store.rank) in self._own_requests
         sender = min(received.keys() - requests.keys(), default=None)
         if sender is None:
             if is_requester and store.rank == min(requests) and requests.keys() >= set(store.workers):
-                self.is_stale = False  # no worker has better state, so this one's is the job's from now on
+                self.is_stale = False  # No worker has better state, so this one's is the job's from now on.
             return False
 
         group = cast(StoreGroup, store.group_at_round())
         parcel = f"the untrained state for request {requests[min(requests)]}"
         if store.rank == sender and not self.is_stale:
             group.post(parcel, self._serialize)
-        elif store.rank == sender:  # it has become faulty in this very round
+        elif store.rank == sender:  # It has become faulty in this very round.
             group.post(parcel, lambda: serialize(None))
         elif is_requester:
             data = group.fetch(parcel, lambda: sender in store.workers)
@@ -80,14 +90,20 @@ class Handover:
         return False
 
     def _serialize(self) -> NDArray:
+        """Return the modified frozen parameters and the untrained modules, serialized as one byte array."""
         modules = {number: from_numpy(serialize(module)) for number, module in self._modules().items()}
         return serialize({"frozen": self._frozen.state_dict(), "modules": modules})
 
     def _load(self, state: Mapping[str, Any] | None, sender: int) -> bool:
+        """Load the `state` from `sender`, clear `is_stale`, and return whether it held anything.
+
+        Frozen tensors with NaN are skipped. For None, this warns and returns False, and the worker stays stale.
+        """
         if state is None:
             text = "worker %d did not get the frozen parameters from worker %d, and asks again with the next round"
             log.warning(text, self._store.rank, sender)
             return False
+
         if frozen := state["frozen"]:
             tensors = [(name, value) for name, value in frozen["tensors"] if not value.isnan().any()]
             self._frozen.load_state_dict(frozen | {"tensors": tensors})
@@ -95,6 +111,7 @@ class Handover:
             if number in state["modules"]:
                 source = f"the {type(module).__name__} of worker {sender}"
                 deserialize_into(module, state["modules"][number].numpy(), source)
+
         self.is_stale = False
         self._own_requests.clear()
         return bool(state["frozen"] or state["modules"])

@@ -1,4 +1,4 @@
-"""Resets what a fault has corrupted besides the weights, in a process whose replica was left out of a round."""
+"""Resets the optimizer state and buffers that a fault may have corrupted, after a replica was left out of a round."""
 
 from __future__ import annotations
 
@@ -13,29 +13,35 @@ from kvstore.bindings.torch.model.parameters import Parameters, as_stored, has_e
 log = logging.getLogger("kvstore")
 
 RECOVERY = "The state of its inner optimizer is reset"
+"""The end of the warning about a worker that was left out."""
 RECOVER_SHARDS = "recover"
 """The request by which the leader of a sharded model has `recover` called in every process."""
 
 
 def recover(parameters: Parameters, optimizers: InnerOptimizers) -> None:
-    """Give the optimizers fresh state and repair the buffers.
+    """Reset the optimizers' state for the model and repair its buffers, in every process if the model is gathered.
 
-    Finite state goes too: after a huge gradient, momentum would repeat the fault, and Adam would stall.
+    Finite state is reset too: after a huge gradient, momentum would repeat the fault, and Adam would stall. An excluded
+    parameter that is not finite cannot be repaired, and is logged as an error.
     """
     if isinstance(parameters, GatheredParameters):
         parameters.requests.run(RECOVER_SHARDS)
         return
+
     for optimizer, parameter in optimizers.with_state(parameters):
         _reset_state(optimizer, parameter)
     if isinstance(parameters.source, torch.nn.Module):
         for module in parameters.source.modules():
             _repair_buffers(module)
+
     if names := [name for name, tensor in parameters.excluded.items() if not _is_finite(tensor)]:
         log.error("the excluded parameter %r is NaN or infinite, and no other worker has a copy: restore it", names[0])
 
 
 def _reset_state(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> None:
-    if isinstance(optimizer, torch.optim.Adagrad):  # creates its state in the constructor, the others in `step`
+    """Reset the optimizer's state of one parameter: in place for Adagrad and paged state, or else by deleting it."""
+    # Adagrad creates its state in the constructor, and other optimizers create theirs in `step`.
+    if isinstance(optimizer, torch.optim.Adagrad):
         optimizer.state[parameter]["sum"].fill_(optimizer.defaults["initial_accumulator_value"])
     elif has_paged(optimizer.state[parameter]):
         reset_paged(optimizer.state[parameter])
@@ -44,11 +50,16 @@ def _reset_state(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> N
 
 
 def _repair_buffers(module: torch.nn.Module) -> None:
-    """Only running statistics have known initial values. Those of a layer in eval mode may be pretrained."""
+    """Reset a module's running statistics, or else replace NaN with 0 in its own buffers, with a warning.
+
+    Only running statistics have known initial values. Those of a layer in eval mode may be pretrained, so they are kept
+    if they are finite.
+    """
     if hasattr(module, "reset_running_stats"):
         if module.training or not all(map(_is_finite, module.buffers(recurse=False))):
             module.reset_running_stats()
         return
+
     for name, buffer in module.named_buffers(recurse=False):
         # Infinity is regular in masks and observers.
         if has_elements(buffer) and buffer.is_floating_point() and as_stored(buffer).isnan().any():
