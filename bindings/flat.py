@@ -62,6 +62,8 @@ def reported(failed: Any) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
+        """Wrap `function`, so that an exception is recorded for `last_error` and `failed` is returned."""
+
         @functools.wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
             try:

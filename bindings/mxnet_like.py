@@ -1,11 +1,13 @@
 """A drop-in module for scripts that use MXNet's KVStore: `import kvstore.bindings.mxnet_like as mx`.
 
-    mx.kv.create         a store with MXNet's arguments and semantics
-    mx.nd                `array`, `zeros`, `ones`, `full`, `empty`, `waitall`: NumPy arrays of float32 with `asnumpy()`
-    mx.nd.sparse         `zeros` and `row_sparse_array`: row-sparse arrays, which `tostype` makes too
-    mx.optimizer         `create("sgd", ...)`, `SGD(...)`, `Adam(...)`, ...: optimizers for `set_optimizer`
-    mx.lr_scheduler      `FactorScheduler(...)` and the other three, for `lr_scheduler=` of an optimizer
-    mx.cpu               device names, all of which refer to host memory
+- `mx.kv.create` returns a store with MXNet's arguments and semantics.
+- `mx.nd` has `array`, `zeros`, `ones`, `full`, `empty` and `waitall`. Its arrays are NumPy arrays with `asnumpy()`, by
+  default of float32.
+- `mx.nd.sparse` has `zeros` and `row_sparse_array`, for row-sparse arrays. `tostype` makes those too.
+- `mx.optimizer` has `create("sgd", ...)`, `SGD(...)`, `Adam(...)` and so on, for `set_optimizer`.
+- `mx.lr_scheduler` has `FactorScheduler`, `MultiFactorScheduler`, `PolyScheduler` and `CosineScheduler`, for the
+  argument `lr_scheduler` of an optimizer.
+- `mx.cpu` returns device names, all of which refer to host memory.
 
 It has no operators, no `gluon` and no `Module`. docs/how_to/mxnet.md compares the APIs call by call.
 """
@@ -51,7 +53,15 @@ _ARITHMETIC = (np.add, np.subtract, np.multiply, np.true_divide, np.remainder, n
 class NDArray(np.ndarray[Any, Any]):
     """A NumPy array with MXNet's methods, such as `asnumpy`. Indexing always gives an array, never a scalar.
 
-    Create one with `array`, `zeros`, `ones` or `full`.
+    Create one with `array`, `zeros`, `ones` or `full`. The constructor is that of `numpy.ndarray`.
+
+    Args:
+        shape: The shape of the array.
+        dtype: The dtype of the elements. Default: None, which is float64.
+        buffer: The memory to use. Default: None, which allocates uninitialized memory.
+        offset: The position of the first element in `buffer`, in bytes. Default: 0.
+        strides: The strides of the dimensions, in bytes. Default: None, which is contiguous.
+        order: "C" for row-major, or "F" for column-major. Default: None, which is row-major.
 
     Example:
         import kvstore.bindings.mxnet_like as mx

@@ -1,19 +1,10 @@
-"""Gradient compression and local steps (DiLoCo) for a training loop that uses Hugging Face's accelerate::
+"""Gradient compression and local steps (DiLoCo) for a training loop that uses Hugging Face's accelerate.
 
-    skip_initial_broadcast(accelerator)
-    model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
-    compress_gradients(accelerator, model)
-    loader = share_data(accelerator, loader)            # needed under `gradkv launch`
+Call either `compress_gradients` or `use_local_steps`, after `accelerator.prepare`. With either,
+`accelerator.save_state` and `load_state` include gradkv's state, and `accelerator.log` adds its metrics.
 
-or::
-
-    local = use_local_steps(accelerator, model, optimizer, sync_every="auto")
-    ...                                                 # the loop, unchanged
-    local.finish()
-
-In a job whose workers come and go, train on `local.share_data(loader, epochs=3)`, which also calls `finish`.
-
-With either, `accelerator.save_state` and `load_state` include its state, and `accelerator.log` adds its metrics.
+Under `gradkv launch`, gradient compression also needs `share_data`. With local steps in a job whose workers come and
+go, train on the loader of `LocalStepsHandle.share_data`, which also calls `finish`.
 """
 
 from kvstore.bindings.accelerate.functions import (

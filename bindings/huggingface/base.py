@@ -88,7 +88,7 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
             self._prepare(trainer)
 
     def on_save(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Add the callback's state to the checkpoint if it is not there yet, as when a Trainer saves in its own way."""
+        """Add the callback's state to the checkpoint if it is missing, as when a Trainer saves in its own way."""
         if self._run is None or args.save_only_model:
             return
 
@@ -99,7 +99,7 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
             self._before_save()
 
     def _prepare(self, trainer: Any) -> None:
-        """Replace DDP's initial broadcast, and patch how the Trainer publishes. A second call changes nothing more."""
+        """Replace DDP's initial broadcast, and patch how the Trainer publishes. It is safe to call twice."""
         publishing.prepare(trainer)
         replace_initial_broadcast(trainer.accelerator, partial(_own_tensors, trainer))
 
@@ -108,7 +108,7 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
         return self._cycle.own_tensors(module)
 
     def _new_run(self, state: Any) -> TrainerRun | None:
-        """Return a `TrainerRun` for the Trainer whose `state` this is, or None if no Trainer is calling the callback."""
+        """Return a `TrainerRun` for the Trainer that owns `state`, or None if no Trainer is calling."""
         if self._attached is not None and self._attached.trainer.state is state:
             return TrainerRun(self._attached.trainer, self._attached.train_arguments)
         trainer = trainer_search.find_trainer(state)

@@ -63,9 +63,11 @@ def _search(run: Callable[..., Any], backend: str, trainer: Any, options: dict[s
     Raises ConfigError if the workers cannot search together, as under Ray Tune.
     """
     cycle = _local_training(trainer)
+
     with Patches() as patches:
         if backend == "ray" and (cycle is not None or is_unchanged_command()):
             search.refuse_ray_tune()
+
         elif cycle is not None:
             # In one process group of all machines, only process zero has a study, as without gradkv.
             store = _join(trainer, cycle) if _is_one_worker(trainer) else None
@@ -73,6 +75,7 @@ def _search(run: Callable[..., Any], backend: str, trainer: Any, options: dict[s
                 shared = search.OptunaSearch(patches, trainer, store, options)
                 return shared.first_workers_best(run(**options))
             search.check_trials_of_sweep(patches, trainer, store)
+
         return run(**options)
 
 

@@ -11,6 +11,8 @@ from kvstore.values.arrays import Template
 
 
 class _Existing(Protocol):
+    """An existing key of any store, of which only the setting `trainable` is read."""
+
     trainable: bool
 
 
@@ -18,13 +20,15 @@ def is_trainable(wanted: object, key: Key, template: Template, old: _Existing | 
     """Return whether optimizers, updaters and codecs apply to a key that is being created or redefined.
 
     Args:
-        wanted: the caller's `trainable`. None keeps the setting of the `old` key, and makes a new key trainable.
-        old: the key of this name that a `broadcast` or `load` replaces, if any.
-        sync: whether the store has rounds, which sum one push of every worker.
+        wanted: The caller's `trainable`. None keeps the setting of the `old` key, and makes a new key trainable.
+        key: The key, for error messages.
+        template: The key's description, which says whether it is row-sparse.
+        old: The key of this name that a `broadcast` or `load` replaces, if any.
+        sync: Whether the store has rounds, which sum one push of every worker.
 
     Raises:
         ParameterError: `wanted` is not a bool or None.
-        NotSupportedError: the key cannot hold a sum, since it is row-sparse or the store is asynchronous.
+        NotSupportedError: The key cannot hold a sum, since it is row-sparse or the store is asynchronous.
     """
     if wanted is None:
         wanted = old is None or old.trainable

@@ -1,4 +1,4 @@
-"""What a push tells the store's optimizer about its update. The scheduler imports this, so it does without NumPy."""
+"""The values that a push passes to the store's optimizer. The scheduler imports this module, so it avoids NumPy."""
 
 from __future__ import annotations
 
@@ -9,10 +9,12 @@ from kvstore.shared_types import Count, Entry
 
 
 class UpdateTerms(Entry, frozen=True):
-    """The numbers of one update that a server cannot know.
+    """The inputs of one optimizer update that a server cannot know, and that a worker sends with its push.
 
-    `num_update`: the largest update count of all keys, which a schedule follows; 0 if it is this key's own.
-    `rescale_grad`: replaces the optimizer's, unless it is None.
+    Attributes:
+        num_update: The largest update count of all keys, which a schedule follows. It is 0 if that is this key's own
+            count.
+        rescale_grad: The factor that replaces the optimizer's `rescale_grad`, or None to keep that.
     """
 
     num_update: Count = 0
@@ -20,7 +22,11 @@ class UpdateTerms(Entry, frozen=True):
 
 
 def joint_terms(terms: Sequence[UpdateTerms]) -> UpdateTerms:
-    """Return the terms of a round, whatever the order of its pushes. Unequal batch sizes count as their mean."""
+    """Combine the terms of a round's pushes into one, independently of their order.
+
+    The largest `num_update` wins. Different `rescale_grad` factors give their harmonic mean, so unequal batch sizes
+    count as their mean.
+    """
     scales = [own.rescale_grad for own in terms if own.rescale_grad is not None]
     if len(set(scales)) > 1:
         scales = [len(scales) / math.fsum(1 / scale for scale in scales)]

@@ -13,12 +13,16 @@ from kvstore.values.progress import UserState
 
 
 def _write_through(method: Callable[..., Any]) -> Any:
+    """Wrap a mutating method of `dict` for `ScriptState`, so that its edit is also assigned to the store."""
+
     def edit(self: ScriptState, /, *arguments: Any, **keywords: Any) -> Any:
+        """Apply the method to a copy of the entries, assign that to the store, and only then update this dict."""
         # The edit applies to the store's current entries, since a load may have replaced those of this copy.
         edited = dict(self if self.store is None else self.store.user_state)
         result = method(edited, *arguments, **keywords)
         if self.store is not None:
             self.store.user_state = edited
+
         dict.clear(self)
         dict.update(self, edited)
         return self if result is edited else result
@@ -27,7 +31,10 @@ def _write_through(method: Callable[..., Any]) -> Any:
 
 
 class ScriptState(dict[str, int | float | str]):
-    """A copy of `store.user_state` that assigns each edit to the store. An edit that is refused changes nothing."""
+    """The dict that `store.user_state` returns: a copy of the script's entries that writes each edit back.
+
+    An edit that the store refuses changes nothing.
+    """
 
     store: Any = None
 
@@ -41,24 +48,31 @@ class ScriptState(dict[str, int | float | str]):
     update = _write_through(dict.update)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Leave the store out of copies and of a script's own files. `torch.load` would refuse a call of `dict`."""
+        """Pickle the entries as an `OrderedDict`, so that a script's own files do not include the store.
+
+        `torch.load` would refuse a call of `dict`.
+        """
         return OrderedDict, (), None, None, iter(self.items())
 
     def __copy__(self, memo: object = None) -> dict[str, int | float | str]:
+        """Return the entries as a plain dict, without the link to the store."""
         return dict(self)
 
-    __deepcopy__ = __copy__  # the values are immutable
+    __deepcopy__ = __copy__  # The values are immutable.
 
 
 @cache
 def register_with_yaml() -> None:
-    """Have PyYAML, if it is installed, write a `ScriptState` as a plain mapping. It refuses subclasses of `dict`."""
+    """Have PyYAML, if it is installed, write a `ScriptState` as a plain mapping.
+
+    PyYAML otherwise refuses subclasses of `dict`.
+    """
     try:
         representers = [import_module("yaml.representer").SafeRepresenter]
     except ImportError:
         return
 
-    # A dumper that somebody has extended has a table of its own.
+    # Visit all subclasses too, because a dumper that has been extended has its own table of representers.
     for representer in representers:
         representers += representer.__subclasses__()
         if "yaml_representers" in vars(representer):
@@ -66,6 +80,8 @@ def register_with_yaml() -> None:
 
 
 class _Entry:
+    """A descriptor for one string entry of `LibraryState.stored`. It reads as "" if the entry is absent."""
+
     def __init__(self, name: str) -> None:
         self._name = name
 
@@ -80,7 +96,11 @@ class _Entry:
 
 
 class LibraryState:
-    """Reads, writes and deletes the library's entries of `stored`. Each is a string, which is empty if it is absent."""
+    """A view of the library's own entries in a checkpoint's `user_state`, as attributes.
+
+    Reading, assigning and deleting an attribute act on the dict `stored`. Each is a string, which is empty if the entry
+    is absent.
+    """
 
     last_round = _Entry(progress.LAST_ROUND)
     ledger = _Entry(progress.LEDGER)

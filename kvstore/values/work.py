@@ -1,4 +1,7 @@
-"""What the outer optimizer learns about the pushes of a round. The scheduler imports this, so it does without NumPy."""
+"""The facts about a round's pushes that the outer optimizer needs.
+
+The scheduler imports this module, so it avoids NumPy.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +13,13 @@ from kvstore.shared_types import Count, Entry
 
 
 class Work(Entry, frozen=True):
-    """A pseudo-gradient holds so many `steps`, of a round of this `length`.
+    """The local steps behind one pseudo-gradient, and how they were scaled. A worker sends it with its push.
 
-    `is_scaled`: by `auto_scale`, and then with this `diversity`, `parts`, `rule_version` and `gain`; see `scaling_for`.
+    Attributes:
+        steps: The number of steps that the pseudo-gradient contains.
+        length: The length of the round, in steps.
+        is_scaled: Whether `auto_scale` has scaled those steps. If so, the worker has called `scaling_for` of the rule
+            `rule_version`, with this `diversity`, `parts` and `gain`.
     """
 
     steps: Count
@@ -25,8 +32,14 @@ class Work(Entry, frozen=True):
 
 
 class ChunkPushes(NamedTuple):
-    """The pushes of so many `workers` to the elements `span` of a key. Only pseudo-gradients have `norms`, which are
-    those before compression. They have `work` only under `balance` or `auto_scale`."""
+    """A summary of the pushes that one chunk has received in a round.
+
+    Attributes:
+        span: The chunk's elements within its key.
+        workers: The number of workers that have pushed.
+        norms: The norms of the pushes before compression. Only pseudo-gradients have them.
+        work: The `Work` of each pseudo-gradient. It is sent only under `balance` or `auto_scale`.
+    """
 
     span: slice
     workers: int
