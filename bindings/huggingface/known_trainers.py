@@ -57,7 +57,7 @@ OUTSIDE_TRAINING_STEP = frozenset(
 
 
 def is_known(trainer_class: type) -> bool:
-    """Whether a training step of this class runs only the methods of a known trainer.
+    """Return whether a training step of this class runs only the methods of one of `KNOWN_TRAINERS`.
 
     A subclass qualifies if it overrides nothing outside of `OUTSIDE_TRAINING_STEP`. It may add methods, since the known
     class does not call those.
@@ -69,6 +69,7 @@ def is_known(trainer_class: type) -> bool:
 
 
 def _overridden_methods(subclass: type, base: type) -> set[str]:
+    """Return the names of the methods and properties of `base` that `subclass` or one of its mixins overrides."""
     names = set()
     for added_class in set(subclass.__mro__) - set(base.__mro__):
         for name, member in vars(added_class).items():

@@ -1,4 +1,4 @@
-"""`share_data=False` under the Trainer: continues its own loader at the job's step.
+"""Continues the Trainer's own data loader at the job's step, for `share_data=False`.
 
 The Trainer skips the trained batches only for a checkpoint of its own, and counts them before the job is known.
 """
@@ -16,7 +16,11 @@ log = logging.getLogger("kvstore")
 
 
 def continue_data_at(run: TrainerRun, step: int) -> None:
-    """Have the Trainer read on as after `resume_from_checkpoint` of this step. Call it before the first epoch."""
+    """Make the Trainer skip the data of the first `step` steps, as `resume_from_checkpoint` would.
+
+    Call it before the first epoch. If this version of transformers does not allow it, a warning is logged, unless
+    `ignore_data_skip` is set.
+    """
     if not run.around_epoch(_Epochs(run.trainer, step).run) and not run.trainer.args.ignore_data_skip:
         log.warning(
             "the job continues at step %d, but this Trainer reads its data from step %d, so it repeats some samples "
@@ -27,7 +31,10 @@ def continue_data_at(run: TrainerRun, step: int) -> None:
 
 
 class _Epochs:
-    """Runs the epochs that follow a step, in place of those that the Trainer's loop counts."""
+    """A wrapper of the Trainer's method for one epoch, which runs the epochs that follow a given step.
+
+    It keeps its own epoch count, in place of the one in the Trainer's loop.
+    """
 
     def __init__(self, trainer: Any, step: int) -> None:
         self._trainer = trainer
@@ -35,6 +42,7 @@ class _Epochs:
         self._epoch = 0
 
     def run(self, method: Callable[..., None], *, epoch: int, **arguments: Any) -> None:
+        """Run the next epoch with the Trainer's `method`, and any remaining epochs if `epoch` is its loop's last."""
         trainer = self._trainer
         epochs = self._trainer.state.num_train_epochs
         self._run_next(method, **arguments)
@@ -44,10 +52,16 @@ class _Epochs:
             self._run_next(method, **arguments)
 
     def _run_next(self, method: Callable[..., None], **arguments: Any) -> None:
+        """Run one epoch with `method`, and advance the epoch count.
+
+        The first call skips the epochs and batches that precede the job's step. With `ignore_data_skip`, it skips only
+        whole epochs.
+        """
         from transformers.trainer_utils import has_length
 
         args = self._trainer.args
         loader = arguments["train_dataloader"]
+
         epochs, steps = divmod(self._steps_to_skip, arguments["num_update_steps_per_epoch"])
         self._epoch += epochs
         self._steps_to_skip = 0
@@ -56,11 +70,16 @@ class _Epochs:
         elif steps and not has_length(loader):
             arguments["train_dataloader"] = self._rest_of_stream(loader, steps)
             steps = 0
+
         run_epoch_from(self._trainer, method, self._epoch, steps * args.gradient_accumulation_steps, arguments)
         self._epoch += 1
 
     def _rest_of_stream(self, loader: Any, steps: int) -> Iterator[Any]:
-        """Skip so many steps over several passes. The Trainer's own skipping would end the training after one."""
+        """Yield the rest of an epoch of `loader`, after skipping the batches of `steps` optimizer steps.
+
+        The skipping may take several passes, each of which advances the epoch count. The Trainer's own skipping would
+        end the training after one pass.
+        """
         accumulation = self._trainer.args.gradient_accumulation_steps
         while True:
             if hasattr(loader, "set_epoch"):
@@ -69,6 +88,9 @@ class _Epochs:
             for count, batch in enumerate(loader, 1):
                 if count > steps * accumulation:
                     yield batch
+
+            # Stop if the stream is empty or this pass has yielded batches. Otherwise skip the remaining steps in the
+            # next pass.
             if count == 0 or count > steps * accumulation:
                 return
             steps -= math.ceil(count / accumulation)

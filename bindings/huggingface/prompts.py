@@ -25,20 +25,25 @@ def compares_completions(args: Any) -> bool:
 
 
 def prompt_loader(loader: Any, args: Any) -> DataLoader[Any] | None:
-    """Return a loader with one batch for each optimizer step, or None if the trainer's own is to be shared.
+    """Return a loader of unrepeated prompts, with one batch for each optimizer step, for the job to divide.
+
+    Its collate function repeats each prompt for its group of completions. None means that the trainer's own loader is
+    to be shared: for a trainer that compares no completions, a stream, or an unknown sampler.
 
     Raises:
-        ConfigError: dividing the data would break up a group of completions, or skip prompts.
+        ConfigError: Dividing the data would break up a group of completions, or skip prompts.
     """
     if not compares_completions(args) or not isinstance(loader, DataLoader):
         return None
     if isinstance(loader.dataset, IterableDataset):
         _check_stream(loader.dataset, args)
         return None
+
     sampler = loader.sampler
     accumulation = args.gradient_accumulation_steps
-    if type(sampler).__name__ != "RepeatSampler":  # a subclass may have an order of its own, such as a curriculum
+    if type(sampler).__name__ != "RepeatSampler":  # A subclass may have an order of its own, such as a curriculum.
         return None
+
     if sampler.repeat_count != accumulation:
         raise _refused(
             f"each optimizer step must generate once, but steps_per_generation x num_iterations is "
@@ -52,23 +57,30 @@ def prompt_loader(loader: Any, args: Any) -> DataLoader[Any] | None:
             f"generates {loader.batch_size} at a time",
             "make per_device_train_batch_size x gradient_accumulation_steps a multiple of num_generations",
         )
+
     plain = loader_like(loader, batch_size=prompts, shuffle=sampler.shuffle, drop_last=True)
     plain.collate_fn = partial(_collate_groups, loader.collate_fn, sampler.mini_repeat_count)
     return plain
 
 
 def _collate_groups(collate: Callable[..., Any], size: int, rows: list[Any]) -> Any:
-    return collate([deepcopy(row) for row in rows for _ in range(size)])  # trainers append to a row's messages
+    """Collate a batch in which each row is repeated `size` times in succession."""
+    # Each repeat is a deep copy, because trainers append to a row's messages.
+    return collate([deepcopy(row) for row in rows for _ in range(size)])
 
 
 def _check_stream(dataset: Any, args: Any) -> None:
-    """Refuse a stream unless each step reads whole generations from one shard. TRL has repeated its rows already."""
+    """Raise ConfigError unless each step reads whole generations from one shard of this streamed dataset.
+
+    TRL has already repeated the stream's rows, and the repeats must stay together.
+    """
     spans_steps = args.gradient_accumulation_steps % (args.steps_per_generation * getattr(args, "num_iterations", 1))
     if spans_steps or args.world_size > 1 or files_mixed(dataset) > 1:
         raise _refused("the repeats of a streamed prompt would be separated", "load the dataset without streaming")
 
 
 def _refused(cause: str, remedy: str) -> ConfigError:
+    """Return the ConfigError for prompts that cannot be divided, with its `cause`, a `remedy`, and the opt-out."""
     return ConfigError(
         f"the job cannot divide this trainer's prompts: {cause}. Either {remedy}, or set "
         f"{setting('share_data', False)} and give each machine its own seed"

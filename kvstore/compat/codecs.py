@@ -65,7 +65,7 @@ class Adapter(Codec):
         return int(self.wrapped.max_bytes(n, dtype))
 
     def key_bytes(self, shape: tuple[int, ...], dtype: np.dtype[Any]) -> int:
-        """Return the wrapped codec's `encoded_bytes` for this shape if it gives one, and otherwise the default bound."""
+        """Return the wrapped codec's `encoded_bytes` for this shape if it gives one, or else the default bound."""
         size = self.wrapped.encoded_bytes(shape) if hasattr(self.wrapped, "encoded_bytes") else None
         return super().key_bytes(shape, dtype) if size is None else int(size)
 

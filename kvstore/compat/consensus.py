@@ -68,7 +68,7 @@ def agreement_exchange(agree: Callable[[str], object], context: str) -> Exchange
     """
 
     def exchange(result: Any, error: Exception | None) -> list[Any]:
-        """Return `[result]` if all processes have the same result or error text, and raise CheckpointError otherwise."""
+        """Return `[result]` if all processes have the same result or error text, or else raise CheckpointError."""
         try:
             agree(result or "ok" if error is None else f"failed: {error}")
         except MismatchError as mismatch:

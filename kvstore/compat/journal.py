@@ -47,7 +47,7 @@ class SecondKnown(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     schema: str
 
     def migrate(self) -> Known:
-        """Return this worker's record in the current format, with the requested rank and address from its registration."""
+        """Return this worker's record in the current format, with the fields of its registration."""
         return Known(
             rank=self.rank,
             wanted_rank=self.register.rank,

@@ -74,8 +74,9 @@ class FirstPushes:
         return self._attempts > 0
 
     def stop(self) -> None:
-        """Stop taking fingerprints and publish nothing, because this worker is meant to push the same values as
-        another.
+        """Stop taking fingerprints, without publishing any.
+
+        This is for a worker that is meant to push the same values as another.
         """
         self._attempts = 0
         self._sums = {}

@@ -195,7 +195,7 @@ class Group(ABC):
         return self.transfer(data, sizes, [root], topic)
 
     def find_hosts(self, host: str) -> list[list[int]]:
-        """All-gather the name of each rank's `host`, and return the ranks of each host, ordered by their lowest rank."""
+        """All-gather each rank's `host` name, and return the ranks of each host, ordered by their lowest rank."""
         return ranks_by_host(self.all_gather(host, "the hosts of the ranks", str))
 
 

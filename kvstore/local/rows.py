@@ -95,7 +95,7 @@ class LocalRowKey(LocalKey):
         self.touched = slice(0, self.table.rows)
 
     def arrays(self) -> Arrays:
-        """Return a snapshot of the value and the optimizer state as `Streamed` arrays, by their names in a checkpoint."""
+        """Return a snapshot of the value and optimizer state as `Streamed` arrays, by their names in a checkpoint."""
         arrays = self.table.frozen()
         return arrays | {name: arrays[name].reshape(self.template.shape) for name in (VALUE, MASTER) if name in arrays}
 

@@ -6,13 +6,16 @@ from kvstore.shared_types import Count, Entry, Key, WorkerRequest
 
 
 class SupplyEntry(Entry, frozen=True):
-    """Names the chunk that a frame of `Supply` is for."""
+    """The key and chunk to which one frame of a `Supply` message belongs."""
 
     key: Key
     chunk: Count
 
 
 class Supply(WorkerRequest, frozen=True, kw_only=True, tag="supply"):
-    """Raw chunks that rank 0 is about to assign by their digests; answered by Ack. It changes no value."""
+    """A message that uploads uncompressed chunks, which rank 0 is about to assign by their digests.
+
+    It changes no value, and the server answers with Ack.
+    """
 
     entries: list[SupplyEntry]

@@ -6,16 +6,17 @@ from kvstore.shared_types import Count, PatientRequest, Rank, Seconds, Tagged, W
 
 
 class Barrier(PatientRequest, frozen=True, kw_only=True, tag="barrier"):
-    """The `turn`-th barrier of this worker. The scheduler answers with Ack when every worker has called it."""
+    """A worker's request to enter its `turn`-th barrier. The scheduler answers with Ack once all have entered."""
 
     turn: Count
 
 
 class AllGather(PatientRequest, frozen=True, kw_only=True, tag="all_gather"):
-    """This worker's `turn`-th value for `topic`. The scheduler answers with AllGathered.
+    """A worker's contribution, `value`, to its `turn`-th all-gather on `topic`.
 
-    With a `round`, the turns count from that round of the store, and workers that joined later take part too.
-    With a `deadline` as well, the call completes after so many seconds without the workers that have not made it.
+    The scheduler answers with AllGathered. With a `round`, the turns count from that round of the store, and workers
+    that joined later take part too. With a `deadline` as well, the call completes after that many seconds without the
+    workers that have not made it.
     """
 
     topic: str
@@ -26,9 +27,11 @@ class AllGather(PatientRequest, frozen=True, kw_only=True, tag="all_gather"):
 
 
 class AllGathered(Tagged, frozen=True, kw_only=True, tag="all_gathered"):
-    """Each frame is one of the distinct values. `ranks` pairs each rank, the root first, with the index of its frame.
+    """The scheduler's answer to `AllGather`, with one frame for each distinct value.
 
-    `is_late`: the call had completed without the receiver.
+    Attributes:
+        ranks: Each rank, the root first, paired with the index of the frame that holds its value.
+        is_late: Whether the call had already completed without the receiver.
     """
 
     sequence: Count
@@ -37,9 +40,10 @@ class AllGathered(Tagged, frozen=True, kw_only=True, tag="all_gathered"):
 
 
 class PutPiece(WorkerRequest, frozen=True, kw_only=True, tag="put_piece"):
-    """Leaves the frame in a server's mailbox, as a piece of a parcel; answered by Ack.
+    """A request to store the message's frame in a server's mailbox, as one piece of a named parcel.
 
-    A parcel with a `round` stays until a piece of another round arrives. Any parcel ends with DropParcel.
+    The server answers with Ack. A parcel with a `round` stays until a piece of another round arrives. DropParcel frees
+    any parcel.
     """
 
     parcel: str
@@ -48,7 +52,10 @@ class PutPiece(WorkerRequest, frozen=True, kw_only=True, tag="put_piece"):
 
 
 class GetPiece(WorkerRequest, frozen=True, kw_only=True, tag="get_piece"):
-    """Answered by Piece. If an `optional` piece is not there, its frame is empty."""
+    """A request for one piece of a parcel in a server's mailbox, which is answered by Piece.
+
+    If an `optional` piece is not there, the answer's frame is empty.
+    """
 
     parcel: str
     piece: Count
@@ -56,12 +63,12 @@ class GetPiece(WorkerRequest, frozen=True, kw_only=True, tag="get_piece"):
 
 
 class Piece(Tagged, frozen=True, kw_only=True, tag="piece"):
-    """Its frame is the piece that was requested."""
+    """A server's answer to `GetPiece`, whose frame is the requested piece."""
 
     sequence: Count
 
 
 class DropParcel(WorkerRequest, frozen=True, kw_only=True, tag="drop_parcel"):
-    """Frees all pieces of a parcel; answered by Ack."""
+    """A request to free all pieces of a parcel in a server's mailbox, which is answered by Ack."""
 
     parcel: str

@@ -31,9 +31,10 @@ from kvstore.values.work import Work
 
 
 class PushBucket(Entry, frozen=True):
-    """The `keys` whose payloads follow each other in one frame (`kvstore/distributed/plan.py`).
+    """The layout of a frame in which the payloads of several small keys are concatenated.
 
-    The other lists have each key's round, the bytes of its payload and, with `2bit`, its threshold.
+    `kvstore/distributed/plan.py` forms these buckets. The other lists have, for each of `keys`, its round, the bytes of
+    its payload and, with `2bit`, its threshold.
     """
 
     keys: list[Key]
@@ -43,9 +44,10 @@ class PushBucket(Entry, frozen=True):
 
 
 class PullBucket(Entry, frozen=True):
-    """The `keys` whose uncompressed values are asked for in one frame, each with the fields of its `ChunkEntry`.
+    """A request for the uncompressed values of several small keys in one frame.
 
-    The answer repeats only the `serial`, which distinguishes a worker's buckets.
+    The lists have, for each of `keys`, the fields of its `ChunkEntry`. The answer repeats only the `serial`, which
+    distinguishes a worker's buckets.
     """
 
     serial: Count
@@ -55,21 +57,27 @@ class PullBucket(Entry, frozen=True):
     report_aborts_after: list[Count] = []
 
     def split(self) -> list[ChunkEntry]:
-        """Return the entry of each key."""
+        """Return a separate `ChunkEntry` for chunk 0 of each key in the bucket."""
         return list(map(ChunkEntry, self.keys, repeat(0), self.rounds, self.epochs, self.report_aborts_after))
 
 
 class PushEntry(Entry, frozen=True):
-    """One encoded chunk: the `round`-th push of this key by this worker. `meta`: numbers of the codec.
-    `whole`: the payload is the whole key, pushed as its chunk 0, and stands for a push of every chunk.
-    `failure`: why there is no payload: the round is aborted, unless an earlier message brought this push.
-    `workers`: how many workers' gradients it sums (`kvstore/values/machine_sum`). With 0 there is no payload.
-    `magnitude`: of the whole pseudo-gradient. If that is not finite, `failure` need not abort the round.
-    `norms`: of a pseudo-gradient before compression, for each chunk that the push stands for.
-    `work`: the steps that it holds.
-    `terms`: for the store's optimizer.
-    `pull_bits`: asks for a result with so many bits, in place of the codec's.
-    `bucket`: the entry stands for the pushes of these keys, which share its codec and terms. `key` is the first."""
+    """The header of one encoded chunk in a `Push`: this worker's `round`-th push of the key.
+
+    Attributes:
+        codec: The wire name of the codec that decodes the payload.
+        meta: The payload's meta.
+        whole: Whether the payload is the whole key. It is pushed as chunk 0, and counts as a push of every chunk.
+        failure: The reason why there is no payload. The round is aborted, unless an earlier message brought this push.
+        workers: The number of workers whose gradients the payload sums (`kvstore/values/machine_sum`). With 0 there is
+            no payload.
+        magnitude: The magnitude of the whole pseudo-gradient. If it is not finite, `failure` need not abort the round.
+        norms: The norms of a pseudo-gradient before compression, for each chunk that the push covers.
+        work: The local steps that the push holds.
+        terms: Adjustments of the store's optimizer for this update.
+        pull_bits: The bits per element that the result should have, in place of the pull codec's.
+        bucket: If set, the entry covers the pushes of these keys, which share its codec and terms. `key` is the first.
+    """
 
     key: Key
     chunk: Count
@@ -87,9 +95,13 @@ class PushEntry(Entry, frozen=True):
     bucket: PushBucket | None = None
 
     def split(self, frame: Frame) -> list[tuple[PushEntry, Frame]]:
-        """Return the entry and the frame of each key that this entry stands for."""
+        """Return an (entry, frame) pair for each key of a bucket, with views of `frame`.
+
+        An entry without a bucket gives the single pair of itself and `frame`.
+        """
         if (bucket := self.bucket) is None:
             return [(self, frame)]
+
         metas: list[dict[str, Number | str]] = [{"threshold": threshold} for threshold in bucket.thresholds]
         columns = bucket.keys, bucket.rounds, metas or [{} for _ in bucket.keys], bucket.sizes, accumulate(bucket.sizes)
         return [
@@ -99,14 +111,16 @@ class PushEntry(Entry, frozen=True):
 
 
 class LosslessTerms(Entry, frozen=True):
-    """The terms on which a worker takes a short, exact form of a chunk (`server/shard/lossless.py`).
+    """The conditions under which a worker accepts a short, exact form of a pulled chunk.
+
+    `server/shard/lossless.py` chooses the form.
 
     Attributes:
-        arrays: how many arrays of the chunk's size it takes in a copy, the weights included.
-        takes_pushes: whether it takes other workers' payloads.
-        has_own_push: whether it still holds its own payload of the round that it asks for.
-        price_of_decode: the bytes that its link carries in the time for which it decodes one payload or sum.
-        price_of_answer: the same for the rest of its work on a short answer, such as the optimizer's update.
+        arrays: The number of arrays of the chunk's size that the worker accepts in a copy, including the weights.
+        takes_pushes: Whether it accepts other workers' payloads.
+        has_own_push: Whether it still holds its own payload of the round that it asks for.
+        price_of_decode: The bytes that its link carries in the time that it needs to decode one payload or sum.
+        price_of_answer: The same measure for the rest of its work on a short answer, such as the optimizer's update.
     """
 
     arrays: Count = 0
@@ -117,13 +131,20 @@ class LosslessTerms(Entry, frozen=True):
 
 
 class ChunkEntry(Entry, frozen=True):
-    """A chunk at `round` pushes of the asking worker and `epoch` assignments. Used by `Pull` and echoed by `Values`.
-    `report_aborts_after`: if a later round up to `round` was aborted, the answer is Failed.
-    `held`: the version of the chunk that the worker has, 0 for none yet; -1: it keeps none, and takes raw values.
-    `digest`: of bytes that the worker has, and need not be sent (`kvstore/values/digests`).
-    `empty`: the worker only waits for the round, and the answer has no payload.
-    `lossless`: unless it is None, the answer may have a `LosslessEntry`.
-    `bucket`: the entry stands for the pulls of these keys. `key` is the first."""
+    """A request in a `Pull` for one chunk, which the answer in `Values` echoes.
+
+    Attributes:
+        round: The number of the worker's pushes that the value must include.
+        epoch: The number of assignments that the value must include.
+        report_aborts_after: If a round after this one and up to `round` was aborted, the answer is Failed.
+        held: The version of the chunk that the worker has, or 0 for none yet. With -1 it keeps no copy, and takes
+            uncompressed values.
+        digest: The digest of bytes that the worker has, which need not be sent (`kvstore/values/digests`).
+        rows: The requested rows of a row-sparse key.
+        empty: Whether the worker only waits for the round, so that the answer has no payload.
+        lossless: Unless it is None, the answer may have a `LosslessEntry`.
+        bucket: If set, the entry covers the pulls of these keys. `key` is the first.
+    """
 
     key: Key
     chunk: Count
@@ -139,7 +160,7 @@ class ChunkEntry(Entry, frozen=True):
 
 
 class MissedEntry(Entry, frozen=True):
-    """An encoded difference of `size` bytes that a worker has missed."""
+    """The header of an encoded difference, of `size` bytes, from a round whose result a worker has missed."""
 
     codec: str
     meta: dict[str, Number | str]
@@ -147,7 +168,7 @@ class MissedEntry(Entry, frozen=True):
 
 
 class UpdateEntry(Entry, frozen=True):
-    """An update that a worker repeats: the `rule` as JSON, and its `Rates`."""
+    """An optimizer update that a worker repeats in a lossless pull: the `rule` as JSON, and its `Rates`."""
 
     rule: str
     lr: float
@@ -157,7 +178,7 @@ class UpdateEntry(Entry, frozen=True):
 
 
 class ForwardedEntry(Entry, frozen=True):
-    """The pushes of one `round`, which a worker decodes and sums itself.
+    """The description of one `round`'s pushes, which a server forwards for a worker to decode and sum itself.
 
     With `whole`, each encodes the whole key, and only the answer for chunk 0 carries them. With `lacks_own`, the
     worker's own push is part of the sum, but not of the frame.
@@ -173,7 +194,9 @@ INCREMENTS = "increments"
 
 
 class LosslessEntry(Entry, frozen=True):
-    """Says what the frame of a lossless pull holds. Its numbers have the dtype in which servers sum the key.
+    """The header of a lossless pull's answer, which says what its frame holds.
+
+    The frame's numbers have the dtype in which servers sum the key.
 
     | form | frame |
     |---|---|
@@ -197,13 +220,21 @@ class LosslessEntry(Entry, frozen=True):
 
 
 class ValueEntry(Entry, frozen=True):
-    """A chunk's value as it was asked for, encoded like a pushed one. Its `version` changes whenever the value does.
-    `left_out`: the worker's push of the round that it asked for was faulty, and did not count.
-    `base`: the version to which the decoded payload is added; 0: it is the whole value.
-    `missed`: differences to add before that payload, which follows them in the frame.
-    `late`: the key's rounds do not wait for this worker any more.
-    Without a payload if the worker holds that version, or if `digest` stands for it: the one asked with, or zeros.
-    A bucket's `version` is the sum of its keys'. With 0 there is no payload, and each key gets an answer of its own."""
+    """The header of one chunk's value in `Values`. The payload is encoded like a pushed one.
+
+    There is no payload if the worker already holds that version, or if `digest` replaces it.
+
+    Attributes:
+        asked: The request that this entry answers.
+        version: A number that changes whenever the value does. For a bucket, it is the sum of its keys' versions. A
+            bucket with 0 has no payload, and each of its keys gets an answer of its own.
+        base: The version to which the decoded payload is added, or 0 if the payload is the whole value.
+        digest: The digest of the value if it is not sent: the digest in the request, or that of zeros.
+        missed: Differences to add before the payload, which follows them in the frame.
+        late: Whether the key's rounds have stopped waiting for this worker.
+        left_out: Whether the worker's push of the requested round was faulty, and did not count.
+        lossless: The description of the frame, if it holds a lossless form.
+    """
 
     asked: ChunkEntry
     version: Count
@@ -218,10 +249,10 @@ class ValueEntry(Entry, frozen=True):
 
 
 class KeyEntry(Entry, frozen=True):
-    """A key as one worker sees it at its `epoch`-th assignment, which follows `round` pushes of that worker.
+    """The definition of a key as one worker sees it at its `epoch`-th assignment, after `round` of its pushes.
 
-    `DistKey` in `kvstore/distributed/key.py` has the other fields. Rank 0 alone decides `on_one_server`, `first` and
-    `extrapolated`.
+    `DistKey` in `kvstore/distributed/key.py` documents the other fields. Rank 0 alone decides `on_one_server`, `first`
+    and `extrapolated`.
     """
 
     key: Key
@@ -241,15 +272,21 @@ class KeyEntry(Entry, frozen=True):
 
 
 class AssignEntry(KeyEntry, frozen=True):
-    """Overwrites a chunk of the key once `round` rounds are applied; the first assignment creates it.
-    With a `digest` the frame is empty: the value is zeros, or came in a `Supply`."""
+    """An entry of `Assign`, which overwrites one chunk of a key once `round` rounds are applied.
+
+    The first assignment creates the chunk. With a `digest` the frame is empty: the value is zeros, or came in a
+    `Supply`.
+    """
 
     chunk: Count = 0
     digest: str = ""
 
 
 class DeclaredEntry(Entry, frozen=True):
-    """Rank 0's view of a key, with the latest `round` that this server has seen of it, and `WriteState.earlier`."""
+    """An entry of `Declared`: rank 0's definition of a key, and the latest `round` of it that this server has seen.
+
+    `earlier` is the offset of the key's round numbers that `WriteState` has set.
+    """
 
     definition: KeyEntry
     round: Count
@@ -257,16 +294,20 @@ class DeclaredEntry(Entry, frozen=True):
 
 
 class Pull(PatientRequest, frozen=True, kw_only=True, omit_defaults=True, tag="pull"):
-    """Asks for chunks; answered by one or more `Values`, or Failed. `timeout`: seconds the server may wait."""
+    """A worker's request for the values of chunks, which is answered by one or more `Values`, or by Failed.
+
+    `timeout` is the number of seconds that the server may wait.
+    """
 
     entries: list[ChunkEntry]
 
 
 class Push(WorkerRequest, frozen=True, kw_only=True, tag="push"):
-    """Encoded chunks, one frame each; answered by Ack on receipt, or once the others are nearly as far.
+    """A message with a worker's encoded chunks, one frame each.
 
-    Chunks that cannot be accepted are named by a Failed before the Ack.
-    A `pull` is handled next, as if it were the next message. Its frames follow those of the push.
+    The server answers with Ack on receipt, or once the other workers are nearly as far. A Failed before the Ack names
+    the chunks that cannot be accepted. An enclosed `pull` is handled as if it were the next message, and its frames
+    follow those of the push.
     """
 
     entries: list[PushEntry]
@@ -274,10 +315,10 @@ class Push(WorkerRequest, frozen=True, kw_only=True, tag="push"):
 
 
 class Values(Tagged, frozen=True, kw_only=True, tag="values"):
-    """Values of chunks, one frame per entry: raw little-endian, or as their entry says.
+    """A server's answer to `Pull`, with one frame per entry: uncompressed little-endian, or as the entry says.
 
-    `sent_at` is the sender's clock as the message leaves, in seconds. With it, a worker can tell the time that the
-    message spent on the link from the time that its pull waited for other workers.
+    `sent_at` is the sender's clock as the message leaves, in seconds. With it, a worker can distinguish the time that
+    the message spent on the link from the time that its pull waited for other workers.
     """
 
     entries: list[ValueEntry]
@@ -285,22 +326,25 @@ class Values(Tagged, frozen=True, kw_only=True, tag="values"):
 
 
 class Overwritten(WorkerRequest, frozen=True, kw_only=True, tag="overwritten"):
-    """This worker has called `set_value`. A server passes this on to the other workers, and answers by Ack."""
+    """A worker's notice that it has called `set_value`. A server forwards it to the others, and answers with Ack."""
 
 
 class Assign(PatientRequest, frozen=True, kw_only=True, tag="assign"):
-    """Values to set, one raw frame per entry; answered by Ack when applied."""
+    """A request to set the values of chunks, with one uncompressed frame per entry. Ack follows once it is applied."""
 
     entries: list[AssignEntry]
 
 
 class Declare(PatientRequest, frozen=True, kw_only=True, tag="declare"):
-    """Says how this worker sees keys; answered by Declared or Failed. `incarnation`: see `Start`.
+    """A worker's declaration of its view of some keys, which is answered by Declared or Failed.
 
-    With `defines`, rank 0 says that it has assigned all their chunks, and is answered by Ack. Other declarations wait
-    for that one, and are compared with it. With `enters`, a worker that has joined, or was late, says that it pushes
-    the rounds after `round`. With `withdraws`, it says that it pushes none until then. With `any_dtype`, the
-    dtypes are not compared: the worker learns them from the answer.
+    Attributes:
+        incarnation: The worker's incarnation, from `Start`.
+        defines: Rank 0 says that it has assigned all chunks of the keys, and is answered by Ack. Other declarations
+            wait for that one, and are compared with it.
+        enters: A worker that has joined, or was late, says that it pushes the rounds after each entry's `round`.
+        withdraws: The worker says that it pushes no rounds until then.
+        any_dtype: The dtypes are not compared, and the worker learns them from the answer.
     """
 
     entries: list[KeyEntry]
@@ -312,9 +356,11 @@ class Declare(PatientRequest, frozen=True, kw_only=True, tag="declare"):
 
 
 class Declared(Tagged, frozen=True, kw_only=True, tag="declared"):
-    """The answer to `Declare`, with an entry for each of its keys.
+    """A server's answer to `Declare`, with an entry for each of its keys.
 
-    `position`: the first that this server has not passed. `wait`: seconds within which the next round should complete.
+    Attributes:
+        position: The first position in the training that this server has not passed.
+        wait: The seconds within which the next round should complete.
     """
 
     sequence: Count
@@ -324,36 +370,46 @@ class Declared(Tagged, frozen=True, kw_only=True, tag="declared"):
 
 
 class SetOptimizer(PatientRequest, frozen=True, kw_only=True, tag="set_optimizer"):
-    """The `turn`-th optimizer of this worker: rank 0's is installed, others' are compared. `spec`: JSON."""
+    """A worker's `turn`-th call of `set_optimizer`, with the optimizer as JSON in `spec`.
+
+    The server installs rank 0's optimizer, and compares the other ranks' with it. A `key` names a row-sparse key that
+    gets this optimizer as its own; turns are counted for each key.
+    """
 
     turn: Count
     spec: str
-    key: Key | None = None  # a row-sparse key whose own optimizer this is; turns are counted for each key
+    key: Key | None = None
 
 
 class SetLearningRate(WorkerRequest, frozen=True, kw_only=True, tag="set_learning_rate"):
-    """A new learning rate and per-key multipliers (None: unchanged)."""
+    """A request to change the optimizer's learning rate and per-key multipliers. None leaves either unchanged.
+
+    With a `key`, it changes the own optimizer of that row-sparse key.
+    """
 
     learning_rate: float | None = None
     multipliers: dict[str, float] | None = None
-    key: Key | None = None  # as in `SetOptimizer`
+    key: Key | None = None
 
 
 class SetCompression(WorkerRequest, frozen=True, kw_only=True, tag="set_compression"):
-    """The compression setting in force, as JSON, on which all ranks have agreed; payloads still say how they were
-    encoded. Answered by Ack when the server is ready for them. `flush`: where pulls are raw from now on, what they have
-    left out of sums joins the next one; else it is dropped."""
+    """A message that gives a server the compression setting on which all ranks have agreed, as JSON in `params`.
+
+    Payloads still say how they were encoded. The server answers with Ack when it is ready for them. Where pulls become
+    uncompressed, `flush` adds the compression error of earlier pulled sums to the next sum; otherwise it is dropped.
+    """
 
     params: str
     flush: bool = True
 
 
 class ReadState(WorkerRequest, frozen=True, kw_only=True, tag="read_state"):
-    """Asks for everything a server holds of one chunk; answered by State. `values`: value and master too.
+    """A request for everything that a server holds of one chunk, which is answered by State.
 
-    The server first completes rounds that lack only pushes of workers that are out, and waits up to `timeout` seconds
-    for `round`. With `counts_only` it completes none, and sends no arrays. The answer's `round` is then, for an
-    asynchronous key, the number of this worker's pushes.
+    The value and its master copy are included only with `values`. The server first completes rounds that lack only
+    pushes of workers that are out of the job, and waits up to `timeout` seconds for `round`. With `counts_only` it
+    completes no rounds, and sends no arrays. The answer's `round` is then, for an asynchronous key, the number of this
+    worker's pushes.
     """
 
     key: Key
@@ -365,9 +421,12 @@ class ReadState(WorkerRequest, frozen=True, kw_only=True, tag="read_state"):
 
 
 class WriteState(WorkerRequest, frozen=True, kw_only=True, tag="write_state"):
-    """Sets everything a server holds of one chunk; frames as in State. `step` None: sets the value and nothing else.
+    """A request to replace everything that a server holds of one chunk, with one flat uncompressed frame per name.
 
-    `earlier`: the rounds of the whole training less those that this job has counted; below 0 after going back.
+    Attributes:
+        step: The number of updates so far. With None, only the value is set.
+        earlier: The rounds of the whole training minus those that this job has counted. It is negative after going back
+            to an older checkpoint.
     """
 
     key: Key
@@ -379,17 +438,23 @@ class WriteState(WorkerRequest, frozen=True, kw_only=True, tag="write_state"):
 
 
 class AnnounceSnapshot(WorkerRequest, frozen=True, kw_only=True, tag="announce_snapshot"):
-    """A snapshot follows `round` of this job. A server passes this on to the other workers, and answers by Ack."""
+    """A worker's notice that a periodic checkpoint will follow this job's `round`.
+
+    A server forwards it to the other workers, and answers with Ack.
+    """
 
     round: Count
 
 
 class TakeSnapshot(WorkerRequest, frozen=True, kw_only=True, tag="take_snapshot"):
-    """Asks a server to write its part of a snapshot, which is called after `round`; answered by Ack when it is written.
+    """A request that a server write its part of the periodic checkpoint of `round`. Ack follows once it is written.
 
-    `keys`: those of which it holds chunks; `rounds`: how often this worker has pushed each of them.
-    `with_model`: this worker writes one more part.
-    `in_reserve`: the server answers at once, and keeps the part in memory until `WriteSnapshot` or the next one.
+    Attributes:
+        keys: The keys of which the server holds chunks.
+        rounds: How often this worker has pushed each of those keys.
+        with_model: Whether this worker writes one more part.
+        in_reserve: If set, the server answers at once, and keeps the part in memory until `WriteSnapshot` or the next
+            periodic checkpoint.
     """
 
     round: Count
@@ -401,16 +466,17 @@ class TakeSnapshot(WorkerRequest, frozen=True, kw_only=True, tag="take_snapshot"
 
 
 class WriteSnapshot(WorkerRequest, frozen=True, kw_only=True, tag="write_snapshot"):
-    """This worker is told to stop, and wants the snapshot of `round` on disk; with None, one as soon as possible.
+    """A request to write the periodic checkpoint of `round` to disk, from a worker that was told to stop.
 
-    A server passes this on to the other workers. It answers by Ack, if it has taken that snapshot once it is written.
+    With None, it asks for a checkpoint as soon as possible. A server forwards it to the other workers, and answers with
+    Ack. If the server has taken that checkpoint, it answers once that is written.
     """
 
     round: Count | None
 
 
 class WriteFinal(WorkerRequest, frozen=True, kw_only=True, tag="write_final"):
-    """Store a part of the final model; see `kvstore.checkpoint.final`. Answered by Ack.
+    """A request to store a part of the final model (`kvstore.checkpoint.final`), which is answered by Ack.
 
     | content | what the server does | name |
     |---|---|---|
@@ -429,8 +495,15 @@ class WriteFinal(WorkerRequest, frozen=True, kw_only=True, tag="write_final"):
 
 
 class State(Tagged, frozen=True, kw_only=True, tag="state"):
-    """Value, master and optimizer state of a chunk: one flat raw frame per name; `step`: updates so far, `round`: of
-    a synchronous key, rounds so far."""
+    """A server's answer to `ReadState`: a chunk's value, master copy and optimizer state.
+
+    There is one flat uncompressed frame for each of `names`.
+
+    Attributes:
+        step: The number of updates so far.
+        round: For a synchronous key, the number of rounds so far.
+        optimizer: A row-sparse key's own optimizer, as JSON.
+    """
 
     sequence: Count
     key: Key
@@ -439,4 +512,4 @@ class State(Tagged, frozen=True, kw_only=True, tag="state"):
     names: list[str]
     dtypes: list[str]
     round: Count = 0
-    optimizer: str | None = None  # a row-sparse key's own, as JSON
+    optimizer: str | None = None

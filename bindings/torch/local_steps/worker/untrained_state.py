@@ -1,6 +1,7 @@
 """`UntrainedState`: a worker's frozen parameters and untrained modules, which no round exchanges.
 
-They may still change, as an EMA teacher does. Checkpoints then have them, and a worker that lacks them gets them.
+They may still change, as an EMA teacher does. Checkpoints then include them, and a worker that lacks them gets them
+from another worker.
 """
 
 from __future__ import annotations
@@ -31,15 +32,17 @@ from torch import nn
 log = logging.getLogger("kvstore")
 
 _SETTLED = "settled"
-"""In the notes of the `FrozenState`: the parameters that the workers have equalized after an edit."""
+"""The key in the notes of the `FrozenState` for the parameters that the workers have equalized after an edit."""
 
 
 class UntrainedState:
-    """Keeps that state equal among the workers.
+    """Keeps a worker's frozen parameters and untrained modules equal to those of the other workers.
+
+    A worker that has joined, or was faulty, is *stale*, and requests this state from another through a `Handover`.
 
     Attributes:
-        frozen: the modified frozen parameters, as checkpoints hold them.
-        after_handover: called when registered modules have received another worker's state.
+        frozen: The modified frozen parameters, as checkpoints hold them.
+        after_handover: A callback for when registered modules have received another worker's state.
     """
 
     def __init__(
@@ -51,18 +54,23 @@ class UntrainedState:
         facts: RoundFacts,
         settings: Settings,
     ) -> None:
-        """All workers call it. Raises MismatchError if the frozen weights are not those of the job."""
+        """Broadcast the frozen tensors if `sync_frozen` is set, and register them for checkpoints.
+
+        All workers must call it. Raises MismatchError if the frozen weights are not those of the job.
+        """
         self._store = store
         self._parameters = parameters
         self._description = description
         self._may_be_left_out = store.num_workers >= MIN_WORKERS and settings.outlier_factor is not None
+
         if settings.sync_frozen:
             broadcast_in_any_precision(store, parameters.frozen)
         self.frozen = _frozen_state(parameters)
         registered.add_frozen(self.frozen)
         self._compare_initial(were_sent=bool(settings.sync_frozen))
         if settings.sync_frozen and isinstance(parameters.source, nn.Module):
-            registered.add(parameters.source)  # its buffers
+            registered.add(parameters.source)  # This adds its buffers to checkpoints.
+
         self._handover = Handover(store, facts, self.frozen, registered.untrained_modules)
         self._handover.is_stale = store.replaces
         self._restored: list[str] = []
@@ -71,25 +79,39 @@ class UntrainedState:
 
     @property
     def is_stale(self) -> bool:
-        """Whether this worker waits for the job's untrained state; see `Handover`."""
+        """Whether this worker has untrained state that may differ from the job's, and waits for a `Handover`."""
         return self._handover.is_stale and self._handover.has_state
 
     def check_stale(self) -> bool:
-        """Look for NaN before a round, and return `is_stale`. The round that leaves it out then has its request."""
+        """Mark this worker as stale if its trained weights contain NaN, and return `is_stale`.
+
+        Call it before a round, so that the round which leaves the worker out already carries its request for a
+        handover. The check is skipped in a job that leaves no worker out.
+        """
         if self._may_be_left_out and self._handover.has_state and not self._handover.is_stale:
             self._handover.is_stale = any(map(math.isnan, norms(list(trained_tensors(self._parameters).values()))))
         return self.is_stale
 
     def before_round(self) -> None:
+        """Add a handover request to the round if this worker is stale.
+
+        It also removes the frozen weights that were modified from the job's description.
+        """
         self._handover.before_round()
         self._description.forget_weights(self.frozen.modified.known)
 
     def mark_stale(self) -> None:
-        """This worker was left out of a round, so its untrained state may be corrupt too."""
+        """Request a handover, if there is untrained state, after this worker was left out of a round as faulty.
+
+        Its untrained state may be corrupt too.
+        """
         self._handover.is_stale = self._handover.has_state
 
     def after_round(self) -> bool:
-        """Return whether this worker has received another one's state."""
+        """Serve or complete the round's handover requests, and return whether this worker has received state.
+
+        If it has, the restored tensors are recorded for `take_restored`, and `after_handover` is called.
+        """
         has_received = self._handover.after_round()
         if has_received:
             self._restored = sorted(self.frozen.loaded)
@@ -98,52 +120,76 @@ class UntrainedState:
         return has_received
 
     def equalize(self, names: Iterable[str]) -> None:
-        """Give all workers rank 0's values of these frozen tensors. All workers call it with the same names."""
+        """Give all workers rank 0's values of these frozen tensors, and record them as settled for checkpoints.
+
+        All workers must call it with the same names. Rank 0 warns if the values differed.
+        """
         tensors = {name: self._parameters.frozen[name] for name in names}
         stale = tensors if self.is_stale else ()
         differed = equalize_workers(
             self._store, tensors, "edited frozen parameters", tensors, stale, any_precision=True
         )
+
         if differed and self._store.rank == 0:
             text = "the workers set %r, or other frozen tensors, to different values: all use worker 0's"
             log.warning(text, next(iter(tensors)))
+
         self.frozen.notes[_SETTLED] = sorted({*self.frozen.notes.get(_SETTLED, ()), *tensors})
 
     def take_restored(self) -> list[str]:
-        """Return the frozen tensors that a checkpoint or another worker has set since the last call."""
+        """Return and forget the names of the frozen tensors that a checkpoint or a handover has set."""
         names = self._restored
         self._restored = []
         return names
 
     def take_settled(self) -> set[str]:
-        """Once after a load: return the frozen parameters whose changes the workers had acted on when they saved."""
+        """Return and forget the names of the frozen parameters that were already equalized in a loaded checkpoint.
+
+        The workers had acted on the changes of these parameters before they saved.
+        """
         names = self._settled
         self._settled = set()
         return names
 
     def load(self, frozen_state: Mapping[str, Any]) -> None:
-        """`compare_loaded` has to follow."""
+        """Load the frozen tensors from a checkpoint's state, and warn if the job differs from the checkpoint's.
+
+        `compare_loaded` must be called next.
+        """
         self.frozen.load_state_dict(frozen_state)
         self._restored += self.frozen.loaded
         self._description.compare_loaded(self.frozen.modified.known)
 
     def compare_loaded(self, has_own_state: bool) -> None:
-        """Learn whether other workers have loaded untrained state that this one lacks. All workers call it."""
+        """All-gather which workers have loaded untrained state, and become stale if only others have.
+
+        It also collects all workers' settled parameters for `take_settled`. All workers must call it.
+        """
         own = (has_own_state, self.frozen.notes.get(_SETTLED, []))
         by_rank = self._store.group.all_gather(own, "the loaded state", tuple[bool, list[str]])
         self._handover.is_stale = not has_own_state and any(has_state for has_state, _ in by_rank.values())
         self._settled = {name for _, names in by_rank.values() for name in names}
 
     def _compare_initial(self, were_sent: bool) -> None:
-        """Call it once a checkpoint has set the modified ones, whose initial values are of no interest."""
+        """Compare the initial values of the unmodified frozen weights with the job's. Raises MismatchError.
+
+        Call it after a checkpoint has set the modified weights, whose initial values do not matter. `were_sent` says
+        that the frozen weights were broadcast.
+        """
         modified = self.frozen.modified
         initial = {name: tensor for name, tensor in modified.frozen.items() if name not in modified.known}
-        if were_sent and self._store.replaces:  # it has got the job's current values
+
+        # A replacement worker has then received the job's current values, and not the initial ones.
+        if were_sent and self._store.replaces:
             initial = {}
         self._description.compare(Subject.WEIGHTS, describe_weights(initial))
 
 
 def _frozen_state(parameters: Parameters) -> FrozenState:
+    """Create the `FrozenState` that tracks a model's modified frozen tensors.
+
+    For a sharded model behind one worker, it gathers them from the shards.
+    """
     if isinstance(parameters, GatheredParameters):
         return FrozenState(parameters.modified, parameters.module, parameters.frozen, parameters.gather_frozen)
     return FrozenState(ModifiedFrozen(parameters.frozen, lambda: parameters.tensors.values()), parameters.module)

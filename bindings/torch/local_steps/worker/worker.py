@@ -35,13 +35,15 @@ log = logging.getLogger("kvstore")
 
 
 class Worker:
-    """Runs a `LoopEngine` on a model's tensors, and notes which of them it writes, for the replica's other processes.
+    """The part of `LocalSteps` in a replica's leader, which runs a `LoopEngine` on the model's tensors.
 
-    The caller keeps `parameters` up to date, and reports changes of their structure to `rebind`.
+    It records which tensors it writes, so that they can be broadcast to the replica's other processes. The caller keeps
+    `parameters` up to date, and reports changes of their structure to `rebind`.
 
     Attributes:
-        facts, schedule_reports, checks: the tables that are sent with each round.
-        leave_store: leaves the store to the next binding. All workers call it. It does not keep the model alive.
+        facts, schedule_reports, checks: The piggyback tables that are sent with each round.
+        leave_store: A function that releases the store for the next binding. All workers call it. It does not keep the
+            model alive.
     """
 
     def __init__(
@@ -53,7 +55,10 @@ class Worker:
         run: CurrentRun,
         description: JobDescription,
     ) -> None:
-        """Give the model rank 0's values, or those of a resumed job."""
+        """Claim the store, create the engine, and give the model rank 0's values, or those of a resumed job.
+
+        All workers must call it.
+        """
         self.kvstore = store
         self.description = description
         self._parameters = parameters
@@ -61,21 +66,26 @@ class Worker:
         self._optimizers = optimizers
         self._keys = BindingKeys(store, succeeds=True)
         self._keys.claim_optimizer()
+
         self.facts = RoundFacts(store)
         self.schedule_reports = ScheduleReports(store)
         self.checks = JobChecks(store.rank, store.num_workers)
+
         try:
             self.engine = LoopEngine(
                 store, self._tensors(), settings, run, record_function, self.facts, self.checks, saved_bytes(parameters)
             )
             registered = RegisteredState(self._keys, parameters, replicated=False)
             self.untrained = UntrainedState(store, parameters, registered, description, self.facts, settings)
-        except BaseException as error:  # a refused setting must not keep the next `LocalSteps` from the store
+
+        # Release the store, or a refused setting would keep the next `LocalSteps` from using it.
+        except BaseException as error:
             self._keys.release()
             if isinstance(error, MismatchError) and '"module.' in str(error):
                 remedy = "If only some workers use DDP, pass the module inside it, and the wrapper as ddp="
                 raise MismatchError(f"{error}. {remedy}", **error.facts) from None
             raise
+
         self.engine.recovery = RECOVERY
         self._times_left_out = 0
         self._was_sharded = any(map(_is_split, parameters.tensors.values()))
@@ -84,6 +94,7 @@ class Worker:
         # This is a collective, so it also holds all workers until the slowest has the model.
         for_others = (self.facts, self.schedule_reports) if store.num_workers > 1 else ()
         self.engine.attach(*for_others, self.checks)
+
         self.final_state = FinalState(store, parameters, self.untrained.frozen.modified, settings.round_deadline)
         self.checkpoints = WorkerCheckpoints(
             self.engine, parameters, self._keys, registered, self.untrained, self.facts, self._written
@@ -95,10 +106,14 @@ class Worker:
         return list(self._parameters.tensors)
 
     def status(self) -> Status:
+        """Return the engine's status, with only those `times_left_out` from which this worker has recovered."""
         return msgspec.structs.replace(self.engine.status(), times_left_out=self._times_left_out)
 
     def take_written(self) -> list[str]:
-        """Return the tensors that got new values since the last call. The leader broadcasts them to its followers."""
+        """Return and forget the sorted names of the tensors that got new values since the last call.
+
+        The leader broadcasts these tensors to its followers.
+        """
         loaded = self.untrained.frozen.loaded
         written = sorted(self._written | loaded)
         self._written.clear()
@@ -106,6 +121,10 @@ class Worker:
         return written
 
     def before_resumed_step(self, has_registered_optimizer: bool) -> None:
+        """Prepare the first step of a resumed job: mark all trained tensors for a broadcast to the followers.
+
+        It warns unless `has_registered_optimizer`, since the optimizer's state is then lost.
+        """
         # The followers' script may have loaded its initial weights again, over those of the resumed job.
         self._written.update(self._parameters.tensors)
         if not has_registered_optimizer:
@@ -115,20 +134,30 @@ class Worker:
             )
 
     def step(self) -> bool:
-        """Return whether the step has written the trained parameters."""
-        if self.checkpoints.late_changes.is_watching:  # a step between rounds runs no checkpoint code
+        """Count one local step, run the rounds that are due, and return whether the trained parameters were written."""
+        if self.checkpoints.late_changes.is_watching:  # A step between rounds runs no checkpoint code.
             self.checkpoints.late_changes.close()
+
+        # Fast path: this step neither starts nor completes a round.
         if not self.engine.syncs_next:
             return self.engine.take_step(self._tensors())
+
         self._before_round()
         has_written = self.engine.take_step(self._tensors())
         self._after_round(has_written)
+
+        # A checkpoint has copied this step's state, so watch for changes that the script still makes.
         if self.engine.is_at_round and self.kvstore.checkpoints.steps.has_copy:
             self.checkpoints.late_changes.watch()
         return has_written
 
     def finish(self, idle_step: Callable[[], object], stops_others: bool) -> None:
-        """Take the last round, at the furthest worker's step. `equalize` has to follow."""
+        """Take idle steps up to the furthest worker's step, and run the last round. `equalize` must be called next.
+
+        Args:
+            idle_step: Takes one step without training.
+            stops_others: Whether to ask workers that are still training to stop after their next round.
+        """
         self.checkpoints.late_changes.before_step()
         self.checkpoints.late_changes.close()
         self.untrained.check_stale()
@@ -138,18 +167,23 @@ class Worker:
         self._after_round(has_written=True)
 
     def restart(self, steps: int) -> None:
-        """Begin a new run from rank 0's trained parameters. `equalize` has to follow."""
+        """Begin a new run at step `steps`, from rank 0's trained parameters. `equalize` must be called next."""
         self.engine.restart(self._tensors(), steps)
         self._written.update(self._parameters.tensors)
 
     def equalize(self) -> None:
-        """Give all workers one `state_dict`, at the end of a run or at its beginning. All workers call it."""
+        """Give all workers the same `state_dict`, including buffers, at the end of a run or at its beginning.
+
+        All workers must call it.
+        """
         # A straggler's BatchNorm statistics or EMA teacher lag behind the weights.
         lags = self.untrained.is_stale or self.engine.is_straggler
         with self.engine.equalizing(self._tensors()) as in_job_dtypes:
             untrained = self.final_state.equalize(lags, in_job_dtypes)
         self._written.update(self._parameters.tensors, untrained)
-        self.kvstore.checkpoints.steps.copy_again()  # a checkpoint of this very step gets the equal buffers
+
+        # A checkpoint of this very step must get the equalized buffers.
+        self.kvstore.checkpoints.steps.copy_again()
         self.checkpoints.completeness.check_now(self.kvstore.group_at_round())
 
     def equalize_frozen(self, names: Collection[str]) -> None:
@@ -159,55 +193,81 @@ class Worker:
         self.checkpoints.late_changes.after_equalize()
 
     def set_weights(self, names: Iterable[str]) -> None:
-        """Continue from the current values of these parameters. It does not communicate."""
+        """Record the current values of these parameters as an external update for the next round.
+
+        It does not communicate.
+        """
         tensors = {name: as_stored(self._parameters.tensors[name]) for name in names}
         self.engine.set_weights(tensors)
         self._written.update(tensors)
 
     def rebind(self, change: Change, ends_run: bool) -> None:
-        """Exchange the parameters that the model has now. `ends_run`: `finish` or `restart` follows."""
+        """Switch the rounds to the parameters that the model has after `change`, and equalize newly frozen ones.
+
+        All workers must call it. `ends_run` says that `finish` or `restart` follows. Raises ConfigError if the model
+        was sharded after this object was created, in a job of several workers.
+        """
         is_split = any(map(_is_split, self._parameters.tensors.values()))
         if is_split and not self._was_sharded and self.kvstore.num_workers > 1:
             raise ConfigError("the model was sharded after LocalSteps was created: call fully_shard first")
+
         self.engine.rebind(self._tensors(), ends_run)
         self.untrained.frozen.module = self._parameters.module
         self.description.forget_weights(change.defined)
         self.checkpoints.late_changes.close()
+
         self.equalize_frozen(change.frozen)
         self.untrained.frozen.modified.record(change.frozen)
         self._written.update(self._parameters.tensors, self._parameters.frozen)
 
     def _before_round(self) -> None:
+        """Prepare a step that starts or completes a round.
+
+        It tells the engine which parameters do not require gradients, releases loaded checkpoint state, and adds any
+        handover request.
+        """
         tensors = self._parameters.tensors
         self.engine.frozen = {name for name, tensor in tensors.items() if not tensor.requires_grad}
         self.checkpoints.release_loaded()
         self.untrained.before_round()
 
     def _after_round(self, has_written: bool) -> None:
+        """Record the written tensors, recover if this worker was left out, and run any handover of untrained state.
+
+        It also checks the checkpoints' completeness, and logs the warnings of the job's checks.
+        """
         if has_written:
             self._written.update(self._parameters.tensors)
+
         was_left_out = self.engine.times_left_out > self._times_left_out
         if was_left_out:
             self._times_left_out = self.engine.times_left_out
             self.untrained.mark_stale()
             recover(self._parameters, self._optimizers)
+
         has_received = self.untrained.after_round()
         if (was_left_out or has_received) and self.engine.is_at_round:
-            self.kvstore.checkpoints.steps.copy_again()  # a checkpoint of this step gets the repaired state
+            self.kvstore.checkpoints.steps.copy_again()  # A checkpoint of this step must get the repaired state.
+
         self.checkpoints.completeness.after_round()
         for text in self.checks.take_warnings():
             log.warning("%s", text)
 
 
 def _leave_store(keys: BindingKeys, departure: Departure, completeness: CheckpointCheck) -> None:
+    """End this run's use of the store, so that another binding can use it. All workers must call it.
+
+    It leaves the rounds, checks the checkpoints' completeness, and releases the run's keys and its claim on the store.
+    """
     store = keys.store
     departure.leave()
     completeness.check_now(store.group)
-    if not store.replaces:  # a joiner takes no part in broadcasts
+    if not store.replaces:  # A joiner takes no part in broadcasts.
         departure.release_keys()
     keys.release()
     store.checkpoints.steps.release()
 
 
 def _is_split(tensor: Tensor) -> bool:
+    """Return whether a tensor is sharded over a device mesh of more than one process."""
     return is_sharded(tensor) and tensor.device_mesh.size() > 1
