@@ -1,1 +1,1 @@
-"""What travels between processes, and how: messages, their bytes, and the transports that carry them."""
+"""The messages between processes, their encoding as bytes, and the transports that carry them."""

@@ -1,12 +1,12 @@
-"""Which addresses a process binds, which it advertises, and which of a peer's it connects to.
+"""Decides which addresses a process binds, which it advertises, and which of a peer's addresses it connects to.
 
-Endpoints are 'tcp://HOST:PORT' (IPv6 in brackets; where to bind also port '0' or a range '9000-9010') and 'ipc://PATH'.
-A server may advertise both: 'tcp://10.0.0.2:4711|ipc:///tmp/kvstore-x/socket#FINGERPRINT', where the fingerprint names
-the host, network namespace and user for which the path is good.
+Endpoints are 'tcp://HOST:PORT' (IPv6 in brackets) and 'ipc://PATH'. For binding, the port may also be '0' or a range
+'9000-9010'. A server may advertise both kinds: 'tcp://10.0.0.2:4711|ipc:///tmp/kvstore-x/socket#FINGERPRINT'. The
+fingerprint identifies the host, network namespace and user for which the path is valid.
 
 'gateway://HOST:PORT/NAME' is reached through a tunnel to the gateway at HOST:PORT. A server offers its own gateway in
-this form, for workers whose link turns out to be far. A server that only its launcher's gateway leads to offers
-'gateway:///NAME': that gateway is wherever the worker found the scheduler.
+this form, for workers whose link turns out to have a long round trip. A server that is reachable only through its
+launcher's gateway offers 'gateway:///NAME'. That gateway is at the address where the worker found the scheduler.
 """
 
 from __future__ import annotations
@@ -26,30 +26,39 @@ from kvstore.errors import AddressError
 from kvstore.shared_types import Role
 from kvstore.validation import wrong_parameter
 
-IPC_ANYWHERE = "ipc://*"  # bind to a socket in a fresh folder of mode 0700
+IPC_ANYWHERE = "ipc://*"
+"""The endpoint that binds an ipc socket in a new folder of mode 0700."""
 GATEWAY = "gateway://"
 SCHEDULER_ROUTE, SERVER_ROUTE = "scheduler", "server"
 """The names of the scheduler at a launcher's gateway, and of a server at its own."""
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _NETWORK_NAMESPACE = Path("/proc/self/ns/net")
-_ANY_PORT = 9  # where to aim a socket that never sends
+_ANY_PORT = 9
+"""The destination port of a UDP socket that only looks up a route, and never sends."""
 _OUTSIDE = "192.0.2.1"
-"""No machine has this address, which is reserved for documentation; so the way there is the default route."""
+"""An address that is reserved for documentation. No machine has it, so the route to it is the default route."""
 
 
 def bind_endpoints(config: Config) -> list[str]:
-    """Return where a scheduler (root_uri, root_port) or a server (advertised host, `port`; ipc) has to listen.
+    """Return the endpoints on which a scheduler or a server must listen.
 
-    Raises AddressError: the host cannot be found, or is not loopback and the job neither has a secret nor is
-    `insecure`. ParameterError: `port` is malformed.
+    A scheduler listens at `root_uri` and `root_port`. A server listens at its advertised host and `port`, and by ipc,
+    as far as `transport` allows each. `bind_host` overrides the host.
+
+    Raises:
+        AddressError: The host cannot be found, or it is not loopback and the job neither has a secret nor is
+            `insecure`.
+        ParameterError: `port` is malformed.
     """
     if config.role is Role.SCHEDULER:
         host = resolve(config.bind_host, config.role) if config.bind_host else scheduler_host(config)
         hosts = [_allowed(host, config)]
         named_itself = _bare(config.root_uri).lower() == socket.gethostname().lower()
         if named_itself and not _is(host, "is_loopback") and not _is(host, "is_unspecified"):
-            hosts.append("127.0.0.1")  # local processes without `insecure` take our host name for loopback
+            # Local processes without `insecure` resolve this machine's host name to loopback.
+            hosts.append("127.0.0.1")
         return [join_tcp(host, str(config.root_port)) for host in hosts]
+
     endpoints = []
     if config.transport is not TransportName.IPC:
         ports = config.port or "0"
@@ -62,15 +71,17 @@ def bind_endpoints(config: Config) -> list[str]:
 
 
 def advertise(config: Config, bound: Sequence[str], gateway_port: int = 0) -> str:
-    """Return what a server tells the others about the endpoints it is bound to; never 0.0.0.0 or port 0.
+    """Return the '|'-separated endpoints that a server announces for its `bound` ones, never 0.0.0.0 or port 0.
 
-    `gateway_port`: where its own gateway listens, if it has one.
+    `gateway_port` is the port of the server's own gateway, or 0. Without one, a server on loopback in a job with remote
+    workers offers a route through its launcher's gateway. An ipc endpoint gets this host's fingerprint.
     """
     offers = []
     for endpoint in bound:
         if not endpoint.startswith("tcp://"):
             offers.append(f"{endpoint}#{host_fingerprint()}")
             continue
+
         host, port = split_tcp(endpoint)
         offers.append(join_tcp(advertised_host(config), port))
         if gateway_port:
@@ -81,11 +92,13 @@ def advertise(config: Config, bound: Sequence[str], gateway_port: int = 0) -> st
 
 
 def advertised_host(config: Config) -> str:
-    """Return the host others reach this process by, without brackets.
+    """Return the host at which other processes reach this one, without brackets.
 
-    The first that applies: DMLC_NODE_HOST; the address of DMLC_INTERFACE; loopback if the scheduler is on loopback (see
-    `scheduler_host`); the local address from which this host would talk to the scheduler. Raises AddressError: no such
-    interface (lists those available), no route, an unusable or unresolvable host.
+    It is the first that applies: DMLC_NODE_HOST; the address of DMLC_INTERFACE; loopback if the scheduler is on
+    loopback (see `scheduler_host`); the local address of the route to the scheduler.
+
+    Raises:
+        AddressError: The interface does not exist, there is no route, or a host is unusable or does not resolve.
     """
     if config.node_host:
         if _is(config.node_host, "is_unspecified"):
@@ -93,11 +106,13 @@ def advertised_host(config: Config) -> str:
                 f"DMLC_NODE_HOST {config.node_host!r} is not an address that other processes can reach; {_available()}"
             )
         return _bare(config.node_host)
+
     scheduler = scheduler_host(config) if config.root_uri else "127.0.0.1"
     if config.interface:
         return interface_address(config.interface, _family(scheduler))
     if _is(scheduler, "is_loopback"):
         return scheduler
+
     try:
         return _source(scheduler, config.root_port or _ANY_PORT)
     except OSError as error:
@@ -110,10 +125,10 @@ def advertised_host(config: Config) -> str:
 
 
 def outward_host(config: Config) -> str:
-    """Return the address by which other machines reach this one, before any of them is known.
+    """Return the address at which other machines reach this one, before any of them is known.
 
-    The first that applies: DMLC_NODE_HOST; the address of DMLC_INTERFACE; that of the default route, by IPv4. Raises
-    AddressError: as `advertised_host`, or there is no default route.
+    It is the first that applies: DMLC_NODE_HOST; the address of DMLC_INTERFACE; the local address of the IPv4 default
+    route. Raises AddressError if there is no default route, and as `advertised_host` does.
     """
     if config.node_host or config.interface:
         return advertised_host(config)
@@ -127,10 +142,10 @@ def outward_host(config: Config) -> str:
 
 
 def scheduler_host(config: Config) -> str:
-    """Return the numeric address of the scheduler.
+    """Return the numeric address of the scheduler. Raises AddressError if DMLC_PS_ROOT_URI does not resolve.
 
-    This machine's own name means loopback, so that a local job needs no network, unless others may come from outside.
-    Raises AddressError: DMLC_PS_ROOT_URI does not resolve.
+    This machine's own name means loopback, so that a local job needs no network, unless the job has a secret or is
+    `insecure`, and so accepts other machines.
     """
     if not _reaches_out(config) and _bare(config.root_uri).lower() == socket.gethostname().lower():
         return "127.0.0.1"
@@ -138,29 +153,39 @@ def scheduler_host(config: Config) -> str:
 
 
 def scheduler_endpoint(config: Config) -> str:
-    """Return the endpoint workers, servers and tools connect to. Raises AddressError as `scheduler_host`."""
+    """Return the scheduler's endpoint for workers, servers and tools: through the gateway, or by tcp.
+
+    Raises AddressError if the scheduler's host does not resolve.
+    """
     if config.gateway:
         return join_gateway(config.root_uri, config.root_port, SCHEDULER_ROUTE)
     return join_tcp(scheduler_host(config), str(config.root_port))
 
 
 def choose_endpoint(advertised: str, config: Config) -> str:
-    """Return the one endpoint to connect to: ipc where its path is good, else tcp with a numeric host, or a gateway.
+    """Return the endpoint to connect to, out of those that a peer has advertised.
 
-    Raises AddressError: the host does not resolve, or only ipc is offered or allowed and its path is not good here.
+    The order of preference is: ipc, if its path is valid here and `transport` allows it; the launcher's gateway, if
+    this process uses it or the scheduler is not on loopback; tcp with a numeric host; the peer's own gateway.
+
+    Raises:
+        AddressError: The host does not resolve, or only ipc is offered or allowed and its path is not valid here.
     """
     offers = _offers(advertised)
     tcp = offers.get("tcp")
     ipc = offers.get("ipc")
     gateway = offers.get("gateway", "")
+
     if ipc and (tcp is None or config.transport is not TransportName.TCP):
         path, _, fingerprint = ipc.removeprefix("ipc://").partition("#")
         if fingerprint in ("", host_fingerprint()) and Path(path).exists():
             return f"ipc://{path}"
+
     if gateway.startswith(f"{GATEWAY}/") and (config.gateway or not is_loopback(config.root_uri)):
         return join_gateway(config.root_uri, config.root_port, gateway.rpartition("/")[2])
     if gateway and tcp is None:
         return gateway
+
     if tcp is None or (ipc and config.transport is TransportName.IPC):
         raise AddressError(
             f"{advertised!r} cannot be reached by ipc: it is on another host, is in another network namespace, or "
@@ -173,49 +198,52 @@ def choose_endpoint(advertised: str, config: Config) -> str:
 
 
 def host_name(advertised: str) -> str:
-    """Return the name that has to be resolved to reach an endpoint by tcp; '' if there is none."""
+    """Return the host name in an advertised tcp endpoint, or '' if there is none or the host is already numeric."""
     host = _offers(advertised).get("tcp", "").removeprefix("tcp://").rpartition(":")[0]
     return "" if _is(host, "version") else host
 
 
 def own_gateway(advertised: str) -> str:
-    """Return the endpoint of a server's own gateway; '' if it offers none."""
+    """Return the endpoint of a server's own gateway, or '' if it offers none or only its launcher's."""
     gateway = _offers(advertised).get("gateway", "")
     return "" if gateway.startswith(f"{GATEWAY}/") else gateway
 
 
 def _offers(advertised: str) -> dict[str, str]:
+    """Split advertised endpoints at '|', and return them by scheme: "tcp", "ipc" or "gateway"."""
     return {offer.partition("://")[0]: offer for offer in advertised.split("|")}
 
 
 def is_on_this_machine(advertised: str) -> bool:
-    """Return whether a server that advertises this offers ipc on this machine, in this network namespace."""
+    """Return whether the advertised endpoints end with an ipc socket of this host, network namespace and user."""
     return advertised.endswith(f"#{host_fingerprint()}")
 
 
 def is_on_another_host(advertised: str, config: Config) -> bool:
-    """Return whether a server that advertises this is on another host or in another network namespace.
+    """Return whether the server with these advertised endpoints is on another host or network namespace.
 
     Its fingerprint decides, if it has one: behind a gateway or an ssh tunnel, a distant server has a loopback address.
+    Otherwise its address decides, and an unreachable server counts as remote.
     """
     ours = host_fingerprint()
     theirs = _offers(advertised).get("ipc", "").partition("#")[2]
     if theirs and not (theirs.startswith("?") and ours.startswith("?")):
-        return theirs.rpartition("-")[0] != ours.rpartition("-")[0]  # whatever the user
+        return theirs.rpartition("-")[0] != ours.rpartition("-")[0]  # This ignores the user id.
+
     try:
         endpoint = choose_endpoint(advertised, config)
         if not endpoint.startswith("tcp://"):
             return endpoint.startswith(GATEWAY)
         host, port = split_tcp(endpoint)
         return not is_loopback(host) and _source(host, int(port)) != host
-    except (AddressError, OSError):  # the link reports that
+    except (AddressError, OSError):  # The link reports this error later.
         return True
 
 
 def resolve(host: str, role: Role, variable: str = "") -> str:
-    """Return a host's numeric address, without brackets; IPv4 first, as the peers of 'localhost' expect.
+    """Return a host's numeric address without brackets, preferring IPv4, as the peers of 'localhost' expect.
 
-    Raises AddressError: the name does not resolve.
+    Raises AddressError if the name does not resolve. `role` and `variable` appear only in its message.
     """
     try:
         found = socket.getaddrinfo(_bare(host), None, type=socket.SOCK_STREAM)
@@ -231,7 +259,7 @@ def resolve(host: str, role: Role, variable: str = "") -> str:
 
 @functools.cache
 def host_fingerprint() -> str:
-    """Return what names this boot, network namespace and user; '?' + process id where that is unknown."""
+    """Return a string that identifies this boot, network namespace and user, or '?' + process id if unknown."""
     try:
         return f"{_BOOT_ID.read_text().strip()}-{_NETWORK_NAMESPACE.stat().st_ino}-{os.getuid()}"
     except OSError:
@@ -244,13 +272,13 @@ def is_loopback(host: str) -> bool:
 
 
 def join_tcp(host: str, port: str) -> str:
-    """('::1', '80') -> 'tcp://[::1]:80'."""
+    """Return the tcp endpoint of a host and port, with IPv6 in brackets: ('::1', '80') -> 'tcp://[::1]:80'."""
     host = _bare(host)
     return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
 
 
 def split_tcp(endpoint: str) -> tuple[str, str]:
-    """'tcp://[::1]:80' -> ('::1', '80'). Raises AddressError if it has not that form."""
+    """Split a tcp endpoint into host and port: 'tcp://[::1]:80' -> ('::1', '80'). Raises AddressError if malformed."""
     host, colon, port = endpoint.removeprefix("tcp://").rpartition(":")
     if not endpoint.startswith("tcp://") or not colon or not host or not port:
         raise AddressError(f"{endpoint!r} is not of the form tcp://HOST:PORT", address=endpoint)
@@ -258,12 +286,15 @@ def split_tcp(endpoint: str) -> tuple[str, str]:
 
 
 def join_gateway(host: str, port: int | str, name: str) -> str:
-    """('::1', 80, 'server') -> 'gateway://[::1]:80/server'."""
+    """Return the endpoint of a route at a gateway: ('::1', 80, 'server') -> 'gateway://[::1]:80/server'."""
     return f"{GATEWAY}{join_tcp(host, str(port)).removeprefix('tcp://')}/{name}"
 
 
 def split_gateway(endpoint: str) -> tuple[tuple[str, int], str]:
-    """'gateway://[::1]:80/server' -> (('::1', 80), 'server'). Raises AddressError if it has not that form."""
+    """Split a gateway endpoint into address and route: 'gateway://[::1]:80/server' -> (('::1', 80), 'server').
+
+    Raises AddressError if it is malformed.
+    """
     found = re.fullmatch(rf"{GATEWAY}(.+):([0-9]{{1,5}})/([\w.-]{{1,64}})", endpoint, re.ASCII)
     if found is None or int(found[2]) > 65535:
         raise AddressError(f"{endpoint!r} is not of the form {GATEWAY}HOST:PORT/NAME", address=endpoint)
@@ -271,9 +302,9 @@ def split_gateway(endpoint: str) -> tuple[tuple[str, int], str]:
 
 
 def parse_ports(text: str, setting: str = "port") -> range:
-    """'9000' -> range(9000, 9001), '9000-9010' -> range(9000, 9011).
+    """Parse a port or an inclusive range of ports: '9000' -> range(9000, 9001), '9000-9010' -> range(9000, 9011).
 
-    Raises ParameterError: anything else, or a port above 65535.
+    Raises ParameterError, which names `setting`, for any other text or a port above 65535.
     """
     first, dash, last = text.partition("-")
     last = last if dash else first
@@ -285,6 +316,10 @@ def parse_ports(text: str, setting: str = "port") -> range:
 
 
 def _allowed(host: str, config: Config) -> str:
+    """Return `host` if this process may listen on it, and otherwise raise AddressError.
+
+    An address other than loopback needs a secret or `insecure`.
+    """
     if _reaches_out(config) or _is(host, "is_loopback"):
         return host
     raise AddressError(
@@ -297,52 +332,58 @@ def _allowed(host: str, config: Config) -> str:
 
 
 def _reaches_out(config: Config) -> bool:
-    """Return whether this process may listen on addresses other than loopback."""
+    """Return whether this process may listen beyond loopback, because the job has a secret or is `insecure`."""
     return config.insecure or bool(config.secret)
 
 
 def _source(numeric: str, port: int) -> str:
-    """The address of this machine from which it talks to another. Raises OSError if there is no route."""
+    """Return this machine's address on the route to the host `numeric`. Raises OSError if there is no route."""
     with socket.socket(_family(numeric), socket.SOCK_DGRAM) as probe:
-        probe.connect((numeric, port))  # picks the route; UDP sends nothing here
+        probe.connect((numeric, port))  # This picks the route. UDP sends nothing here.
         return str(probe.getsockname()[0])
 
 
 def _available() -> str:
+    """Return a list of this machine's interfaces and their addresses, for error messages."""
     return f"interfaces: {describe(interfaces())}"
 
 
 def _family(numeric: str) -> socket.AddressFamily:
+    """Return AF_INET6 for a numeric IPv6 address, and otherwise AF_INET."""
     return socket.AF_INET6 if ":" in numeric else socket.AF_INET
 
 
 def _bare(host: str) -> str:
+    """Return a host without surrounding whitespace and IPv6 brackets."""
     return host.strip().removeprefix("[").removesuffix("]")
 
 
 def _is(host: str, property_name: str) -> bool:
+    """Return whether `host` is a numeric address whose `ipaddress` property, such as "is_loopback", is true."""
     try:
         return bool(getattr(ipaddress.ip_address(_bare(host)), property_name))
-    except ValueError:  # a name
+    except ValueError:  # It is a host name.
         return False
 
 
-_SIOCGIFADDR = 0x8915  # the ioctl that reads an interface's IPv4 address into bytes 20 to 23 of a struct ifreq
+_SIOCGIFADDR = 0x8915
+"""The ioctl that reads an interface's IPv4 address into bytes 20 to 23 of a struct ifreq."""
 _IF_INET6 = Path("/proc/net/if_inet6")
 
 
 def interfaces() -> dict[str, list[str]]:
-    """Return interface name -> its addresses as text, IPv4 before IPv6, scoped link-local ones last."""
-    import fcntl  # Windows has none, and imports this file for the DDP hook
+    """Return the addresses of each network interface by its name: IPv4, then IPv6, with scoped link-local ones last."""
+    import fcntl  # Windows has no fcntl, but imports this module for the DDP hook.
 
     by_name: dict[str, list[str]] = {}
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
             by_name[name] = []
-            with contextlib.suppress(OSError):  # the interface has no IPv4 address, or this is not Linux
+            with contextlib.suppress(OSError):  # It has no IPv4 address, or this is not Linux.
                 answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", name.encode()[:15]))
                 by_name[name].append(socket.inet_ntoa(answer[20:24]))
-    lines = _IF_INET6.read_text().splitlines() if _IF_INET6.exists() else []  # the kernel may be without IPv6
+
+    lines = _IF_INET6.read_text().splitlines() if _IF_INET6.exists() else []  # The kernel may lack IPv6.
     for digits, _index, _prefix, _scope, _flags, name in map(str.split, lines):
         address = ipaddress.IPv6Address(int(digits, 16))
         by_name.setdefault(name, []).append(f"{address}%{name}" if address.is_link_local else str(address))
@@ -350,9 +391,9 @@ def interfaces() -> dict[str, list[str]]:
 
 
 def interface_address(name: str, family: int = socket.AF_INET) -> str:
-    """Return the address of one interface, of the preferred `family` (socket.AF_INET or AF_INET6) if it has one.
+    """Return an address of the interface `name`, preferring the `family` socket.AF_INET or AF_INET6.
 
-    Raises AddressError: no such interface, or it has no address; lists those available with their addresses.
+    Raises AddressError, which lists the available interfaces, if it does not exist or has no address.
     """
     known = interfaces()
     addresses = known.get(name, [])
@@ -363,10 +404,11 @@ def interface_address(name: str, family: int = socket.AF_INET) -> str:
             f"Or set DMLC_NODE_HOST to this machine's address.",
             interface=name,
         )
+
     matching = [address for address in addresses if (":" in address) == (family == socket.AF_INET6)]
     return (matching or addresses)[0]
 
 
 def describe(known: dict[str, list[str]]) -> str:
-    """One line for messages: 'lo (127.0.0.1, ::1), eth0 (10.0.0.2)'."""
+    """Format a result of `interfaces` for messages, as in 'lo (127.0.0.1, ::1), eth0 (10.0.0.2)'."""
     return ", ".join(f"{name} ({', '.join(addresses) or 'no address'})" for name, addresses in known.items()) or "none"

@@ -1,4 +1,4 @@
-"""Estimates a link's round-trip time and bandwidth from acknowledgements. Pure.
+"""Estimates a link's round-trip time and bandwidth from acknowledgements, without any I/O.
 
 The method is that of the congestion control BBR: the round-trip time is the shortest one seen, and the bandwidth is the
 highest recent delivery rate.
@@ -11,15 +11,21 @@ import math
 import msgspec
 
 FAR = 0.005
-"""A link is far if a round trip takes at least this many seconds."""
+"""The round-trip time, in seconds, from which a link counts as *far*."""
 _PERIOD = 5.0
-"""A delivery rate is forgotten after one to two periods of this many seconds of bulk transfer. Pauses do not count."""
+"""The seconds of bulk transfer, without pauses, in a window. A delivery rate is forgotten after one to two."""
 _BULK = 4096
-"""Smaller deliveries, such as heartbeats, say nothing about the bandwidth."""
+"""The minimum size in bytes of a bulk delivery. Smaller ones, such as heartbeats, say nothing about the bandwidth."""
 
 
 class Departure(msgspec.Struct, frozen=True):
-    """When some data was sent, and how many bytes had been delivered by what time."""
+    """A record of the moment at which data was sent, from which its acknowledgement computes a delivery rate.
+
+    Attributes:
+        time: When the data was sent.
+        delivered: The total bytes that had been acknowledged by then.
+        delivered_at: When the last of these were acknowledged, or when the link stopped being idle.
+    """
 
     time: float
     delivered: int
@@ -27,7 +33,10 @@ class Departure(msgspec.Struct, frozen=True):
 
 
 class LinkEstimate:
-    """One direction of a link. `round_trip` is in seconds, and infinite before the first acknowledgement."""
+    """The estimated round-trip time and bandwidth of one direction of a link.
+
+    `round_trip` is the shortest one seen, in seconds, and is infinite before the first acknowledgement.
+    """
 
     def __init__(self) -> None:
         self.round_trip = math.inf
@@ -40,21 +49,25 @@ class LinkEstimate:
 
     @property
     def bandwidth(self) -> float:
-        """Bytes per second."""
+        """The highest recent delivery rate in bytes per second, or 0 while it is unknown."""
         return max(self._rate, self._previous_rate)
 
     @property
     def is_far(self) -> bool:
+        """Whether the round-trip time is known, and is at least `FAR`."""
         return FAR <= self.round_trip < math.inf
 
     def bandwidth_delay(self, least_delay: float = 0.0) -> int:
-        """Return the bandwidth-delay product: the bytes in flight that keep the link busy."""
+        """Return the bandwidth-delay product: the bytes in flight that keep the link busy, or 0 while unknown.
+
+        The round-trip time is taken to be at least `least_delay` seconds.
+        """
         return int(self.bandwidth * max(self.round_trip, least_delay)) if self.bandwidth else 0
 
     def seconds_for(self, size: int) -> float:
         """Return the time that `size` bytes take at the `bandwidth`, or 0 while that is unknown.
 
-        It tells a slow link, which delays all data, from a busy CPU, which lets some pass promptly.
+        This distinguishes a slow link, which delays all data, from a busy CPU, which lets some data pass promptly.
         """
         return size / self.bandwidth if self.bandwidth else 0.0
 
@@ -62,20 +75,27 @@ class LinkEstimate:
         self.round_trip = min(self.round_trip, seconds)
 
     def depart(self, now: float, idle: bool) -> Departure:
-        """Note that data is sent. `idle`: nothing else is in flight."""
+        """Record that data is sent at `now`, and return the `Departure` to pass to `deliver`.
+
+        `idle` says that nothing else is in flight, so that the preceding pause does not lower the rate.
+        """
         if idle:
             self._delivered_at = now
         return Departure(now, self._delivered, self._delivered_at)
 
     def deliver(self, departure: Departure, size: int, now: float) -> None:
-        """Note the acknowledgement of `size` bytes."""
+        """Record that the `size` bytes sent at `departure` were acknowledged, and update the round trip and bandwidth."""
         self.observe_round_trip(now - departure.time)
+
+        # Start a new window of rates after `_PERIOD` seconds of bulk transfer.
         if size >= _BULK:
             self._busy += min(now - self._delivered_at, _PERIOD)
             if self._busy >= _PERIOD:
                 self._previous_rate = self._rate
                 self._rate = 0.0
                 self._busy = 0.0
+
+        # The delivery rate covers all bytes that were acknowledged while this data was in flight.
         self._delivered = self._delivered + size
         self._delivered_at = now
         if now > departure.delivered_at:

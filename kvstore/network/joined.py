@@ -1,7 +1,7 @@
-"""Joins the small payload frames of a message into one. Pure.
+"""Joins the small payload frames of a message into one frame, and separates them again, without any I/O.
 
 ZeroMQ handles each frame in Python, and writes small ones to the socket 8 kB at a time. For a thousand small keys that
-takes longer than to copy them.
+takes longer than copying them.
 
     frame 0     MARK, the number of payloads, the size of each, then the message's header
     frame 1     the payloads, one after the other
@@ -17,17 +17,23 @@ from kvstore.network.wire import frame_bytes
 from kvstore.shared_types import Frame
 
 MARK = b"\0gradkv joined"
-"""No other header begins with it: those are msgpack maps or arrays, or begin with the mark of `packing`."""
+"""The prefix of a joined message. Other headers are msgpack maps or arrays, or begin with the mark of `packing`."""
 LEAST_FRAMES = 8
+"""The minimum number of payload frames that are worth joining."""
 LARGEST_MEAN = 16 << 10
-"""Of the payloads' bytes. Copying larger ones costs more than their frames do."""
+"""The maximum mean size of joined payloads, in bytes. Copying larger ones costs more than their frames do."""
 _COUNT = struct.Struct("<I")
 
 
 def joined(message: Sequence[Frame], longest_frame: int) -> Sequence[Frame]:
-    """Return a header and its payloads as two frames, or unchanged if they are few or large."""
+    """Join a message's payloads into one frame, and return two frames: the sizes with the header, and the payloads.
+
+    The message is returned unchanged if its payloads are few or large, or if a frame would exceed `longest_frame`
+    bytes.
+    """
     if len(message) <= LEAST_FRAMES:
         return message
+
     header, *payloads = message
     sizes = list(map(frame_bytes, payloads))
     first = b"".join([MARK, struct.pack(f"<{1 + len(sizes)}I", len(sizes), *sizes), header])
@@ -37,9 +43,13 @@ def joined(message: Sequence[Frame], longest_frame: int) -> Sequence[Frame]:
 
 
 def separated(message: list[Frame], most_frames: int) -> list[Frame]:
-    """Undo `joined`. A corrupt message is returned as it came, to be refused where all messages are read."""
+    """Undo `joined`, and return the header and views of the payloads. Any other message is returned unchanged.
+
+    So is a joined message that is corrupt or has more than `most_frames` frames, which `Wire.decode` then refuses.
+    """
     if len(message) != 2 or message[0][: len(MARK)] != MARK:
         return message
+
     first = message[0]
     data = memoryview(message[1])
     start = len(MARK) + _COUNT.size
@@ -50,5 +60,6 @@ def separated(message: list[Frame], most_frames: int) -> list[Frame]:
         return message
     if count >= most_frames or sum(sizes) != len(data):
         return message
+
     spans = itertools.pairwise(itertools.accumulate(sizes, initial=0))
     return [first[start + count * _COUNT.size :], *(data[begin:end] for begin, end in spans)]

@@ -1,6 +1,6 @@
-"""Linux interfaces that a Python build omits if it was compiled against an old C library, as conda's are.
+"""Linux interfaces that a Python build omits if it was compiled against an old C library, as conda's builds are.
 
-The running system has them all the same. Their numbers are identical on every architecture.
+The running system still has them. Their numbers are identical on every architecture.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ TCP_NOTSENT_LOWAT: int | None = 25 if sys.platform == "linux" else getattr(socke
 
 
 def create_memfd(name: str) -> int:
-    """Return the descriptor of an anonymous file that can be sealed. Raises OSError if the system has none."""
+    """Create an anonymous, sealable in-memory file, and return its descriptor. Raises OSError if that fails."""
     library = ctypes.CDLL(None, use_errno=True)
     if not hasattr(library, "memfd_create"):
         raise OSError("the C library has no memfd_create")

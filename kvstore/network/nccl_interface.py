@@ -1,4 +1,4 @@
-"""The network interface that the user has chosen for NCCL. The hook's own connections use it too."""
+"""Finds the network interface that the user has chosen for NCCL, which the DDP hook's own connections use too."""
 
 from __future__ import annotations
 
@@ -18,11 +18,13 @@ SYSTEM_FILE = Path("/etc/nccl.conf")
 def nccl_interface() -> str:
     """Return an interface that NCCL_SOCKET_IFNAME allows, or '' if it is not set or allows none.
 
-    Of several, that is the one on the route to MASTER_ADDR, since the other ranks are known to be reachable there.
+    Among several, it prefers the one on the route to MASTER_ADDR, since the other ranks are known to be reachable
+    there. Loopback comes last.
     """
     setting = _read_setting(os.environ)
     if not setting:
         return ""
+
     known = interfaces()
     allowed = _select(setting, [name for name, addresses in known.items() if addresses])
     route = _address_towards_master()
@@ -31,12 +33,17 @@ def nccl_interface() -> str:
 
 
 def _select(setting: str, names: list[str]) -> list[str]:
-    """Apply a list of prefixes. A leading '^' makes it a list to exclude, and then '=' one of exact names."""
+    """Return the interface `names` that a value of NCCL_SOCKET_IFNAME allows.
+
+    The value is a comma-separated list of prefixes. A leading '^' excludes them instead, and a following '=' makes them
+    exact names.
+    """
     excludes = setting.startswith("^")
     setting = setting.removeprefix("^")
     is_exact = setting.startswith("=")
     # NCCL allows a port after each entry, and ignores it for sockets.
     entries = [entry.partition(":")[0] for entry in setting.removeprefix("=").split(",") if entry]
+
     listed = []
     for entry in entries:
         listed += [name for name in names if name == entry or (not is_exact and name.startswith(entry))]
@@ -46,12 +53,13 @@ def _select(setting: str, names: list[str]) -> list[str]:
 
 
 def _read_setting(environment: Mapping[str, str]) -> str:
-    """NCCL takes a variable from the environment, else from the user's file, else from the system's."""
+    """Return NCCL_SOCKET_IFNAME as NCCL reads it: from the environment, the user's file or the system's, or ''."""
     if VARIABLE in environment:
         return environment[VARIABLE]
+
     user_file = environment.get("NCCL_CONF_FILE") or "~/.nccl.conf"
     for path in (Path(user_file), SYSTEM_FILE):
-        with suppress(OSError, RuntimeError):  # there is no such file, or no home directory
+        with suppress(OSError, RuntimeError):  # There is no such file, or no home directory.
             for line in path.expanduser().read_text(errors="replace").splitlines():
                 name, _, value = line.partition("=")
                 if name == VARIABLE:
@@ -60,7 +68,8 @@ def _read_setting(environment: Mapping[str, str]) -> str:
 
 
 def _address_towards_master() -> str:
+    """Return this machine's address on the route to MASTER_ADDR, or '' if that cannot be determined."""
     with suppress(AddressError):
-        # Without `insecure`, this machine's own name would stand for loopback. Nothing listens because of it.
+        # Without `insecure`, this machine's own name would resolve to loopback. No socket listens with this setting.
         return advertised_host(Config(root_uri=os.environ.get("MASTER_ADDR", ""), insecure=True))
     return ""

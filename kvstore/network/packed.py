@@ -1,4 +1,4 @@
-"""A transport that packs the messages of far links (`packing`). A worker decides, and a server answers in kind."""
+"""A transport that compresses the messages of far links (see `packing`). A worker decides, and a server follows it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from kvstore.shared_types import Frame
 
 
 class PackedTransport(WrappingTransport):
-    """Packs messages to the peers in `far`, which its owner may change, and to those that have sent a packed one."""
+    """A transport wrapper that compresses messages losslessly for some peers, and unpacks all that arrive.
+
+    It packs for the peers in `far`, which its owner may change, and for peers that have sent a packed message.
+    """
 
     def __init__(self, inner: Transport, far: Container[str] = ()) -> None:
         super().__init__(inner)
@@ -27,11 +30,13 @@ class PackedTransport(WrappingTransport):
         self._inner.reconnect(name)
 
     def send(self, to: str, frames: Sequence[Frame]) -> bool:
+        """Queue a message, packing it first if the peer is far or has sent packed messages."""
         if to in self._far or to in self._packing_peers:
             frames = self._packer.pack(frames)
         return self._inner.send(to, frames)
 
     def receive(self, timeout: float) -> list[Arrived]:
+        """Return the messages that have arrived, with the packed ones unpacked."""
         arrived = self._inner.receive(timeout)
         for position, (sender, frames) in enumerate(arrived):
             if len(frames) == 1:
@@ -42,7 +47,10 @@ class PackedTransport(WrappingTransport):
         self._inner.close(flush, to)
 
     def _unpacked(self, sender: str, frames: list[Frame]) -> list[Frame]:
-        """A corrupt message is returned as it came, to be refused where all messages are read."""
+        """Unpack a message if it is packed, and remember to pack for its sender.
+
+        A corrupt message is returned unchanged, so that `Wire.decode` refuses it.
+        """
         if is_packed(frames):
             with contextlib.suppress(ProtocolError):
                 frames = unpack(frames[0])

@@ -1,8 +1,8 @@
-"""Lossless compression of a message into one frame, for links on which bytes cost more than CPU time. Pure.
+"""Compresses a message losslessly into one frame, for links on which bytes cost more than CPU time. It does no I/O.
 
-Headers repeat themselves, and a payload may begin with a *prefix* of few distinct bytes. The row and column scales of
-`balanced` are one: a fifth of the payload of a LoRA matrix of rank 16. What follows is nearly random, and is copied.
-A *table* of small 64-bit integers, such as a piggyback, is a prefix as a whole.
+Headers are repetitive, and a payload may begin with a *prefix* of few distinct bytes. The row and column scales of
+`balanced` are such a prefix: a fifth of the payload of a LoRA matrix of rank 16. The rest of a payload is nearly
+random, and is copied. A *table* of small 64-bit integers, such as a piggyback, is a prefix as a whole.
 
     MARK, the number of frames, the size of `index`, the size of `prefixes`
     index       DEFLATE: the sizes of each frame's prefix and rest, then the header
@@ -25,26 +25,39 @@ from kvstore.network.wire import frame_bytes
 from kvstore.shared_types import Frame, Limits
 
 MARK = b"\xc1"
-"""No msgpack value begins with this byte."""
+"""The first byte of a packed message. No msgpack value begins with it."""
 LARGEST = 2 << 20
-"""A message of more bytes is not packed. This bounds the memory that unpacking takes."""
+"""The maximum size in bytes of a message that is packed. This bounds the memory that unpacking takes."""
 _SMALLEST = 256
+"""The minimum size in bytes of a message that is packed."""
 _LONGEST_PREFIX = 32 << 10
+"""The number of a frame's leading bytes that are searched for a prefix."""
 _LARGEST_TABLE = 512 << 10
+"""The maximum size in bytes of a frame that counts as a table."""
 _RAW = -zlib.MAX_WBITS
-"""Streams without zlib's header and checksum can be concatenated."""
+"""The `wbits` for raw DEFLATE. Streams without zlib's header and checksum can be concatenated."""
 _LAST_BLOCK = zlib.compress(b"", wbits=_RAW)
+"""An empty final DEFLATE block, which ends the concatenated prefixes."""
 _SAMPLE = 32
+"""The number of bytes that are examined to decide whether a position lies in a prefix."""
 _MOST_DISTINCT = 18
-"""Of the bytes in a sample of a prefix. Random ones have about 30."""
+"""The maximum number of distinct bytes in a sample of a prefix. A random sample has about 30."""
 _LEAST_SHARE = 0.01
-"""If the header and the prefixes are less of a message, packing is not worth a copy."""
+"""The minimum fraction of a message that the header and the prefixes must make up, for packing to be worth a copy."""
 _START = struct.Struct("<cIII")
 _SIZES = struct.Struct("<II")
 
 
 class _Payloads(NamedTuple):
-    """The packed form of payload `frames`. Their prefixes had `prefix_bytes` before they were `coded`."""
+    """The packed form of a message's payload frames.
+
+    Attributes:
+        frames: The original frames.
+        sizes: The size of each frame's prefix and rest, as packed integers.
+        prefix_bytes: The total size of the prefixes before compression.
+        coded: The DEFLATE stream of all prefixes.
+        rests: The uncompressed remainder of each frame.
+    """
 
     frames: Sequence[Frame]
     sizes: bytes
@@ -54,22 +67,28 @@ class _Payloads(NamedTuple):
 
 
 class Packer:
-    """Remembers the last payloads, since a server sends the same ones to one worker after the other."""
+    """Packs messages, and caches the last packed payloads, since a server sends the same ones to each worker."""
 
     def __init__(self) -> None:
         self._last = _packed_payloads(())
 
     def pack(self, message: Sequence[Frame]) -> Sequence[Frame]:
-        """Return a header and its payload frames as one frame, or unchanged if that would save little."""
+        """Compress a header and its payload frames into a message of one frame.
+
+        The message is returned unchanged if it is too small or too large, or if packing would save little.
+        """
         size = sum(map(frame_bytes, message))
         if not _SMALLEST <= size <= LARGEST:
             return message
+
+        # Reuse the previous result if the payloads are the very same objects.
         header, *frames = message
         if len(frames) != len(self._last.frames) or any(map(operator.is_not, frames, self._last.frames)):
             self._last = _packed_payloads(frames)
         _, sizes, prefix_bytes, coded, rests = self._last
         if len(header) + prefix_bytes < _LEAST_SHARE * size:
             return message
+
         index = zlib.compress(sizes + header, wbits=_RAW)
         packed = b"".join([_START.pack(MARK, len(frames), len(index), len(coded)), index, coded, *rests])
         return [packed] if len(packed) < size else message
@@ -80,11 +99,15 @@ def is_packed(message: Sequence[Frame]) -> bool:
 
 
 def unpack(packed: Frame) -> list[Frame]:
-    """Return the header and the payload frames. Raises ProtocolError if they are corrupt or too large."""
+    """Decompress a packed frame, and return the header and the payload frames.
+
+    Raises ProtocolError if it is corrupt or too large.
+    """
     source = io.BytesIO(packed)
     _, count, index_size, coded_size = _START.unpack(_read(source, _START.size))
     if count >= Limits.frames:
         raise ProtocolError(f"a packed message has {count} payload frames, but the limit is {Limits.frames - 1}")
+
     index = _inflated(_read(source, index_size), LARGEST + count * _SIZES.size)
     prefixes = _inflated(_read(source, coded_size), LARGEST)
     sizes = _SIZES.iter_unpack(_read(index, count * _SIZES.size))
@@ -95,7 +118,13 @@ def unpack(packed: Frame) -> list[Frame]:
 
 
 def _prefix_size(frame: memoryview) -> int:
+    """Estimate the length of a frame's compressible prefix, by bisecting for the first sample that looks random.
+
+    The result is a multiple of `_SAMPLE` up to `_LONGEST_PREFIX`, and may exceed the frame's length.
+    """
+
     def is_random(start: int) -> bool:
+        """Return whether the `_SAMPLE` bytes from `start` on have too many distinct values to be part of a prefix."""
         return len(set(frame[start : start + _SAMPLE])) > _MOST_DISTINCT
 
     if is_random(0):
@@ -105,6 +134,7 @@ def _prefix_size(frame: memoryview) -> int:
 
 
 def _packed_payloads(frames: Sequence[Frame]) -> _Payloads:
+    """Split each frame into its prefix and its rest, and compress all prefixes into one DEFLATE stream."""
     views = [memoryview(frame if frame_bytes(frame) else b"").cast("B") for frame in frames]
     prefixes = [_coded_prefix(view) for view in views]
     lengths = [length for length, _ in prefixes]
@@ -114,25 +144,38 @@ def _packed_payloads(frames: Sequence[Frame]) -> _Payloads:
 
 
 def _coded_prefix(frame: memoryview) -> tuple[int, bytes]:
-    """Return its size and its blocks. A table has repetitions; in scales, the search for them would only cost time."""
+    """Compress a frame's prefix, and return its original size and its DEFLATE blocks, or `(0, b"")` if it has none.
+
+    A table is compressed whole, with a search for repetitions. Other prefixes get only Huffman coding, since that
+    search would gain nothing on scales.
+    """
     if _is_table(frame):
         size = len(frame)
         coder = zlib.compressobj(level=4, wbits=_RAW)
     elif size := min(_prefix_size(frame), len(frame)):
-        coder = zlib.compressobj(wbits=-13, memLevel=6, strategy=zlib.Z_HUFFMAN_ONLY)  # small, so quick to create
+        coder = zlib.compressobj(wbits=-13, memLevel=6, strategy=zlib.Z_HUFFMAN_ONLY)  # Small, so fast to create.
     else:
         return 0, b""
     return size, coder.compress(frame[:size]) + coder.flush(zlib.Z_SYNC_FLUSH)
 
 
 def _is_table(frame: memoryview) -> bool:
+    """Return whether a frame looks like an array of small 64-bit integers.
+
+    At least 90 % of the sampled integers must have a top byte of 0 or 255, and the frame at most `_LARGEST_TABLE`
+    bytes.
+    """
     if not 0 < len(frame) <= _LARGEST_TABLE or len(frame) % 8:
         return False
-    top_bytes = bytes(frame[7 :: 8 * (1 + len(frame) // 512)])  # of up to 64 integers
+    top_bytes = bytes(frame[7 :: 8 * (1 + len(frame) // 512)])  # This samples up to 64 integers.
     return top_bytes.count(0) + top_bytes.count(255) >= 0.9 * len(top_bytes)
 
 
 def _inflated(data: bytes, limit: int) -> io.BytesIO:
+    """Decompress a raw DEFLATE stream, and return the result as a file object.
+
+    Raises ProtocolError if it is corrupt or truncated, or expands to more than `limit` bytes.
+    """
     decoder = zlib.decompressobj(_RAW)
     try:
         inflated = decoder.decompress(data, limit)
@@ -144,6 +187,7 @@ def _inflated(data: bytes, limit: int) -> io.BytesIO:
 
 
 def _read(source: io.BytesIO, size: int) -> bytes:
+    """Read exactly `size` bytes, or raise ProtocolError."""
     if len(data := source.read(size)) < size:
         raise ProtocolError("a packed message is truncated")
     return data

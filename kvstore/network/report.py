@@ -1,6 +1,6 @@
 """The statistics that a process sends with its heartbeats, for monitoring only.
 
-The counters run from when the process joined, so the next report makes up for one that is lost.
+The counters are totals since the process joined, so a lost report does no harm.
 """
 
 from __future__ import annotations
@@ -12,10 +12,13 @@ from kvstore.values.throughput import Throughput
 
 
 class KeyGroup(Entry, frozen=True):
-    """Keys whose names begin alike, as one worker pushed them. `codec`: of most of their bytes.
+    """One worker's push statistics for a group of keys with a common name prefix.
 
-    `sent_share` is the fraction of their elements that were sent as nonzero. `unsent` is the norm of the residual
-    divided by that of a gradient.
+    Attributes:
+        codec: The codec of most of their bytes.
+        raw_bytes: The uncompressed size of their pushes.
+        sent_share: The fraction of their elements that were sent as nonzero.
+        unsent: The norm of the residual divided by the norm of a gradient.
     """
 
     name: str
@@ -28,7 +31,7 @@ class KeyGroup(Entry, frozen=True):
 
 
 class Exchanges(Entry, frozen=True):
-    """Completed pushpulls: their `seconds` in flight, and the `bytes` of their larger direction."""
+    """Totals over a worker's completed pushpulls: their `seconds` in flight, and the `bytes` of their larger direction."""
 
     count: Count = 0
     seconds: float = 0.0
@@ -36,21 +39,34 @@ class Exchanges(Entry, frozen=True):
 
 
 class Report(Entry, frozen=True):
-    """A worker's counters. A server fills in only `staleness`: pairs of an age in updates and a number of pushes.
+    """The monitoring counters that a worker sends with a heartbeat. A server fills in only `staleness`.
 
-    Of the `seconds` since it joined, the worker was blocked for `wait_seconds` and encoded for `encode_seconds`. A push
-    was in flight for `push_seconds`, which may overlap both. `sent` has the pushed bytes by codec; `raw_bytes` and
-    `raw_pulled_bytes` are what pushes and pulls would take uncompressed. `only_zeros`: its recent gradients were all
-    zero. `logged`: by name, the mean of what the user logged since the previous report. Only the lowest live rank
-    reports `groups`. `non_finite`: by name, how many logged values were NaN or infinite. `left_out`: the rounds of
-    local steps in which it was faulty. `peak_bandwidth`: the most bytes per second that it has pushed through a
-    launcher's gateway; 0 for other workers. `takes_fewer_steps`: it is a straggler under `balance`.
-    `server_link_suffices`: a faster link at the servers would gain its local steps little. `samples`, `tally`,
-    `has_finished`, `first_step` and `straggler_seconds`: see `Participation`. `is_remote`: its store is synchronous,
-    and reaches a server over a network. `failed_checkpoints`: how many of the latest have failed, and the last cause.
-    `throughput`, `overhead_seconds` and `shortfall`: see `Participation` too. `link_seconds`: what the pushes take at
-    the link's best recent rate. `local_pulled_bytes`: the part of `pulled_bytes`, and of `raw_pulled_bytes`, that came
-    uncompressed from servers on its own host, if it has remote ones too.
+    `samples`, `tally`, `has_finished`, `first_step`, `straggler_seconds`, `throughput`, `overhead_seconds` and
+    `shortfall` are copied from `Participation`, which describes them.
+
+    Attributes:
+        seconds: The time since the worker joined.
+        wait_seconds: The part of that time for which it was blocked.
+        encode_seconds: The part for which it encoded.
+        push_seconds: The part for which a push was in flight. It may overlap the previous two.
+        raw_bytes: The uncompressed size of its pushes.
+        sent: The pushed bytes, by codec.
+        raw_pulled_bytes: The uncompressed size of its pulls.
+        only_zeros: Whether its recent gradients were all zero.
+        logged: The mean of each value that the user has logged since the previous report, by name.
+        groups: Statistics by group of keys. Only the lowest live rank reports them.
+        staleness: Pairs of an age in updates and the number of pushes of that age.
+        non_finite: The number of logged values that were NaN or infinite, by name.
+        left_out: The rounds of local steps in which its push was faulty.
+        peak_bandwidth: The highest rate, in bytes per second, at which it has pushed through a launcher's gateway. It
+            is 0 for other workers.
+        takes_fewer_steps: Whether it is a straggler under `balance`.
+        server_link_suffices: Whether its local steps would gain little from a faster link at the servers.
+        is_remote: Whether its store is synchronous, and reaches a server over a network.
+        failed_checkpoints: How many of the latest checkpoints have failed, and the last cause.
+        link_seconds: The time that its pushes take at the link's best recent rate.
+        local_pulled_bytes: The part of `pulled_bytes`, and of `raw_pulled_bytes`, that came uncompressed from servers
+            on its own host, if it also has remote servers.
     """
 
     seconds: float = 0.0

@@ -1,8 +1,8 @@
-"""Who may connect: ZeroMQ's CURVE mechanism, with keys that follow from a secret that all processes of a job share.
+"""Authenticates connections with ZeroMQ's CURVE mechanism, using keys derived from the job's shared secret.
 
-The secret is KVSTORE_SECRET. Without it, connections within this machine use a per-user secret, which is made on first
-use and kept in a file that only this user can read. A stranger cannot even begin a handshake, and an impostor that
-listens in place of the true scheduler learns nothing. What is sent is encrypted, too.
+The secret is KVSTORE_SECRET. Without it, connections within this machine use a per-user secret, which is created on
+first use and kept in a file that only this user can read. A peer without the secret cannot even begin a handshake, and
+an impostor that listens in place of the scheduler learns nothing. The traffic is also encrypted.
 """
 
 from __future__ import annotations
@@ -28,16 +28,20 @@ from kvstore.network.zmq_monitor import Socket, read_event, watch
 
 FILE = "secret"
 _SIZE = 32
-REPORT_EVERY = 10.0  # seconds between two lines about refused connections
+"""The length of a per-user secret, in random bytes."""
+REPORT_EVERY = 10.0
+"""The minimum time between two log lines about refused connections, in seconds."""
 MOST_UNPROVEN = 64
-"""How many connections may be waiting for their handshake. ZeroMQ buffers up to a frame (4 MB) for each.
+"""The maximum number of connections without a completed handshake. ZeroMQ buffers up to a frame (4 MB) for each.
 
 An attacker who holds that many keeps others from joining, but cannot use up the file descriptors of the process.
 """
-INSPECT_EVERY = 0.1  # seconds
+INSPECT_EVERY = 0.1
+"""The maximum interval between two inspections of the TCP connections, in seconds."""
 ROOM = 32 << 20
 """Bytes allowed on top of the longest message, since a connection's count includes data still in kernel buffers."""
-HANDSHAKE_LIMIT = 30.0  # seconds after which ZeroMQ closes a connection that had no handshake (ZMQ_HANDSHAKE_IVL)
+HANDSHAKE_LIMIT = 30.0
+"""The seconds after which ZeroMQ closes a connection that has had no handshake (ZMQ_HANDSHAKE_IVL)."""
 
 _ADMITTED = zmq.EVENT_HANDSHAKE_SUCCEEDED
 _REFUSED = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
@@ -46,11 +50,14 @@ _log = logging.getLogger("kvstore")
 
 
 def secret_for(endpoint: str, config: Config) -> str:
-    """Return the secret that both ends of a connection to `endpoint` have to know; '' where everyone is let in.
+    """Return the secret that both ends of a connection to `endpoint` must know, or '' for no authentication.
 
-    Everyone is let in over ipc, whose sockets lie in a folder that only their user can enter; beyond this machine
-    without KVSTORE_SECRET, where a process listens only if it is `insecure`; and in an `insecure` job on loopback.
-    Raises ConfigError: the user's secret cannot be kept anywhere, or others could read it.
+    It is the job's secret, or else the per-user secret on loopback. Three cases have none: ipc, whose sockets are in a
+    folder that only their user can enter; other addresses without KVSTORE_SECRET, where a process listens only if it is
+    `insecure`; and an `insecure` job on loopback.
+
+    Raises:
+        ConfigError: The per-user secret cannot be stored anywhere, or other users could read it.
     """
     if endpoint.startswith("ipc://"):
         return ""
@@ -61,13 +68,17 @@ def secret_for(endpoint: str, config: Config) -> str:
 
 
 def user_secret() -> str:
-    """Return this user's secret; make it if there is none yet. Raises ConfigError as `secret_for`."""
+    """Return this user's secret, creating its file if there is none yet.
+
+    Raises ConfigError if it cannot be stored anywhere, or if its file is corrupt or readable by other users.
+    """
     folders = _folders()
     for folder in folders:
         if _is_own(folder) and (folder / FILE).exists():
             return _read(folder / FILE)
+
     for folder in folders:
-        with contextlib.suppress(OSError):  # a home that does not exist or cannot be written to
+        with contextlib.suppress(OSError):  # The home may not exist, or not be writable.
             _make(folder)
             return _read(folder / FILE)
     raise ConfigError(
@@ -77,10 +88,13 @@ def user_secret() -> str:
 
 
 def _folders() -> list[Path]:
-    """Where the file may lie: the same for all processes of a user, whatever their environment."""
+    """Return the candidate folders for the secret file: ~/.local/state/gradkv, then /tmp/gradkv-<uid>.
+
+    They are the same for all processes of a user, whatever their environment variables.
+    """
     user = os.getuid()
-    folders = [Path(f"/tmp/gradkv-{user}")]  # `_is_own` asks whose it is
-    with contextlib.suppress(KeyError, ImportError):  # a user without a name, as in containers
+    folders = [Path(f"/tmp/gradkv-{user}")]  # `_is_own` checks its owner.
+    with contextlib.suppress(KeyError, ImportError):  # A user may have no name, as in containers.
         import pwd
 
         folders.insert(0, Path(pwd.getpwuid(user).pw_dir, ".local", "state", "gradkv"))
@@ -88,7 +102,7 @@ def _folders() -> list[Path]:
 
 
 def _is_own(folder: Path) -> bool:
-    """Is this a folder of this user, in which nobody else can put a file?"""
+    """Return whether `folder` is a real directory that this user owns, and that no other user can write to."""
     try:
         facts = folder.lstat()
     except OSError:
@@ -97,10 +111,15 @@ def _is_own(folder: Path) -> bool:
 
 
 def _make(folder: Path) -> None:
-    """Write the file under another name first, so that nobody sees half of it. Another process may be faster."""
+    """Create `folder` and a new random secret file in it, unless another process creates that file first.
+
+    The file is written under a temporary name and then linked, so that no process sees half of it. Raises
+    PermissionError if the folder is not private to this user.
+    """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not _is_own(folder):
         raise PermissionError(f"{folder} belongs to another user")
+
     draft = folder / f"{FILE}.{secrets.token_hex(8)}"
     draft.touch(mode=0o600, exist_ok=False)
     try:
@@ -112,6 +131,7 @@ def _make(folder: Path) -> None:
 
 
 def _read(path: Path) -> str:
+    """Return the secret in a file. Raises ConfigError if its length is wrong, or if other users have access to it."""
     text = path.read_text()
     if path.stat().st_mode & 0o077 or len(text) != 2 * _SIZE:
         raise ConfigError(f"the per-user secret file {path} is corrupt or readable by other users: delete it")
@@ -119,10 +139,10 @@ def _read(path: Path) -> str:
 
 
 def admit(socket: Socket, secret: str) -> None:
-    """Let only those who know `secret` connect to what the socket is bound to from now on; '' for everyone.
+    """Configure a listening socket so that its next `bind` accepts only peers that know `secret`, or all for ''.
 
-    Peers must speak ZMTP 3 in either case. By default an open socket takes any other bytes, such as an HTTP request,
-    for messages of ZMTP 1.0, which has no greeting. A ZAP domain turns that off, and needs no ZAP handler.
+    Peers must speak ZMTP 3 in either case. By default an open socket treats any other bytes, such as an HTTP request,
+    as messages of ZMTP 1.0, which has no greeting. A ZAP domain turns that off, and needs no ZAP handler.
     """
     socket.setsockopt(zmq.ZAP_DOMAIN, b"gradkv")
     if secret:
@@ -131,24 +151,29 @@ def admit(socket: Socket, secret: str) -> None:
 
 
 def identify(socket: Socket, secret: str) -> None:
-    """Let the socket connect to those who know `secret`, and only to them; '' for those who let everyone in."""
+    """Configure a connecting socket to authenticate with `secret`, and to accept only listeners that know it.
+
+    With '', the socket is left unauthenticated.
+    """
     if secret:
-        public, private = zmq.curve_keypair()  # any pair will do: knowing the listener's public key is the proof
+        # Any key pair will do: knowing the listener's public key is the proof.
+        public, private = zmq.curve_keypair()
         socket.setsockopt(zmq.CURVE_SERVERKEY, zmq.curve_public(zmq.utils.z85.encode(_private_key(secret))))
         socket.setsockopt(zmq.CURVE_PUBLICKEY, public)
         socket.setsockopt(zmq.CURVE_SECRETKEY, private)
 
 
 def why_refused(endpoint: str, config: Config, seconds: float = 1.0) -> tuple[str, str] | None:
-    """Return why the process at an advertised endpoint does not let us in, and what to do; None if it does.
+    """Try a handshake with an advertised endpoint. If it is refused, return the reason and advice for the user.
 
-    A refusal shows only as a closed connection. A proxy whose scheduler is not up yet looks the same, so retry later.
-    Also None if nobody is there within `seconds`, and behind a gateway, whose refusal the link's status gives.
-    Raises AddressError as `choose_endpoint`.
+    Return None if the handshake succeeds, if nothing answers within `seconds`, and for a gateway, whose refusals appear
+    in the link's status. A refusal shows only as a closed connection. A proxy whose scheduler is not up yet looks the
+    same, so retry later. Raises AddressError as `choose_endpoint` does.
     """
     chosen = choose_endpoint(endpoint, config)
     if chosen.startswith(GATEWAY):
         return None
+
     with zmq.Context() as context, context.socket(zmq.DEALER) as socket:
         socket.setsockopt(zmq.LINGER, 0)
         socket.setsockopt(zmq.IPV6, "[" in chosen)
@@ -158,6 +183,7 @@ def why_refused(endpoint: str, config: Config, seconds: float = 1.0) -> tuple[st
             if not monitor.poll(round(seconds * 1000)):
                 return None
             event, _, _ = read_event(monitor)
+
     if event == _ADMITTED:
         return None
     text = (
@@ -167,33 +193,36 @@ def why_refused(endpoint: str, config: Config, seconds: float = 1.0) -> tuple[st
 
 
 class Visitors:
-    """Watches the connections that a listening socket accepted. Belongs to the socket's thread.
+    """Monitors the connections that a listening socket has accepted. Use it only in that socket's thread.
 
-    It logs the connections that were refused. A peer that gives up first looks like a check of the port, and is not
-    logged. It cuts connections when too many have had no handshake yet, and those that `inspect` finds.
+    It logs the connections that were refused. A peer that gives up first looks like a port check, and is not logged. It
+    cuts connections if too many have not authenticated yet, and the stalled or oversized ones that `inspect` finds.
     """
 
     def __init__(self, socket: Socket, patience: float, longest_message: float) -> None:
-        """`patience`, `longest_message`: see `inspect`."""
+        """Start monitoring `socket`. `patience` (seconds) and `longest_message` (bytes) are the limits of `inspect`."""
         self.monitor = watch(socket, zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | _REFUSED | _ADMITTED)
-        """To be polled: when it can be read, call `read`."""
-        self._complete: set[int] = set()  # connections of which a message has come since `inspect` last asked
+        """The socket of connection events. The owner polls it, and calls `read` when it is readable."""
+
+        # The connections that have delivered a complete message since `_is_endless` last checked them.
+        self._complete: set[int] = set()
         self._nodes: dict[int, str] = {}
         self._patience = patience
         self._most = longest_message + ROOM
-        self._read_until: dict[int, int] = {}  # how much had arrived by the last message that was complete
-        self._peers: dict[int, Any] = {}  # addresses by descriptor, None once it was cut
-        self._unproven: dict[int, float] = {}  # when those were accepted that have had no handshake yet, oldest first
-        self._failed = False  # a handshake has just failed, so the next disconnection is a refusal
+        self._read_until: dict[int, int] = {}  # The bytes received as of the last complete message.
+        self._peers: dict[int, Any] = {}  # The address of each descriptor, or None once it was cut.
+        self._unproven: dict[int, float] = {}  # Accept times of unauthenticated connections, oldest first.
+        self._failed = False  # A handshake has just failed, so the next disconnection is a refusal.
         self._next_look = 0.0
         self._refusals = Throttle(REPORT_EVERY)
         self._crowds = Throttle(REPORT_EVERY)
 
     def read(self) -> None:
-        """Handle pending events. ZeroMQ reports a failed handshake first, and names its connection in the next event.
+        """Handle the monitor's pending events, log refusals, and cut surplus unauthenticated connections.
 
-        It does not name the connection whose handshake succeeded: we take the newest, since handshakes are quick. A
-        wrong guess is forgotten after `HANDSHAKE_LIMIT`. A peer of another protocol causes no event but its end.
+        ZeroMQ reports a failed handshake first, and names its connection in the next event. It does not name the
+        connection whose handshake succeeded, so the newest one is assumed, since handshakes are quick. A wrong guess is
+        forgotten after `HANDSHAKE_LIMIT`. A peer of another protocol causes no event except its disconnection.
         """
         while self.monitor.poll(0):
             event, descriptor, endpoint = read_event(self.monitor)
@@ -217,33 +246,37 @@ class Visitors:
                 self._failed = True
             elif self._unproven:
                 self._unproven.popitem()
+
         self._cut_crowd()
 
     def received(self, descriptor: int, node: str) -> None:
-        """Note a complete message."""
+        """Record that a complete message from `node` has arrived on the connection `descriptor`."""
         self._complete.add(descriptor)
         self._nodes[descriptor] = node
 
     def inspect(self, all_read: bool) -> list[str]:
-        """End three kinds of TCP connections. A process of the job connects again, and repeats what it asked.
+        """Cut stalled, silent and oversized TCP connections, and return the nodes that need a heartbeat.
 
-        The peer has taken nothing for `patience` seconds although data wait for it. The system ends such a connection
-        itself (TCP_MAXRT), but not while the peer goes on sending. A peer that is only slow takes some now and then.
+        This works only on Linux, and limits its own rate. A process of the job reconnects, and repeats its requests. A
+        connection is cut in three cases:
 
-        The peer has sent nothing for half of `patience`. ZeroMQ's own thread beats in every process of the job, so that
-        process is stopped or out of reach.
+        - The peer has read nothing for `patience` seconds although data is waiting. The system ends such a connection
+          itself (TCP_MAXRT), but not while the peer keeps sending. A peer that is only slow reads some data now and
+          then.
+        - The peer has sent nothing for half of `patience`. ZeroMQ's own thread sends heartbeats in every process of the
+          job, so that process is stopped or unreachable.
+        - The peer's unfinished message is longer than `longest_message`. ZeroMQ would store all of it, since it limits
+          only frames. This is known only when every complete message has been read, which `all_read` says.
 
-        The peer's message is longer than `longest_message` and has not ended. ZeroMQ would store all of it, since it
-        limits frames only. This is known only when every complete message has been read, which `all_read` says.
-
-        Returns the nodes that need a heartbeat: their own are stuck behind a slowly arriving message, and get no reply.
+        A node needs a heartbeat if its own heartbeats are stuck behind a slowly arriving message, and so get no reply.
         """
         if (now := time.monotonic()) < self._next_look or not HAS_TCP_INFO:
             return []
+
         unanswered = []
         self._next_look = now + min(INSPECT_EVERY, self._patience / 8)
         for descriptor, peer in self._peers.items():
-            if not isinstance(peer, tuple):  # not TCP, or cut already
+            if not isinstance(peer, tuple):  # It is not TCP, or was already cut.
                 continue
             with contextlib.suppress(OSError), connection_of(descriptor) as connection:
                 if connection.getpeername() != peer:
@@ -251,28 +284,37 @@ class Visitors:
                 info = tcp_info(connection)
                 idle = info.since_sent if info.unsent_bytes else 0.0
                 is_endless = all_read and self._is_endless(descriptor, info.received_bytes)
+
+                # The connection is healthy. Its peer needs a heartbeat if it has long received nothing from here.
                 if idle <= self._patience and info.since_received <= self._patience / 2 and not is_endless:
                     if info.since_sent - info.since_received > self._patience / 8 and not info.unsent_bytes:
                         unanswered.append(descriptor)
                     continue
+
                 cut(connection)
-                self._peers[descriptor] = None  # ZeroMQ may keep a replaced connection open: cut it only once
+                self._peers[descriptor] = None  # ZeroMQ may keep a replaced connection open, so cut it only once.
                 if is_endless:
                     _log.warning("closed the connection from %s: its message exceeds the size limit", _name(peer))
                 elif idle > self._patience:
                     _log.warning(
                         "closed the connection from %s: it is not reading the data that it requested", _name(peer)
                     )
+
         return [self._nodes[descriptor] for descriptor in unanswered if descriptor in self._nodes]
 
     def _is_endless(self, descriptor: int, received: int) -> bool:
+        """Return whether a connection has received more than the message limit since its last complete message.
+
+        `received` is the connection's total byte count, which becomes the new baseline if a message has completed.
+        """
         if descriptor in self._complete:
             self._complete.remove(descriptor)
             self._read_until[descriptor] = received
         return received - self._read_until[descriptor] > self._most
 
     def _accept(self, descriptor: int) -> None:
-        self._unproven.pop(descriptor, None)  # so that it comes last
+        """Start tracking a newly accepted connection as unauthenticated, and record its peer's address."""
+        self._unproven.pop(descriptor, None)  # Reinserting makes it the newest entry.
         self._unproven[descriptor] = time.monotonic()
         self._peers[descriptor] = None
         self._read_until[descriptor] = 0
@@ -280,13 +322,18 @@ class Visitors:
             self._peers[descriptor] = connection.getpeername()
 
     def _cut_crowd(self) -> None:
-        """Close surplus connections. Processes of the job connect again by themselves."""
+        """Cut the newest unauthenticated connections beyond `MOST_UNPROVEN`, and log that.
+
+        Entries older than `HANDSHAKE_LIMIT` are forgotten first. Processes of the job reconnect automatically.
+        """
         now = time.monotonic()
         self._unproven = {known: since for known, since in self._unproven.items() if now - since < HANDSHAKE_LIMIT}
+
         crowd = list(self._unproven)[MOST_UNPROVEN:]
         for descriptor in crowd:
             with contextlib.suppress(OSError), connection_of(descriptor) as connection:
                 cut(connection)
+
         if crowd:
             self._crowds.log(
                 "%d connections have not authenticated yet: new connections, including the job's own, are closed "
@@ -297,10 +344,12 @@ class Visitors:
 
 
 def _private_key(secret: str) -> bytes:
+    """Derive the listener's 32-byte CURVE private key from the secret, by BLAKE2b."""
     return hashlib.blake2b(secret.encode(), digest_size=32, person=b"gradkv").digest()
 
 
 def _name(peer: Any) -> str:
+    """Describe a peer address for log messages: its IP address, "this machine" for ipc, or "an unknown address"."""
     if peer is None:
         return "an unknown address"
     return str(peer[0]) if isinstance(peer, tuple) else "this machine"

@@ -1,14 +1,14 @@
-"""A transport whose large frames travel through shared memory where both ends are on one host.
+"""A transport that sends large frames through shared memory if both ends are on one host.
 
-It wraps another transport, which carries everything else. Messages of its own begin with a msgpack array, where
-others have a map:
+It wraps another transport, which carries everything else. Its own messages begin with a msgpack array, whereas all
+others begin with a map:
 
     Offer             here is my region; sent on every connect and reconnect, and in answer to the peer's offer
     Accept            I have opened it and read by this row of its table: from now on you may leave frames there
     Placed, rest...   a message, its header and where each payload frame lies: in a slot, or in `rest`
 
-A process that cannot open the other's region (of another user or namespace) declines, and nothing changes. A frame
-that finds no free slot travels in the message.
+A process that cannot open the other's region (of another user or namespace) does not accept, and nothing changes. A
+frame that finds no free slot is sent in the message.
 
 Messages that are lost with a connection leave their slots occupied. These are freed when the peer sends `Accept` again:
 by then it ignores whatever still arrives on the old connection.
@@ -33,12 +33,14 @@ from kvstore.network.wire import frame_bytes
 from kvstore.shared_types import Frame
 
 log = logging.getLogger("kvstore")
-SHARED_FROM = 144 << 10  # smaller frames, such as chunks at up to four bits, are faster in the message
-INLINE = -1  # stands in place of a slot when the frame is in the message itself
+SHARED_FROM = 144 << 10
+"""The minimum size in bytes of a shared frame. Smaller ones, such as chunks at up to four bits, are faster inline."""
+INLINE = -1
+"""The slot number of a frame that is in the message itself."""
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A region of the sender; see `kvstore.network.region`. `returned`: it answers an offer."""
+    """A message that invites the receiver to open the sender's `Region`. `returned` says that it answers an offer."""
 
     process: int
     file: int
@@ -47,13 +49,13 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Accept(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The receiver's region has been opened by a reader that has this row of its table."""
+    """A message that says that the sender has opened the receiver's region, and has claimed `row` of its table."""
 
     row: int
 
 
 class Placed(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A message's header, and of each of its payload frames (slot, bytes)."""
+    """A message whose payload frames may be in shared memory: its original header, and each frame's (slot, bytes)."""
 
     header: msgspec.Raw
     places: list[tuple[int, int]]
@@ -64,19 +66,19 @@ _DECODER: msgspec.msgpack.Decoder[Offer | Accept | Placed] = msgspec.msgpack.Dec
 
 
 class SharedTransport(WrappingTransport):
-    """See the module's docstring and `kvstore.network.transport.Transport`."""
+    """A `Transport` wrapper that passes large frames through shared memory to peers that are connected by ipc."""
 
     def __init__(self, inner: Transport, config: Config) -> None:
-        """Settings read: transport (tcp: connect without sharing memory), limits."""
+        """Wrap `inner`. Of `config`, this reads `limits` and `transport`, where tcp disables sharing."""
         super().__init__(inner)
         self._config = config
-        self._on_host: set[str] = set()  # names whose connections do not leave the host
+        self._on_host: set[str] = set()  # The names whose connections stay on this host.
         self._region: Region | None = None
-        self._rows: dict[str, int] = {}  # the peers that have opened our region, with their rows of its table
-        self._views: dict[str, SharedView] = {}  # the regions of peers
+        self._rows: dict[str, int] = {}  # The row of each peer that has opened this process's region.
+        self._views: dict[str, SharedView] = {}  # The peers' regions.
 
     def connect(self, name: str, endpoint: str) -> None:
-        """Connect; ask to share memory if that connection does not leave the host."""
+        """Connect to a peer, and offer it this process's region if the connection uses ipc."""
         chosen = choose_endpoint(endpoint, self._config)
         self._inner.connect(name, endpoint)
         self._on_host.discard(name)
@@ -85,14 +87,20 @@ class SharedTransport(WrappingTransport):
         self._offer(name)
 
     def reconnect(self, name: str) -> None:
+        """Reconnect to a peer, and offer it the region again if it is on this host."""
         self._inner.reconnect(name)
         self._offer(name)
 
     def send(self, to: str, frames: Sequence[Frame]) -> bool:
-        """Queue a message; frames of `SHARED_FROM` bytes and more must not change any more."""
+        """Queue a message, leaving its large frames in shared memory if the peer has opened the region.
+
+        Frames of `SHARED_FROM` bytes or more must not be modified afterwards. If the message cannot be queued, its
+        slots are released and the result is False.
+        """
         row = self._rows.get(to)
         if self._region is None or row is None or all(frame_bytes(frame) < SHARED_FROM for frame in frames[1:]):
             return self._inner.send(to, frames)
+
         places: list[tuple[int, int]] = []
         rest: list[Frame] = []
         for frame in frames[1:]:
@@ -101,6 +109,7 @@ class SharedTransport(WrappingTransport):
             places.append((INLINE if slot is None else slot, size))
             if slot is None:
                 rest.append(frame)
+
         placed = Placed(msgspec.Raw(frames[0]), places)
         sent = self._inner.send(to, [_ENCODER.encode(placed), *rest])
         if not sent:
@@ -110,7 +119,10 @@ class SharedTransport(WrappingTransport):
         return sent
 
     def receive(self, timeout: float) -> list[Arrived]:
-        """Return what has arrived; frames in shared memory are read-only views of it."""
+        """Return the messages that have arrived, and handle offers and acceptances along the way.
+
+        Frames in shared memory are returned as read-only views.
+        """
         arrived: list[Arrived] = []
         for sender, frames in self._inner.receive(timeout):
             message = self._handle(sender, frames) if _is_array(frames[0]) else frames
@@ -119,22 +131,25 @@ class SharedTransport(WrappingTransport):
         return arrived
 
     def empty(self, size: int, dtype: np.dtype[Any]) -> npt.NDArray[Any]:
-        """An array like `np.empty`, which readers of our memory get without a copy."""
+        """Return an uninitialized 1-d array, in shared memory if it is large and a slot is free.
+
+        Peers on this host can then be sent that array without a copy.
+        """
         nbytes = size * dtype.itemsize
         memory = self._region.empty(nbytes) if self._region is not None and nbytes >= SHARED_FROM else None
         return np.empty(size, dtype) if memory is None else np.frombuffer(memory, dtype)
 
     def close(self, flush: float = 0.0, to: str | None = None) -> None:
-        """Close. Others can still read the frames that were left for them."""
+        """Close the inner transport and the region. Peers can still read the frames that were left for them."""
         self._inner.close(flush, to)
         if self._region is not None:
             self._region.close()
             self._region = None
 
     def _handle(self, sender: str, frames: list[Frame]) -> list[Frame]:
-        """Handle a message of this transport; return the message that it carries, if it does.
+        """Handle an `Offer`, `Accept` or `Placed`. Return the frames of the message that it carries, or [] if none.
 
-        What makes no sense is returned as it came, to be refused where all messages are read.
+        A malformed or unexpected message is returned unchanged, so that `Wire.decode` refuses it.
         """
         try:
             match _DECODER.decode(frames[0]):
@@ -144,16 +159,22 @@ class SharedTransport(WrappingTransport):
                     log.debug("a message from %s was lost with its connection", sender)
                     return []
                 case Placed(header=header, places=places):
-                    rest, view = frames[:0:-1], self._views[sender]  # reversed: pop() takes the first
+                    # reversed: pop() takes the first
+                    rest = frames[:0:-1]
+                    view = self._views[sender]
                     payload = [rest.pop() if slot == INLINE else view.read(slot, size) for slot, size in places]
                     return frames if rest else [bytes(header), *payload]
+
+                # This process's own offer was echoed. Accepting it would let the sender free slots that are in use.
                 case Offer(token=token) if self._region is not None and token == self._region.token:
-                    return frames  # our own offer, echoed: accepting would let the sender free slots in use
+                    return frames
                 case Offer(token=token) as offer:
                     if sender not in self._views or self._views[sender].token != token:
                         self._views[sender] = SharedView(offer.process, offer.file, token)
                     self._say(sender, Accept(self._views[sender].row))
-                    if not offer.returned:  # it may have connected anew, and has to accept ours again
+
+                    # The peer may have reconnected, and must then accept this process's region again.
+                    if not offer.returned:
                         self._offer(sender, returned=True)
                 case Accept(row=row) if self._region is not None:
                     self._region.admit(row)
@@ -167,20 +188,26 @@ class SharedTransport(WrappingTransport):
         return []
 
     def _offer(self, to: str, returned: bool = False) -> None:
-        """Let a peer on this host open our region. Until it has, nothing is left there for it."""
+        """Send a peer on this host an `Offer`, creating the region on first use.
+
+        No frames are left for the peer until it accepts. `returned` answers the peer's own offer, which proves that it
+        is on this host.
+        """
         self._rows.pop(to, None)
         if not (returned or to in self._on_host):
             return
+
         if self._region is None:
-            with contextlib.suppress(OSError, AttributeError, ImportError):  # this system has no such memory
+            with contextlib.suppress(OSError, AttributeError, ImportError):  # This system cannot share memory.
                 self._region = Region(self._config.limits.frame)
         if self._region is not None:
             self._say(to, Offer(self._region.process, self._region.file, self._region.token, returned))
 
     def _say(self, to: str, note: Offer | Accept) -> None:
+        """Send an `Offer` or an `Accept` through the inner transport."""
         self._inner.send(to, [_ENCODER.encode(note)])
 
 
 def _is_array(first: Frame) -> bool:
-    """Is this a msgpack array of up to 15 items?"""
+    """Return whether a header begins with a msgpack array of up to 15 items, as this transport's messages do."""
     return len(first) > 0 and first[0] & 0xF0 == 0x90

@@ -1,4 +1,4 @@
-"""TCP connections: Linux's statistics on them, their options on near and far links, and why one cannot be made."""
+"""Helpers for TCP connections: Linux's statistics, options for near and far links, and reasons for failed connects."""
 
 from __future__ import annotations
 
@@ -16,13 +16,22 @@ HAS_TCP_INFO = sys.platform == "linux"
 BUFFER = 128 << 10
 """Size in bytes of the send buffer of a connection to a nearby host: 1 ms of data at 1 Gbit/s."""
 NEAR = 0.001
-"""A host is nearby if a round trip takes fewer seconds than this. On longer paths, `BUFFER` would limit the speed."""
+"""The round-trip time, in seconds, below which a host is nearby. On longer paths, `BUFFER` would limit the speed."""
 _TCP_INFO = struct.Struct("=44xI4xI72xQ8xII")
-"""Of Linux's struct tcp_info: last_data_sent and last_data_recv (ms), bytes_received, notsent_bytes, min_rtt (us)."""
+"""Fields of Linux's struct tcp_info: last_data_sent, last_data_recv (ms), bytes_received, notsent_bytes, min_rtt (us).
+"""
 
 
 class TcpInfo(NamedTuple):
-    """Times are in seconds. `round_trip` is the shortest so far."""
+    """The kernel's statistics of one TCP connection.
+
+    Attributes:
+        since_sent: The seconds since data was last sent.
+        since_received: The seconds since data was last received.
+        received_bytes: The total bytes received.
+        unsent_bytes: The bytes in the send buffer that have not been sent yet.
+        round_trip: The shortest round-trip time so far, in seconds.
+    """
 
     since_sent: float
     since_received: float
@@ -32,63 +41,67 @@ class TcpInfo(NamedTuple):
 
 
 def tcp_info(connection: socket.socket) -> TcpInfo:
-    """Linux only. Raises OSError for other than TCP."""
+    """Read a connection's statistics from the kernel. Linux only. Raises OSError if the socket is not TCP."""
     raw = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
     sent, received, received_bytes, unsent_bytes, round_trip = _TCP_INFO.unpack(raw.ljust(_TCP_INFO.size, b"\0"))
     return TcpInfo(sent / 1e3, received / 1e3, received_bytes, unsent_bytes, round_trip / 1e6)
 
 
 def connection_of(descriptor: int) -> socket.socket:
-    """Return a duplicate of one of ZeroMQ's connections. Raises OSError if it is gone."""
+    """Return a socket object for a duplicate of one of ZeroMQ's descriptors. Raises OSError if it is gone."""
     copy = os.dup(descriptor)
     try:
         return socket.socket(fileno=copy)
-    except OSError:  # another file has the number by now
+    except OSError:  # The descriptor was reused for another file.
         os.close(copy)
         raise
 
 
 def cut(connection: socket.socket) -> None:
-    """End a connection. ZeroMQ then closes it, which this option makes a reset: the other end sees it at once."""
+    """Shut a connection down, so that ZeroMQ closes it with a reset, which the other end sees at once."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     connection.shutdown(socket.SHUT_RDWR)
 
 
 def tune(descriptor: int) -> None:
-    """Set the options of a new connection by its round-trip time.
+    """Set the congestion control and the send buffer of a new connection, according to its round-trip time.
 
-    A far connection uses BBR where the system allows it, since CUBIC takes every lost packet for congestion.
+    A far connection uses BBR where the system allows it, since CUBIC treats every lost packet as congestion.
 
     A near one buffers little, so that all connections of a slow link advance equally. TCP gives a connection with more
-    data in flight a larger share of the link, and the one that gets least decides when a round ends. BBR keeps shares
+    data in flight a larger share of the link, and the slowest connection decides when a round ends. BBR keeps shares
     uneven even with small buffers, so there it is replaced by CUBIC, Linux's default.
+
+    This does nothing on other systems or within a host, and ignores errors.
     """
     if not HAS_TCP_INFO:
         return
+
     congestion = socket.IPPROTO_TCP, socket.TCP_CONGESTION
-    with contextlib.suppress(OSError), connection_of(descriptor) as connection:  # gone already, not TCP, or not allowed
+    with contextlib.suppress(OSError), connection_of(descriptor) as connection:  # It is gone, not TCP, or not allowed.
         round_trip = tcp_info(connection).round_trip
-        if connection.getsockname()[0] == connection.getpeername()[0]:  # within a host there is no link
+        if connection.getsockname()[0] == connection.getpeername()[0]:  # Within a host there is no link.
             return
+
         if round_trip < NEAR:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER)
             if uses_bbr(connection):
                 try:
                     connection.setsockopt(*congestion, b"cubic")
-                except OSError:  # CUBIC may be restricted to root; Reno is always allowed
+                except OSError:  # CUBIC may be restricted to root. Reno is always allowed.
                     connection.setsockopt(*congestion, b"reno")
         elif round_trip >= FAR:
             connection.setsockopt(*congestion, b"bbr")
 
 
 def uses_bbr(connection: socket.socket) -> bool:
-    with contextlib.suppress(OSError, AttributeError):  # closed, or not Linux
+    with contextlib.suppress(OSError, AttributeError):  # It is closed, or this is not Linux.
         return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, len(b"bbr")) == b"bbr"
     return False
 
 
 def likely_cause(error: OSError) -> str:
-    """Explain to the user why a connection attempt failed."""
+    """Return a user-facing explanation of the error with which a connection attempt failed."""
     if isinstance(error, socket.gaierror):
         return "the name does not resolve: check its spelling, or use an IP address"
     if isinstance(error, TimeoutError):

@@ -16,59 +16,74 @@ from kvstore.shared_types import Frame
 
 
 class Transport(Protocol):
-    """Messages (lists of frames) between processes, in order per pair of processes, each whole or not at all.
+    """Carries messages (lists of frames) between processes, in order per pair, and each whole or not at all.
 
-    A transport has one node id. Peers that connected to us are addressed by their node id; peers we connected to,
-    by the name given to `connect`. It belongs to one thread, but for `wake`.
+    A transport has one node id. A peer that connected to it is addressed by that peer's node id. A peer that it
+    connected to is addressed by the name given to `connect`. Only one thread may use it, except for `wake`.
     """
 
     node: str
 
     def bind(self, endpoint: str) -> str:
-        """Listen; return the real endpoint (port chosen). Raises AddressError naming the address and what to set."""
+        """Listen on `endpoint`, and return the actual endpoint, with the port that was chosen.
+
+        Raises AddressError, which names the address and the setting to change.
+        """
 
     def connect(self, name: str, endpoint: str) -> None:
-        """Connect, in place of an earlier connection of that name; succeeds at once, even if nobody listens yet."""
+        """Connect to `endpoint` under `name`, replacing any connection of that name.
+
+        It returns at once, even if nothing listens there yet.
+        """
 
     def reconnect(self, name: str) -> None:
-        """Drop the connection to a name, with all that was sent and has not arrived, and open it anew."""
+        """Drop the connection to `name`, with all messages that have not arrived, and open a new one."""
 
     def broken(self) -> list[str]:
-        """Names whose connections broke since this was last asked; they are opened again by themselves."""
+        """Return the names whose connections have broken since the last call. They reconnect automatically."""
 
     def send(self, to: str, frames: Sequence[Frame]) -> bool:
-        """Queue a message without copying large frames; False if no connection to `to` stands. Never blocks."""
+        """Queue a message without blocking or copying large frames. Return False if there is no connection to `to`."""
 
     def receive(self, timeout: float) -> list[tuple[str, list[Frame]]]:
-        """Return what has arrived, waiting up to `timeout` seconds for a first message or a `wake`."""
+        """Return the (sender, frames) of the messages that have arrived.
+
+        This waits up to `timeout` seconds for a first message or a `wake`.
+        """
 
     def wake(self) -> None:
         """Make a waiting `receive` return. May be called from any thread."""
 
     def close(self, flush: float = 0.0, to: str | None = None) -> None:
-        """Close; give queued messages `flush` seconds to leave, or only those to a name. Never hangs."""
+        """Close the transport, giving queued messages up to `flush` seconds to be sent. It never hangs.
+
+        With `to`, it waits only for the messages to that name.
+        """
 
 
 Arrived = tuple[str, list[Frame]]
 
 
 class WrappingTransport:
-    """Base class of transports that wrap another one."""
+    """The base class of transports that wrap another one. It delegates `node`, `bind`, `broken` and `wake`."""
 
     def __init__(self, inner: Transport) -> None:
         self.node = inner.node
         self._inner = inner
-        self.broken, self.wake = inner.broken, inner.wake  # bound here, so that a stack of wrappers adds no calls
+
+        # Bind the methods here, so that a stack of wrappers adds no calls.
+        self.broken = inner.broken
+        self.wake = inner.wake
 
     def bind(self, endpoint: str) -> str:
         return self._inner.bind(endpoint)
 
 
 class PacedTransport(WrappingTransport):
-    """Lets at most `rate` bytes per second out, and as many in; see `kvstore.network.transport.Transport`.
+    """A `Transport` wrapper that simulates a link of `rate` bytes per second in each direction.
 
-    A message leaves, or is handed over, when its last byte would have passed. Order is kept. The messages of the peer
-    `exempt` do not queue behind others: on a real link, heartbeats have a connection of their own.
+    A message is sent, or delivered, when its last byte would have passed. Order is kept. The messages of the peer
+    `exempt` are not delayed: on a real link, heartbeats have a connection of their own.
     """
 
     def __init__(
@@ -80,19 +95,24 @@ class PacedTransport(WrappingTransport):
         self._clock = clock
         self._out: deque[tuple[float, str, Sequence[Frame]]] = deque()
         self._in: deque[tuple[float, Arrived]] = deque()
-        self._out_free = self._in_free = clock()  # when each direction of the link is next idle
+        self._out_free = self._in_free = clock()  # When each direction of the link is next idle.
 
     def connect(self, name: str, endpoint: str) -> None:
-        """Connect; what was sent to an earlier endpoint of that name leaves at once."""
+        """Connect, after immediately sending the delayed messages for the earlier endpoint of that name."""
         self._flush(name)
         self._inner.connect(name, endpoint)
 
     def reconnect(self, name: str) -> None:
+        """Discard the delayed messages to `name`, and reconnect."""
         self._out = deque(entry for entry in self._out if entry[1] != name)
         self._inner.reconnect(name)
 
     def send(self, to: str, frames: Sequence[Frame]) -> bool:
-        """Queue a message. Always returns True, since only the sending later shows whether `to` can be reached."""
+        """Queue a message until the simulated link has carried it. `receive` sends it when it is due.
+
+        The result is always True, since reachability is known only then. A message to `exempt` is sent at once, with
+        the inner result.
+        """
         if to == self._exempt:
             return self._inner.send(to, frames)
         self._out_free = self._passed(self._out_free, frames)
@@ -100,10 +120,14 @@ class PacedTransport(WrappingTransport):
         return True
 
     def receive(self, timeout: float) -> list[Arrived]:
-        """Return what has passed by now, after waiting up to `timeout` seconds; less if something else is due."""
+        """Send the outgoing messages that are due, and return the incoming ones that have passed the link.
+
+        This waits up to `timeout` seconds, or until the next delayed message is due, and so may return nothing early.
+        """
         self._let_out()
         now = self._clock()
         soonest = min([now + timeout, *(queue[0][0] for queue in (self._out, self._in) if queue)])
+
         passed: list[Arrived] = []
         for sender, frames in self._inner.receive(max(0.0, soonest - now)):
             if sender == self._exempt:
@@ -111,16 +135,19 @@ class PacedTransport(WrappingTransport):
                 continue
             self._in_free = self._passed(self._in_free, frames)
             self._in.append((self._in_free, (sender, frames)))
+
         self._let_out()
         while self._in and self._in[0][0] <= self._clock():
             passed.append(self._in.popleft()[1])
         return passed
 
     def close(self, flush: float = 0.0, to: str | None = None) -> None:
+        """Send all delayed messages immediately, and close the inner transport."""
         self._flush(None)
         self._inner.close(flush, to)
 
     def _flush(self, name: str | None) -> None:
+        """Immediately send the delayed messages to `name`, or to all peers for None."""
         waiting = self._out
         self._out = deque()
         for due, to, frames in waiting:
@@ -130,9 +157,11 @@ class PacedTransport(WrappingTransport):
                 self._out.append((due, to, frames))
 
     def _passed(self, free: float, frames: Sequence[Frame]) -> float:
+        """Return the time at which `frames` will have passed a direction of the link that is busy until `free`."""
         return max(free, self._clock()) + sum(map(frame_bytes, frames)) / self._rate
 
     def _let_out(self) -> None:
+        """Send the delayed outgoing messages that are due."""
         while self._out and self._out[0][0] <= self._clock():
             _, to, frames = self._out.popleft()
             self._inner.send(to, frames)

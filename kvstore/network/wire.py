@@ -1,4 +1,4 @@
-"""Messages and raw payload frames <-> lists of byte frames, within limits that are checked before anything is built.
+"""Converts messages and their payloads to and from lists of byte frames. Limits are checked before anything is built.
 
     frame 0      msgpack map {"v": protocol version, "job": job id, "body": {"type": ..., fields}, "crc": [...]?}
     frame 1..n   payloads: raw little-endian tensor bytes or codec bytes, in the order of the message's entries
@@ -23,6 +23,8 @@ from kvstore.shared_types import MAX_ENTRIES, Frame, Limits
 
 
 class _Envelope(msgspec.Struct, omit_defaults=True):
+    """A message's header frame: the protocol version, the job id, the message, and optionally each payload's CRC-32."""
+
     v: int
     job: str
     body: Message
@@ -35,17 +37,23 @@ _DECODER = msgspec.msgpack.Decoder(_Envelope)
 
 @dataclass(frozen=True)
 class Wire:
-    """Encoder and decoder of one process. `job` '' accepts every job (before `Start`, and in tools)."""
+    """Encodes one process's messages as frames, and decodes and validates the frames that it receives.
+
+    Attributes:
+        job: The id of this job. '' accepts messages of every job, as before `Start` and in tools.
+        limits: The maximum sizes of headers and frames.
+        checksum: Whether to send a CRC-32 of each payload frame.
+    """
 
     job: str = ""
     limits: Limits = field(default_factory=Limits)
     checksum: bool = False
 
     def encode(self, message: Message, frames: Sequence[Frame] = ()) -> list[Frame]:
-        """Return [header, *frames]; the frames are not copied.
+        """Encode a message as a header frame, and return `[header, *frames]`. The payload frames are not copied.
 
         Raises:
-            ProtocolError: the header is larger than a receiver accepts.
+            ProtocolError: The header is larger than a receiver accepts.
         """
         crc = [zlib.crc32(frame) for frame in frames] if self.checksum and frames else None
         header = _ENCODER.encode(_Envelope(PROTOCOL_VERSION, self.job, message, crc))
@@ -56,28 +64,34 @@ class Wire:
         return [header, *frames]
 
     def decode(self, frames: Sequence[Frame]) -> tuple[Message, Sequence[Frame]]:
-        """Return (message, payload frames).
+        """Validate received frames, and return the message and its payload frames.
 
         Raises:
-            ProtocolError: a limit, the version, the job id, a checksum or the shape of the message is wrong.
+            ProtocolError: A limit is exceeded, or the version, the job id, a checksum or the message's structure is
+                wrong.
         """
         self._check_sizes(frames)
         envelope = self._read_short(frames[0]) or self._read(frames[0])
         message = envelope.body
         job = envelope.job
         crc = envelope.crc
+
         if self.job and job != self.job and not isinstance(message, WITHOUT_JOB):
             raise ProtocolError(
                 f"received a message for job {job!r}, but this is job {self.job!r}: is a process left over from an "
                 "earlier launch?"
             )
+
         payload = frames[1:]
         if crc is not None and crc != [zlib.crc32(frame) for frame in payload]:
             raise ProtocolError("payload checksum mismatch: the data was corrupted in transit")
         return message, payload
 
     def _read_short(self, header: Frame) -> _Envelope | None:
-        """Read a valid header in one step, if it is too short to exceed a limit. `_read` explains any other."""
+        """Decode a header in one step, if it is too short to exceed any limit. This is the fast path of `_read`.
+
+        Return None for a longer or invalid header, so that `_read` decodes it or explains the error.
+        """
         if len(header) > self.limits.items or len(header) > self.limits.text:
             return None
         try:
@@ -87,6 +101,10 @@ class Wire:
         return envelope if envelope.v == PROTOCOL_VERSION else None
 
     def _read(self, header: Frame) -> _Envelope:
+        """Decode a header within the limits.
+
+        Raises ProtocolError if it is malformed or has another protocol version.
+        """
         envelope = self._unpack(header)
         if (version := envelope.get("v")) != PROTOCOL_VERSION:
             raise ProtocolError(
@@ -99,6 +117,7 @@ class Wire:
             raise ProtocolError(f"not a message of this protocol: {error}") from error
 
     def _check_sizes(self, frames: Sequence[Frame]) -> None:
+        """Raise ProtocolError if the number of frames, the header's size or a payload's size is outside the limits."""
         if not 1 <= len(frames) <= self.limits.frames:
             raise ProtocolError(f"{len(frames)} frames in a message, expected 1 to {self.limits.frames}")
         if frame_bytes(frames[0]) > self.limits.header:
@@ -108,6 +127,10 @@ class Wire:
                 raise ProtocolError(f"payload frame of {size} bytes, but the limit is {self.limits.frame}")
 
     def _unpack(self, header: Frame) -> dict[str, Any]:
+        """Parse a header as a msgpack map, limiting the sizes of its strings, arrays and maps.
+
+        May raise ProtocolError.
+        """
         limits = self.limits
         try:
             envelope = msgpack.unpackb(
@@ -119,7 +142,7 @@ class Wire:
                 max_array_len=limits.items,
                 max_map_len=limits.items,
             )
-        except Exception as error:  # msgpack raises ValueError, its own classes and UnicodeDecodeError
+        except Exception as error:  # msgpack raises ValueError, its own classes and UnicodeDecodeError.
             raise ProtocolError(f"header is not msgpack within the limits: {type(error).__name__}: {error}") from error
         if not isinstance(envelope, dict):
             raise ProtocolError(f"header is a {type(envelope).__name__}, not a map")
@@ -127,14 +150,18 @@ class Wire:
 
 
 def frame_bytes(frame: Frame) -> int:
-    """Size of a payload frame in bytes."""
+    """Return the size of a frame in bytes."""
     return frame.nbytes if isinstance(frame, memoryview) else len(frame)
 
 
 def batched(
     chunks: Iterable[tuple[str, Any, Frame]], message_bytes: int
 ) -> Iterator[tuple[str, list[Any], list[Frame]]]:
-    """Group (receiver, entry, frame) into messages of up to `message_bytes`; a larger frame goes alone."""
+    """Group (receiver, entry, frame) triples by receiver, and yield each message as (receiver, entries, frames).
+
+    A message has at most `message_bytes` bytes of frames and `MAX_ENTRIES` entries. A larger frame gets a message of
+    its own.
+    """
     batches: dict[str, tuple[list[Any], list[Frame], int]] = {}
     for to, entry, frame in chunks:
         more = frame_bytes(frame)
@@ -147,5 +174,6 @@ def batched(
                 continue
             yield to, entries, frames
         batches[to] = [entry], [frame], more
+
     for to, (entries, frames, _) in batches.items():
         yield to, entries, frames

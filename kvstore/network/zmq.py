@@ -1,8 +1,8 @@
-"""The ZeroMQ transport: one ROUTER takes incoming connections, one DEALER stands for each name given to `connect`.
+"""The ZeroMQ transport: one ROUTER accepts incoming connections, and each name given to `connect` has a DEALER.
 
-A message that a DEALER cannot deliver yet waits for the peer; whether the peer lives is known from answers. A frame
-that is sent without a copy wakes a thread of pyzmq, which needs the interpreter's lock to free it. That costs more than
-to copy a chunk of up to four bits an element: hence `_COPY_BELOW`.
+A message that a DEALER cannot deliver yet waits for the peer; only answers show whether the peer is alive. A frame that
+is sent without a copy wakes a thread of pyzmq, which needs the GIL to free it. That costs more than copying a chunk of
+up to four bits per element, hence `_COPY_BELOW`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import time
 from collections.abc import Sequence
 
 import zmq
-import zmq.utils.garbage  # imported early so that its exit handler, which frees frames, runs after our stores'
+import zmq.utils.garbage  # Imported early, so that its exit handler, which frees frames, runs after the stores'.
 
 from kvstore.config import Config
 from kvstore.errors import AddressError, ClosedError
@@ -32,46 +32,60 @@ from kvstore.network.zmq_poller import Poller
 from kvstore.shared_types import Frame
 
 _COPY_BELOW = 144 << 10
+"""The size in bytes below which a frame is copied when it is sent."""
 HEARTBEAT = b"\0gradkv heartbeat"
-"""A message of the transport itself. A dealer begins with it, so that the listener can answer while a long message is
-still arriving; see `Visitors.inspect`."""
+"""The transport's own heartbeat message, which `receive` never returns.
+
+A dealer sends it first, so that the listener can answer while a long message is still arriving; see `Visitors.inspect`.
+"""
 _LINK_EVENTS = zmq.EVENT_CONNECTED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
-_MAX_SOCKETS = 16384  # each outgoing connection takes three, with its monitor
+_MAX_SOCKETS = 16384  # Each outgoing connection takes three sockets, with its monitor.
 _BATCH = 16
-"""The most messages that one `receive` takes from a socket, so that the other sockets get their turn."""
+"""The maximum number of messages that one `receive` takes from a socket, so that other sockets get their turn."""
 _RECONNECT_MS = 20
 _RECONNECT_MAX_MS = 1000
-_CONNECT_MS = 3500  # restart a connection attempt after this: TCP's backoff would notice a repaired link late
-_LONGEST_FOLDER = 107 - len("/kvstore-12345678/socket")  # a socket's path has at most 107 bytes
+_CONNECT_MS = 3500
+"""The timeout of a connection attempt. TCP's own backoff would notice a repaired link late."""
+_LONGEST_FOLDER = 107 - len("/kvstore-12345678/socket")  # A socket's path has at most 107 bytes.
 _UNREACHABLE = (zmq.EHOSTUNREACH, zmq.EAGAIN)
 _NOT_LOCAL = (errno.EADDRNOTAVAIL, errno.ENODEV)
 _forks = 0
-"How often this process was forked from another since this module was loaded: cheaper to ask than the process id."
+"""The number of forks that lie between this module's import and this process. It is cheaper than `os.getpid`."""
 _FROM = int(zmq.SRCFD)
 _ENCRYPTION = 33
-"""Bytes by which CURVE makes a frame longer: the name of its command, a nonce, flags and a tag (ZeroMQ's RFC 26)."""
+"""The bytes that CURVE adds to a frame: the name of its command, a nonce, flags and a tag (ZeroMQ's RFC 26)."""
 _ZERO_COPY_RECV = 10
-"""An option of ZeroMQ's context that pyzmq has no name for. We turn it off: with it, a frame below 8 kB that waits to
-be read holds on to the whole buffer of 18 kB in which it arrived. Larger ones have their own buffer either way."""
+"""An option of ZeroMQ's context that pyzmq has no name for, and that is turned off here.
+
+With it, a frame below 8 kB that waits to be read keeps alive the whole buffer of 18 kB in which it arrived. Larger
+frames have their own buffer either way.
+"""
 _NOBLOCK = int(zmq.NOBLOCK)
 _NOBLOCK_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 
 
 class ZmqTransport:
-    """See `transport.Transport`. Settings read: limits, heartbeat, dead_after, transport, secret, insecure, proxy.
+    """The `Transport` over ZeroMQ sockets, which carries real jobs.
 
-    A node id is 16 hex digits, the identity on the wire is the 8 bytes they stand for; the address of a foreign peer
-    is its identity in hex too, so no peer can pass for a name given to `connect`.
+    It reads the settings limits, heartbeat, dead_after, transport, secret, insecure and proxy. A node id is 16 hex
+    digits, and its 8 bytes are the identity on the wire. A peer that connects is addressed by its identity in hex, so
+    no peer can impersonate a name given to `connect`.
     """
 
     def __init__(self, config: Config, node: str = "", watch: bool = False, longest_frame: int = 0) -> None:
-        """`watch`: report outgoing connections that are `broken`, and move far ones to a tunnel (see `links`).
-        `longest_frame`: bytes beyond which a frame ends its connection; 0: as the settings' limits say."""
-        self.node = node or f"{1 + secrets.randbelow(255):02x}{secrets.token_hex(7)}"  # ZeroMQ reserves 00...
+        """Create the ZeroMQ context, without binding or connecting yet.
+
+        Args:
+            node: The node id, by default a random one.
+            watch: Report broken outgoing connections in `broken`, and move far ones to a tunnel (see `links`).
+            longest_frame: The size in bytes beyond which a frame ends its connection. 0 uses the settings' limits.
+        """
+        self.node = node or f"{1 + secrets.randbelow(255):02x}{secrets.token_hex(7)}"  # ZeroMQ reserves ids of 00...
         self._config = config
         self._frame_limit = config.limits.frames
         self._longest_frame = longest_frame or max(config.limits.frame, config.limits.header)
         self._forks = _forks
+
         self._context = zmq.Context()
         self._context.set(_ZERO_COPY_RECV, 0)
         self._context.set(zmq.MAX_SOCKETS, _MAX_SOCKETS)
@@ -83,10 +97,11 @@ class ZmqTransport:
         self._names: dict[object, str] = {}
         self._watch = watch
         self._monitors: dict[zmq.Socket[bytes], str] = {}
-        """Sockets on which ZeroMQ tells that a dealer's connection stands or broke."""
+        """The monitor sockets that report when a dealer connects or disconnects, with each dealer's name."""
         self._broken: list[str] = []
         self._folders: list[str] = []
         self._closed = False
+
         self._wake_in, self._wake_out = stdlib_socket.socketpair()
         self._wake_fd = self._wake_out.fileno()
         self._wake_in.setblocking(False)
@@ -98,16 +113,20 @@ class ZmqTransport:
     def bind(self, endpoint: str) -> str:
         """Listen on 'tcp://HOST:PORT', 'tcp://HOST:FIRST-LAST' (first free port) or 'ipc://*'.
 
-        May be called for several endpoints.
+        Return the actual endpoint.
+
+        It may be called for several endpoints, which share one ROUTER. Raises AddressError if the endpoint cannot be
+        bound.
         """
         self._check_usable()
         if self._router is None:
             self._router = self._open(zmq.ROUTER)
             self._router.setsockopt(zmq.ROUTER_MANDATORY, 1)
-            self._router.setsockopt(zmq.ROUTER_HANDOVER, 1)  # a reconnecting peer replaces its half-open connection
+            self._router.setsockopt(zmq.ROUTER_HANDOVER, 1)  # A reconnecting peer replaces its half-open connection.
             self._visitors = Visitors(self._router, self._config.dead_after, self._config.longest_message)
             self._poller.register(self._visitors.monitor)
         self._poller.used(self._router)
+
         candidates = [self._ipc_path()] if endpoint == IPC_ANYWHERE else _candidates(endpoint)
         for position, candidate in enumerate(candidates, start=1):
             try:
@@ -123,7 +142,10 @@ class ZmqTransport:
         raise AssertionError("unreachable: a range of ports is never empty")
 
     def offer_gateway(self, bound: str) -> int:
-        """Accept tunnels to a TCP endpoint that `bind` returned, at a port that is returned. See `Links.listen`."""
+        """Open a gateway port for tunnels to `bound`, a TCP endpoint that `bind` returned, and return that port.
+
+        The gateway starts when its first connection arrives. See `Links.listen`.
+        """
         port = self._links.listen(bound)
         assert self._links.listener is not None
         self._gateway_fd = self._links.listener.fileno()
@@ -135,32 +157,43 @@ class ZmqTransport:
         return self._links.status(name)
 
     def connect(self, name: str, endpoint: str) -> None:
-        """See `choose_endpoint`. A second connection of the same node takes the place of the first one there."""
+        """Connect a DEALER to the best of a peer's advertised endpoints, replacing any connection of that name.
+
+        See `choose_endpoint`. At the peer, a second connection of the same node replaces the first.
+        """
         self._check_usable()
         self._links.open(name, endpoint)
         self._dial(name)
 
     def reconnect(self, name: str) -> None:
+        """Replace the DEALER of `name` by a new one, discarding its queued messages."""
         self._check_usable()
         self._dial(name)
 
     def broken(self) -> list[str]:
+        """Return and clear the names of the watched connections that have broken, or have moved to a tunnel."""
         names = self._broken
         self._broken = []
         return names
 
     def send(self, to: str, frames: Sequence[Frame]) -> bool:
-        """Queue a message; large frames are not copied, and must not change any more.
+        """Queue a message for a connected name or a peer's node id.
 
-        A message to a name given to `connect` stays queued until the peer can be reached.
+        Return False if that peer is unknown or unreachable.
+
+        Large frames are not copied, and must not be modified afterwards. A message to a name given to `connect` stays
+        queued until the peer can be reached.
         """
         self._check_usable()
         _check_sendable(frames)
+
+        # A name has its own DEALER. A node id is reached through the ROUTER, with its identity as the first frame.
         dealer = self._dealers.get(to)
         identity = _identity(to) if dealer is None else None
         socket = dealer or (self._router if identity else None)
         if socket is None:
             return False
+
         self._poller.used(socket)
         frames = joined(frames, self._longest_frame)
         try:
@@ -177,7 +210,10 @@ class ZmqTransport:
         return True
 
     def receive(self, timeout: float) -> list[tuple[str, list[Frame]]]:
-        """Return the messages that have arrived; payload frames are read-only views of ZeroMQ's own buffers."""
+        """Return the messages that have arrived, waiting up to `timeout` seconds for one, a `wake` or a broken link.
+
+        Payload frames are read-only views of ZeroMQ's own buffers.
+        """
         self._check_usable()
         arrived: list[tuple[str, list[Frame]]] = []
         deadline = time.monotonic() + timeout
@@ -187,15 +223,20 @@ class ZmqTransport:
         return arrived
 
     def _poll(self, timeout: float, arrived: list[tuple[str, list[Frame]]]) -> bool:
-        """Handle one batch of events. Return whether there were any and none was a wake: then waiting may go on."""
+        """Wait up to `timeout` seconds for events, handle them, and append the received messages to `arrived`.
+
+        This also inspects the connections. Return True if there were events and none was a wake, so that `receive` may
+        keep waiting.
+        """
         events = self._poller.poll(timeout)
         if self._visitors is not None:
             for node in self._visitors.inspect(all_read=self._router not in events):
                 self.send(node, [HEARTBEAT])
+
         for ready in events:
             if ready == self._wake_fd:
                 self._wake_out.recv(4096)
-                self._woken = False  # after the read: a wake from here on writes again
+                self._woken = False  # Reset this after the read, so that a later wake writes again.
             elif self._visitors is not None and ready is self._visitors.monitor:
                 self._visitors.read()
             elif ready in self._monitors:
@@ -205,30 +246,36 @@ class ZmqTransport:
                 self._links.start_gateway()
             elif not isinstance(ready, int):
                 self._drain(ready, arrived)
+
         self._broken += self._links.inspect()
         return bool(events) and self._wake_fd not in events
 
     def wake(self) -> None:
-        """Make a waiting or the next `receive` return at once. For signal handlers too."""
+        """Make a waiting or the next `receive` return at once. It is safe in any thread and in signal handlers."""
         if self._woken or self._closed:
             return
         self._woken = True
         try:
             self._wake_in.send(b"w")
-        except OSError:  # just closed by its owner; or full, which wakes just as well
+        except OSError:  # The socket was just closed; or it is full, which also wakes.
             return
 
     def close(self, flush: float = 0.0, to: str | None = None) -> None:
-        """See `Transport.close`. Does nothing the second time and in a forked child."""
+        """Close all sockets and the tunnel, and remove the ipc folders. A second call or a forked child does nothing.
+
+        Queued messages get up to `flush` seconds to be sent. With `to`, those of the other DEALERs are dropped at once.
+        """
         if self._closed or self._forks != _forks:
             return
         self._closed = True
+
         if self._visitors is not None:
             self._visitors.monitor.close()
         for socket in (*self._monitors, *self._dealers.values(), *([self._router] if self._router else [])):
             waits = to is None or self._names.get(socket, to) == to
             socket.close(linger=round(flush * 1000) if waits else 0)
         self._context.term()
+
         self._links.close(flush)
         self._wake_in.close()
         self._wake_out.close()
@@ -236,7 +283,9 @@ class ZmqTransport:
             shutil.rmtree(folder, ignore_errors=True)
 
     def _follow_link(self, monitor: zmq.Socket[bytes]) -> None:
-        name, (event, descriptor, _) = self._monitors[monitor], read_event(monitor)
+        """Read one event from a dealer's monitor, and record that its link has connected, authenticated or broken."""
+        name = self._monitors[monitor]
+        (event, descriptor, _) = read_event(monitor)
         if event == zmq.EVENT_CONNECTED:
             self._links.connected(name, descriptor)
         elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
@@ -247,18 +296,24 @@ class ZmqTransport:
                 self._broken.append(name)
 
     def _drain(self, socket: zmq.Socket[bytes], arrived: list[tuple[str, list[Frame]]]) -> None:
-        """Take a batch of messages. It ends early at as many frames as one message may have: each costs memory."""
+        """Receive up to `_BATCH` messages from a socket, and append them to `arrived`, except for heartbeats.
+
+        The batch ends early after as many frames as one message may have, since each frame costs memory.
+        """
         name = self._names.get(socket)
         frames_left = self._frame_limit
         for _ in range(_BATCH):
             try:
                 first = socket.recv(_NOBLOCK, copy=False)
-            except zmq.Again:  # its sender vanished between the poll and now
+            except zmq.Again:  # The sender has vanished since the poll.
                 return
+
+            # On a ROUTER, the first frame is the sender's identity. On a DEALER, it is the header.
             frames: list[Frame] = [] if name is None else [first.bytes]
             sender = name or first.bytes.hex()
             if first.more:
                 self._take_rest(socket, sender, frames)
+
             frames = separated(frames, self._frame_limit)
             if len(frames) != 1 or frames[0] != HEARTBEAT:
                 arrived.append((sender, frames))
@@ -267,54 +322,70 @@ class ZmqTransport:
                 return
 
     def _take_rest(self, socket: zmq.Socket[bytes], sender: str, frames: list[Frame]) -> None:
+        """Receive the remaining frames of a message, and append them to `frames`, up to one beyond the frame limit.
+
+        A message that came to the ROUTER is also reported to `Visitors`.
+        """
         limit = self._frame_limit
         more: int | bytes | bool = True
         while more:
             frame = socket.recv(_NOBLOCK, copy=False)
             more = frame.more
             if not frames:
-                frames.append(frame.bytes)  # the header: small, and msgpack wants bytes
-                if self._visitors is not None:  # only messages that came to the ROUTER have no frame yet
+                frames.append(frame.bytes)  # The header is small, and msgpack needs bytes.
+                if self._visitors is not None:  # Only messages to the ROUTER have no frame yet.
                     try:
                         self._visitors.received(frame.get(_FROM), sender)
-                    except zmq.ZMQError:  # the connection was reset before ZeroMQ saw its address
+                    except zmq.ZMQError:  # The connection was reset before ZeroMQ saw its address.
                         continue
-            elif len(frames) <= limit:  # keep one frame over the limit, so that `Wire` refuses the message
+            elif len(frames) <= limit:  # Keep one frame over the limit, so that `Wire` refuses the message.
                 frames.append(frame.buffer)
 
     def _open(self, kind: int) -> zmq.Socket[bytes]:
+        """Create a ROUTER or DEALER with this node's identity, unbounded queues and timeouts, and register it for
+        polling.
+        """
         config = self._config
         socket = self._context.socket(kind)
         options: dict[int, int | bytes] = {
             zmq.IDENTITY: bytes.fromhex(self.node),
             zmq.LINGER: 0,
-            zmq.SNDHWM: 0,  # a ROUTER drops messages at its high-water mark; credits bound what is in flight
-            zmq.RCVHWM: 0,  # ZeroMQ 4.3.5 aborts the process when a peer that beats dies while the mark holds it back
-            zmq.TCP_MAXRT: _milliseconds(config.dead_after),  # a peer that stops reading must not fill our memory
+            zmq.SNDHWM: 0,  # A ROUTER drops messages at its high-water mark. Credits bound the data in flight.
+            zmq.RCVHWM: 0,  # ZeroMQ 4.3.5 aborts the process if a heartbeating peer dies while the mark blocks it.
+            zmq.TCP_MAXRT: _milliseconds(config.dead_after),  # A peer that stops reading must not fill this memory.
             zmq.CONNECT_TIMEOUT: _CONNECT_MS,
             zmq.RECONNECT_IVL: _RECONNECT_MS,
             zmq.RECONNECT_IVL_MAX: _RECONNECT_MAX_MS,
         }
         for option, value in options.items():
             socket.setsockopt(option, value)
+
         socket.copy_threshold = _COPY_BELOW
         self._poller.register(socket)
         return socket
 
     def _limit_frames(self, socket: zmq.Socket[bytes], encrypted: bool) -> None:
-        """Let ZeroMQ end a connection as soon as it announces a frame that is too long, and store nothing of it."""
+        """Make ZeroMQ drop a connection as soon as it announces a frame that is too long, without storing any of it."""
         socket.setsockopt(zmq.MAXMSGSIZE, self._longest_frame + (_ENCRYPTION if encrypted else 0))
 
     def _dial(self, name: str) -> None:
+        """Create, authenticate and connect a new DEALER for the link `name`, with a monitor.
+
+        Any previous one is dropped.
+        """
         endpoint, secret = self._links.destination(name)
         if name in self._dealers:
             self._drop(name)
+
         dealer = self._open(zmq.DEALER)
         dealer.setsockopt(zmq.IPV6, "[" in endpoint)
         identify(dealer, secret)
         self._limit_frames(dealer, encrypted=bool(secret))
+
+        # On Linux TCP, silence is detected from the kernel's byte counts instead of by ZeroMQ's timeout.
         counts_bytes = HAS_TCP_INFO and endpoint.startswith("tcp://")
         self._beat(dealer, times_out=not counts_bytes)
+
         monitor = watch(dealer, _LINK_EVENTS)
         self._poller.register(monitor)
         self._monitors[monitor] = name
@@ -325,10 +396,12 @@ class ZmqTransport:
         self._names[dealer] = name
 
     def _beat(self, dealer: zmq.Socket[bytes], times_out: bool) -> None:
-        """Let ZeroMQ's thread send heartbeats: a stopped process is cut off after dead_after / 2, a busy one never.
+        """Make ZeroMQ's own thread send heartbeats on a DEALER.
 
-        On TCP, `Links` and `Visitors` notice the silence; otherwise ZeroMQ `times_out`. A ROUTER must not beat: ZeroMQ
-        4.3.5 aborts the process when it beats on a connection that was replaced (ROUTER_HANDOVER) and then reset.
+        A stopped process is then cut off after `dead_after / 2`, and a busy one never. With `times_out`, ZeroMQ
+        enforces that itself. On TCP, `Links` and `Visitors` notice the silence instead. A ROUTER must not send
+        heartbeats: ZeroMQ 4.3.5 aborts the process when it does so on a connection that was replaced (ROUTER_HANDOVER)
+        and then reset.
         """
         silent = self._config.dead_after / 2
         interval = min(self._config.heartbeat, silent / 2)
@@ -337,6 +410,7 @@ class ZmqTransport:
         dealer.setsockopt(zmq.HEARTBEAT_TTL, _milliseconds(silent) if times_out else 0)
 
     def _drop(self, name: str) -> None:
+        """Close the DEALER of `name` and its monitor at once, discarding its queued messages."""
         dealer = self._dealers.pop(name)
         del self._names[dealer]
         self._poller.unregister(dealer)
@@ -348,12 +422,17 @@ class ZmqTransport:
         dealer.close(linger=0)
 
     def _ipc_path(self) -> str:
+        """Create a private temporary folder, which `close` removes, and return an ipc endpoint in it.
+
+        The folder is in /tmp if the usual temporary directory would make the socket's path too long.
+        """
         is_long = len(tempfile.gettempdir().encode()) > _LONGEST_FOLDER
-        folder = tempfile.mkdtemp(prefix="kvstore-", dir="/tmp" if is_long else None)  # mode 0700
+        folder = tempfile.mkdtemp(prefix="kvstore-", dir="/tmp" if is_long else None)  # Its mode is 0700.
         self._folders.append(folder)
         return f"ipc://{folder}/socket"
 
     def _check_usable(self) -> None:
+        """Raise ClosedError if the transport is closed, or if this process is a forked child of its creator."""
         if self._closed:
             raise ClosedError("this connection is closed")
         if self._forks != _forks:
@@ -361,12 +440,14 @@ class ZmqTransport:
 
 
 def _real_endpoint(socket: zmq.Socket[bytes]) -> str:
+    """Return the endpoint that a socket has last bound, with the actual port."""
     endpoint = socket.getsockopt(zmq.LAST_ENDPOINT)
     assert isinstance(endpoint, bytes)
     return endpoint.decode().rstrip("\0")
 
 
 def _count_fork() -> None:
+    """Increment `_forks` in a forked child, which makes the inherited transports unusable there."""
     global _forks
     _forks += 1
 
@@ -375,7 +456,10 @@ os.register_at_fork(after_in_child=_count_fork)
 
 
 def _check_sendable(frames: Sequence[Frame]) -> None:
-    """Check frames before any is sent: after an error in mid-message, the next message would be appended to it."""
+    """Raise ValueError if a message has no frames, or a non-contiguous one.
+
+    This runs before any frame is sent: after an error in mid-message, the next message would be appended to it.
+    """
     if not frames:
         raise ValueError("a message must have at least one frame")
     for frame in frames:
@@ -384,22 +468,26 @@ def _check_sendable(frames: Sequence[Frame]) -> None:
 
 
 def _identity(node: str) -> bytes | None:
+    """Return the wire identity of a node id in hex, or None if the text is empty or not hex."""
     try:
         return bytes.fromhex(node) or None
-    except ValueError:  # a name that was never connected
+    except ValueError:  # It is a name that was never connected.
         return None
 
 
 def _milliseconds(seconds: float) -> int:
-    return min(max(round(seconds * 1000), 1), 6_000_000)  # the TTL is 16 bits of deciseconds on the wire
+    """Convert seconds to whole milliseconds for a ZeroMQ option, clamped to 1 .. 6,000,000."""
+    return min(max(round(seconds * 1000), 1), 6_000_000)  # The TTL is 16 bits of deciseconds on the wire.
 
 
 def _candidates(endpoint: str) -> list[str]:
+    """Expand a tcp endpoint with a port or a range of ports into one endpoint per port."""
     host, ports = split_tcp(endpoint)
     return [join_tcp(host, str(port)) for port in parse_ports(ports)]
 
 
 def _bind_error(endpoint: str, error: zmq.ZMQError) -> AddressError:
+    """Return an AddressError that explains why `endpoint` could not be bound, and which setting to change."""
     if error.errno == zmq.EADDRINUSE:
         trouble = "in use (every port of the range)" if "-" in endpoint.rpartition(":")[2] else "in use"
         advice = "Choose another port, or stop the process that is using it, which may be an earlier launch."

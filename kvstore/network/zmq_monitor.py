@@ -12,7 +12,10 @@ Socket: TypeAlias = "zmq.Socket[bytes]"
 
 
 def watch(socket: Socket, events: int) -> Any:
-    """Return a monitor socket for `events`. Its queue is unbounded, since a full one would block ZeroMQ's thread."""
+    """Start monitoring `socket` for `events`, and return the socket on which they arrive.
+
+    Its queue is unbounded, since a full one would block ZeroMQ's thread.
+    """
     endpoint = f"inproc://events-{secrets.token_hex(8)}"
     socket.monitor(endpoint, events)
     monitor = socket.context.socket(zmq.PAIR)
@@ -23,7 +26,10 @@ def watch(socket: Socket, events: int) -> Any:
 
 
 def read_event(monitor: Any) -> tuple[int, int, str]:
-    """Return which event, its value and the endpoint. pyzmq's own function would load asyncio into every process."""
+    """Receive one event from a monitor socket, and return its type, its value (such as a descriptor) and its endpoint.
+
+    pyzmq's own function would import asyncio into every process.
+    """
     facts, endpoint = monitor.recv_multipart()
     event, value = struct.unpack("=hi", facts)
     return event, value, endpoint.decode()

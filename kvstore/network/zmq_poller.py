@@ -1,10 +1,11 @@
-"""Waits for messages on ZeroMQ sockets, and asks only the sockets on which something has happened.
+"""Waits for messages on ZeroMQ sockets, and queries only the sockets on which something has happened.
 
-`zmq.Poller` asks every socket twice per wait, with two system calls each. With a call per key, that was 65 system calls
-for each key, and most of a round's time.
+`zmq.Poller` queries every socket twice per wait, with two system calls each. With one store call per key, that is 65
+system calls for each key, and most of a round's time.
 
-A socket's descriptor becomes readable when the socket has news. Any use of the socket may take that news away, so the
-descriptor can be trusted only from a moment at which the socket has reported no message (ZMQ_FD in zmq_getsockopt(3)).
+A socket's descriptor becomes readable when the socket has a new event. Any use of the socket may consume that signal,
+so the descriptor can be trusted only after the socket has reported that it has no message (ZMQ_FD in
+zmq_getsockopt(3)).
 """
 
 from __future__ import annotations
@@ -22,32 +23,40 @@ _READABLE = int(zmq.POLLIN)
 
 
 class Poller:
-    """Polls sockets and plain descriptors for input. The owner reports each use of a socket with `used`."""
+    """Polls ZeroMQ sockets and plain descriptors for input. The owner must report each use of a socket with `used`."""
 
     def __init__(self) -> None:
         self._poll = select.poll()
         self._sockets: dict[int, Socket] = {}
         self._to_ask: dict[Socket, None] = {}
-        """The sockets whose descriptors may not show that a message waits, in a stable order."""
+        """The sockets that must be queried directly, because their descriptors may not show a waiting message.
+
+        It is a dict for its stable order.
+        """
 
     def register(self, source: Socket | int) -> None:
+        """Start polling a ZeroMQ socket or a file descriptor for input."""
         if not isinstance(source, int):
             self._sockets[source.fileno()] = source
             self.used(source)
         self._poll.register(source, select.POLLIN)
 
     def unregister(self, source: Socket | int) -> None:
-        """Call it before the source is closed."""
+        """Stop polling a ZeroMQ socket or a file descriptor. Call this before closing it."""
         self._poll.unregister(source)
         if not isinstance(source, int):
             del self._sockets[source.fileno()]
             self._to_ask.pop(source, None)
 
     def used(self, socket: Socket) -> None:
-        """Note a send or another call of the socket. Receiving from one that `poll` has just returned needs no note."""
+        """Record that a socket was used, as by a send, so that the next `poll` queries it directly.
+
+        Receiving from a socket that `poll` has just returned needs no such call.
+        """
         self._to_ask[socket] = None
 
     def has_message(self, socket: Socket) -> bool:
+        """Query a socket for a waiting message. If it has one, the next `poll` queries it again."""
         if socket.get(_EVENTS) & _READABLE:  # type: ignore[operator]
             self._to_ask[socket] = None
             return True
@@ -55,9 +64,10 @@ class Poller:
         return False
 
     def poll(self, timeout: float) -> list[Socket | int]:
-        """Return the sources that can be read, after waiting up to `timeout` seconds for one."""
+        """Return the sockets and descriptors that can be read, waiting up to `timeout` seconds for one."""
         deadline = time.monotonic() + timeout
         ready: list[Socket | int] = [socket for socket in list(self._to_ask) if self.has_message(socket)]
+
         while True:
             for descriptor, _ in self._poll.poll(0 if ready else math.ceil(timeout * 1000)):
                 socket = self._sockets.get(descriptor)

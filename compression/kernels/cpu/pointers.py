@@ -220,7 +220,7 @@ def prefetch(typing: Any, array: Any, index: Any) -> Any:
 
 @intrinsic
 def add_in_any_order(typing: Any, a: Any, b: Any) -> Any:
-    """Return `a + b` in the type of `a`, allowing the compiler to reorder, and so vectorise, a sum of such additions."""
+    """Return `a + b` in the type of `a`. The compiler may reorder, and so vectorise, a sum of such additions."""
 
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         """Emit a floating-point addition that may be reassociated, and may ignore the sign of zero."""

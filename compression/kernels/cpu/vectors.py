@@ -244,9 +244,7 @@ def routine(function: Callable[..., None]) -> Any:
         """Return the intrinsic's signature, which takes one tuple and returns nothing, and its code generator."""
 
         def generate(context: Any, builder: Any, signature: Any, packed: Any) -> Any:
-            """Unpack the tuple into `Memory` and `Scalar` objects, and call `function` on them to emit its
-            instructions.
-            """
+            """Unpack the tuple into `Memory` and `Scalar` objects, and call `function` to emit its code."""
             values = [builder.extract_value(packed[0], i) for i in range(len(inspect.signature(function).parameters))]
             function(*(_wrapped(context, builder, *pair) for pair in zip(arguments, values, strict=True)))
             return context.get_dummy_value()

@@ -68,6 +68,7 @@ def in_buckets(indices: Sequence[int], sizes: Sequence[int], limit: int = BUCKET
             total = 0
         bucket.append(index)
         total += size
+
     if bucket:
         yield bucket
 

@@ -1,6 +1,6 @@
 """The 2bit codec for many chunks at once; `reference.twobit` describes the format, `codecs.twobit` the threshold.
 
-The chunks are padded to *lines* of 16 elements, which take 4 bytes each, and joined behind one line of zeros.
+The chunks are padded to *lines* of 16 elements, which take 4 bytes each, and concatenated after one line of zeros.
 """
 
 from __future__ import annotations
@@ -16,7 +16,9 @@ from kvstore.compression.kernels.torch.tensors import Fragments, as_bytes, has_f
 
 _LINE = 16
 _EXPONENT = 0x7F800000
+"""The mask of a float32's exponent. It rounds a magnitude down to a power of two."""
 _TWELVE_DIGITS = -1 << 12
+"""The mask that keeps the 12 leading binary digits of a float32, so that sums of a sample are exact."""
 _CANDIDATES = 2.0 ** np.arange(-16, 2)
 """The thresholds that can be best for 2 * SAMPLE elements, in units of the power of two below the largest of them."""
 _LEAST_UNIT, _LARGEST_UNIT = 2.0**-109, 2.0**126
@@ -24,7 +26,10 @@ _LEAST_UNIT, _LARGEST_UNIT = 2.0**-109, 2.0**126
 
 
 class TwoBitKernels:
-    """Encodes and decodes chunks of the given sizes, none of which is 0."""
+    """Encodes and decodes a fixed list of non-empty chunks with `2bit`, on a PyTorch device.
+
+    `sizes` has the number of elements of each chunk.
+    """
 
     def __init__(self, sizes: Sequence[int], device: torch.device) -> None:
         self._sizes = sizes
@@ -36,55 +41,76 @@ class TwoBitKernels:
         self._zeros = upload(np.zeros(_LINE), device, np.float32)
         self._shifts = upload([6, 4, 2, 0], device, np.uint8)
         self._values = upload(np.array([0, 0, -1, 1])[np.arange(256)[:, None] >> [6, 4, 2, 0] & 3], device, np.float32)
+
+        # The remaining tables serve the choice of thresholds. A histogram times `_gains` gives each candidate's gain.
         self._sample_lines = min(max(self._lines), 2 * SAMPLE // _LINE)
         self._ranks = upload(np.arange(2 * SAMPLE), device, np.int32)
         self._candidates = upload(_CANDIDATES, device, np.float32)
         self._halves = upload(_CANDIDATES / 2, device, np.float32)
         t = _CANDIDATES[:, None]
-        sent = np.arange(t.size + 1) > np.arange(t.size)[:, None]  # bin b holds what reaches half of b candidates
+
+        # Bin b holds the elements that b candidates would send.
+        sent = np.arange(t.size + 1) > np.arange(t.size)[:, None]
         self._gains = upload(np.hstack([2 * t * sent, -t * t * sent]), device, widest_float(device))
 
     def lines(self, chunks: Sequence[Tensor]) -> Tensor:
-        """Return a copy of float32 chunks in the shape (1 + lines, 16)."""
+        """Return a copy of the float32 chunks with the shape (1 + lines, 16): a line of zeros, then each padded chunk."""
         padded = [
             part for chunk, n in zip(chunks, self._sizes, strict=True) for part in (chunk, self._zeros[: -n % 16])
         ]
         return torch.cat([self._zeros, *padded]).view(-1, _LINE)
 
     def thresholds(self, lines: Tensor, rounds: Sequence[int]) -> Tensor:
-        """Return what `threshold_for` does for each chunk, but 1 in place of 0."""
+        """Return each chunk's automatic threshold as a float32 tensor, or 1 for a chunk with nothing to send.
+
+        The rule is that of `threshold_for`. `lines` is a result of the method `lines`, and each chunk's round selects
+        its sample.
+        """
         samples = lines.index_select(0, self._sampled_lines(rounds)).view(1, len(rounds), -1)
-        if max(self._sizes) > 2 * SAMPLE:  # deciding whether the second sample is needed would make the host wait
+
+        # The fallback sample of non-zero elements is always taken, because a decision would make the host wait.
+        if max(self._sizes) > 2 * SAMPLE:
             samples = torch.cat([samples, self._sample_nonzero(lines.view(-1))[None]])
+
         found, gains = self._best(samples)
         thresholds = torch.where(gains[-1], found[-1], 1.0)
         return torch.where(gains[0], found[0], thresholds) if len(samples) > 1 else thresholds
 
     def encode(self, lines: Tensor, thresholds: Tensor, least_share: float) -> tuple[Fragments, Fragments]:
-        """Send what reaches `least_share` of its chunk's threshold. Return the payloads, and what is left unsent."""
+        """Quantise the chunks in `lines` to 2-bit codes, and return each chunk's packed bytes and compression error.
+
+        An element is sent if its magnitude is at least `least_share` times its chunk's threshold.
+        """
         lines = lines[1:]
         t = self._for_lines(thresholds)
         least = t * least_share
         sent = lines.abs() >= least
+
+        # The code is 0b11 for +t, 0b10 for -t, and 0 otherwise. Four shifted codes add up to a byte.
         codes = (lines >= least).view(torch.uint8).add(sent.view(torch.uint8), alpha=2)
         packed = codes.view(-1, 4).bitwise_left_shift_(self._shifts).sum(dim=1, dtype=torch.uint8)
         unsent = torch.where(sent, lines - torch.copysign(t, lines), lines)
         return [[part] for part in as_bytes(packed).split([4 * count for count in self._lines])], self._chunks(unsent)
 
     def decode(self, payloads: Sequence[Tensor], thresholds: Tensor) -> Fragments:
-        """Return the float32 elements of payloads."""
+        """Decode each chunk's packed codes to -t, 0 or t with its threshold, and return the float32 elements by chunk."""
         values = self._values.index_select(0, torch.cat(list(payloads)).int()).view(-1, _LINE)
         return self._chunks(values.mul_(self._for_lines(thresholds)))
 
     def _for_lines(self, thresholds: Tensor) -> Tensor:
+        """Repeat each chunk's threshold for each of its lines, and return them with the shape (lines, 1)."""
         return thresholds.repeat_interleave(self._repeats, output_size=sum(self._lines))[:, None]
 
     def _chunks(self, lines: Tensor) -> Fragments:
+        """Split padded lines into one view per chunk, without the padding."""
         parts = lines.view(-1).split([size for n in self._sizes for size in (n, -n % _LINE)])
         return [[part] for part in parts[::2]]
 
     def _sampled_lines(self, rounds: Sequence[int]) -> Tensor:
-        """Return the lines that each chunk's threshold is chosen from, filled up with the line of zeros."""
+        """Return the flat indices of the lines from which each chunk's threshold is chosen in its round.
+
+        All chunks get equally many indices, padded with 0, the line of zeros.
+        """
         index = np.zeros((len(rounds), self._sample_lines), np.int32)
         for row, n, first, round in zip(index, self._sizes, self._first_lines, rounds, strict=False):
             step = n // SAMPLE | 1
@@ -93,7 +119,9 @@ class TwoBitKernels:
         return upload(index.reshape(-1), self._device)
 
     def _sample_nonzero(self, values: Tensor) -> Tensor:
-        """Return every k-th non-zero element of each chunk, filled up with zeros."""
+        """Return evenly spaced non-zero elements of each chunk, with the shape (chunks, 2 * SAMPLE), padded with zeros."""
+        # With a running count of non-zero elements, a search finds the element of any rank without a wait for the
+        # device.
         counts = (values != 0).cumsum(0, dtype=torch.int32)
         limits = counts.index_select(0, self._limits)[:, None]
         before = limits[:-1]
@@ -104,12 +132,17 @@ class TwoBitKernels:
         return values.index_select(0, places.view(-1)).view(places.shape)
 
     def _best(self, samples: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the best threshold of each sample, and whether it sends anything. See `best_threshold`."""
+        """Return the best threshold for each sample, and whether that threshold sends anything. See `best_threshold`.
+
+        `samples` has the shape (samples per chunk, chunks, elements), and is overwritten.
+        """
+        # Express the magnitudes in units of the power of two below each sample's largest, and bin them.
         magnitudes = samples.abs_()
         units = (magnitudes.amax(dim=2).view(torch.int32) & _EXPONENT).view(torch.float32)
         units.clamp_(_LEAST_UNIT, _LARGEST_UNIT)
         magnitudes.div_(units[..., None])
         bins = torch.bucketize(magnitudes, self._halves, right=True)
+
         # The sums of a bin are exact, and so do not depend on the order in which the device adds.
         if has_float64(self._device):
             magnitudes = magnitudes.double()
@@ -118,6 +151,7 @@ class TwoBitKernels:
         histogram = magnitudes.new_zeros((*units.shape, 2, _CANDIDATES.size + 1))
         histogram[:, :, 0].scatter_add_(2, bins, magnitudes)
         histogram[:, :, 1].scatter_add_(2, bins, torch.ones_like(magnitudes))
+
         gains = (histogram.view(*units.shape, 1, -1) * self._gains).sum(dim=3)
         best = self._candidates.index_select(0, gains.argmax(dim=2).view(-1)).view(units.shape)
         return best.mul_(units), gains.amax(dim=2) > 0
