@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 import sys
 from typing import Any
 
 from sphinx.application import Sphinx
+from sphinx.util.inspect import stringify_signature
 
 CODE = re.compile(r"(?<!`)`([^`]+)`(?!`)(?=(\w?))")
 EXAMPLE = re.compile(r"^Example:\n((?: .*\n|\n)+)", re.MULTILINE)
@@ -72,6 +74,17 @@ def depth(line: str) -> int:
     return len(line) - len(line.lstrip())
 
 
+def plain_signature(
+    app: Sphinx, what: str, name: str, found: Any, options: Any, signature: str | None, returns: str | None
+) -> tuple[str, None] | None:
+    """Show a class's signature without types if they carry msgspec's constraints, which would bury the defaults."""
+    if what != "class" or "msgspec.Meta" not in (signature or ""):
+        return None
+
+    parameters = [one.replace(annotation=one.empty) for one in inspect.signature(found).parameters.values()]
+    return stringify_signature(inspect.Signature(parameters)), None
+
+
 def setup(app: Sphinx) -> dict[str, bool]:
     """Called by Sphinx."""
 
@@ -85,5 +98,6 @@ def setup(app: Sphinx) -> dict[str, bool]:
         lines[:] = with_code_announced([line.replace("| ", "    ", line.startswith("| ")) for line in lines])
 
     app.connect("autodoc-process-docstring", read, priority=100)  # before napoleon
+    app.connect("autodoc-process-signature", plain_signature)
     app.connect("sphinx-click-process-description", read_help)
     return {"parallel_read_safe": True}
