@@ -84,7 +84,7 @@ class LinkEstimate:
         return Departure(now, self._delivered, self._delivered_at)
 
     def deliver(self, departure: Departure, size: int, now: float) -> None:
-        """Record that the `size` bytes sent at `departure` were acknowledged, and update the round trip and bandwidth."""
+        """Record that the `size` bytes sent at `departure` were acknowledged, and update both estimates."""
         self.observe_round_trip(now - departure.time)
 
         # Start a new window of rates after `_PERIOD` seconds of bulk transfer.

@@ -31,7 +31,7 @@ class KeyGroup(Entry, frozen=True):
 
 
 class Exchanges(Entry, frozen=True):
-    """Totals over a worker's completed pushpulls: their `seconds` in flight, and the `bytes` of their larger direction."""
+    """Totals of a worker's completed pushpulls: `seconds` in flight, and `bytes` in the larger direction."""
 
     count: Count = 0
     seconds: float = 0.0
@@ -103,5 +103,5 @@ class Report(Entry, frozen=True):
 
     @property
     def sent_bytes(self) -> int:
-        """What its pushes took on the wire."""
+        """The total bytes that the worker's pushes took on the wire, over all codecs."""
         return sum(self.sent.values())

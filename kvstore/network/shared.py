@@ -159,7 +159,7 @@ class SharedTransport(WrappingTransport):
                     log.debug("a message from %s was lost with its connection", sender)
                     return []
                 case Placed(header=header, places=places):
-                    # reversed: pop() takes the first
+                    # `rest` is reversed, so that `pop` takes its first frame.
                     rest = frames[:0:-1]
                     view = self._views[sender]
                     payload = [rest.pop() if slot == INLINE else view.read(slot, size) for slot, size in places]

@@ -109,6 +109,7 @@ def likely_cause(error: OSError) -> str:
             "no response: the address is wrong or private, the link is down, a firewall drops packets to this port, "
             "or a router does not forward it"
         )
+
     if isinstance(error, ConnectionRefusedError):
         return "connection refused: the process is not running, the port is wrong, or a firewall rejects it"
     if isinstance(error, ConnectionError):

@@ -331,6 +331,7 @@ class ZmqTransport:
         while more:
             frame = socket.recv(_NOBLOCK, copy=False)
             more = frame.more
+
             if not frames:
                 frames.append(frame.bytes)  # The header is small, and msgpack needs bytes.
                 if self._visitors is not None:  # Only messages to the ROUTER have no frame yet.
@@ -342,9 +343,7 @@ class ZmqTransport:
                 frames.append(frame.buffer)
 
     def _open(self, kind: int) -> zmq.Socket[bytes]:
-        """Create a ROUTER or DEALER with this node's identity, unbounded queues and timeouts, and register it for
-        polling.
-        """
+        """Create a ROUTER or DEALER with this node's identity, unbounded queues and timeouts, and start polling it."""
         config = self._config
         socket = self._context.socket(kind)
         options: dict[int, int | bytes] = {
@@ -352,7 +351,7 @@ class ZmqTransport:
             zmq.LINGER: 0,
             zmq.SNDHWM: 0,  # A ROUTER drops messages at its high-water mark. Credits bound the data in flight.
             zmq.RCVHWM: 0,  # ZeroMQ 4.3.5 aborts the process if a heartbeating peer dies while the mark blocks it.
-            zmq.TCP_MAXRT: _milliseconds(config.dead_after),  # A peer that stops reading must not fill this memory.
+            zmq.TCP_MAXRT: _milliseconds(config.dead_after),  # A peer that stops reading must not exhaust memory.
             zmq.CONNECT_TIMEOUT: _CONNECT_MS,
             zmq.RECONNECT_IVL: _RECONNECT_MS,
             zmq.RECONNECT_IVL_MAX: _RECONNECT_MAX_MS,

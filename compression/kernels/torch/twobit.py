@@ -54,7 +54,7 @@ class TwoBitKernels:
         self._gains = upload(np.hstack([2 * t * sent, -t * t * sent]), device, widest_float(device))
 
     def lines(self, chunks: Sequence[Tensor]) -> Tensor:
-        """Return a copy of the float32 chunks with the shape (1 + lines, 16): a line of zeros, then each padded chunk."""
+        """Return a copy of the float32 chunks, shaped (1 + lines, 16): a line of zeros, then each padded chunk."""
         padded = [
             part for chunk, n in zip(chunks, self._sizes, strict=True) for part in (chunk, self._zeros[: -n % 16])
         ]
@@ -93,7 +93,7 @@ class TwoBitKernels:
         return [[part] for part in as_bytes(packed).split([4 * count for count in self._lines])], self._chunks(unsent)
 
     def decode(self, payloads: Sequence[Tensor], thresholds: Tensor) -> Fragments:
-        """Decode each chunk's packed codes to -t, 0 or t with its threshold, and return the float32 elements by chunk."""
+        """Decode each chunk's packed codes to -t, 0 or t, and return the float32 elements by chunk."""
         values = self._values.index_select(0, torch.cat(list(payloads)).int()).view(-1, _LINE)
         return self._chunks(values.mul_(self._for_lines(thresholds)))
 
@@ -119,7 +119,7 @@ class TwoBitKernels:
         return upload(index.reshape(-1), self._device)
 
     def _sample_nonzero(self, values: Tensor) -> Tensor:
-        """Return evenly spaced non-zero elements of each chunk, with the shape (chunks, 2 * SAMPLE), padded with zeros."""
+        """Return evenly spaced non-zero elements of each chunk, zero-padded to the shape (chunks, 2 * SAMPLE)."""
         # With a running count of non-zero elements, a search finds the element of any rank without a wait for the
         # device.
         counts = (values != 0).cumsum(0, dtype=torch.int32)

@@ -1,9 +1,10 @@
-"""Every message of the protocol: frozen tagged types, of which `Message` is the union.
+"""Defines every message of the protocol as a frozen, tagged type. `Message` is their union.
 
-A change that an older process would misread raises `PROTOCOL_VERSION`: processes of different versions refuse each
-other by name. Entries that occur many times in a message are arrays on the wire. Payloads (raw tensors, codec bytes)
-travel as frames after the header, one per entry, in the order of the entries. `sequence` numbers are chosen by the
-requesting process and echoed by the answer; a request sent twice is answered twice and applied once.
+A change that an older process would misread must increase `PROTOCOL_VERSION`: processes of different versions refuse
+each other with an error that names both. Entries that occur many times in a message are arrays on the wire. Payloads
+(raw tensors, codec bytes) are sent as frames after the header, one per entry, in the order of the entries. The
+requesting process chooses a `sequence` number, which the answer echoes. A request that is sent twice is answered twice,
+but applied once.
 """
 
 from __future__ import annotations
@@ -167,4 +168,4 @@ Message: TypeAlias = (
 )
 
 WITHOUT_JOB: tuple[type, ...] = (Register, AskStatus, Status, Failed, Waiting, Start)
-"""Messages that are read whatever job id they carry: the job's id is not known yet, or is not needed."""
+"""The messages that are accepted with any job id, because the job's id is not known yet, or is not needed."""
