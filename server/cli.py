@@ -125,29 +125,66 @@ def _renamed(name: str, old: str, **attributes: Any) -> Callable[[F], F]:
         """Return the option's value, or the alias's value if the option was not given."""
         return context.meta.get(old) if value is None else value
 
-    alias = click.option(old, hidden=True, is_eager=True, expose_value=False, callback=keep)
+    alias = click.option(
+        old, hidden=True, is_eager=True, expose_value=False, callback=keep, help=f"Former name of {name}."
+    )
     return together(click.option(name, callback=choose, **attributes), alias)
 
 
 # These options are named after the fields of `Config`, which validates the values. An option that is not given is None,
 # and the setting is then read from the environment.
 _MEMBER = together(
-    click.option("-n", "--workers", "num_workers", metavar="N", help="Number of workers [DMLC_NUM_WORKER]."),
-    click.option("-s", "--servers", "num_servers", metavar="N", help="Number of servers [DMLC_NUM_SERVER]."),
+    click.option(
+        "-n", "--workers", "num_workers", metavar="N", help="Number of workers in the job; required [DMLC_NUM_WORKER]."
+    ),
+    click.option(
+        "-s",
+        "--servers",
+        "num_servers",
+        metavar="N",
+        help="Number of parameter servers in the job; required, except in a gossip job [DMLC_NUM_SERVER].",
+    ),
     ROOT,
-    click.option("--host", "bind_host", metavar="HOST", help="Address to listen on [KVSTORE_BIND_HOST]."),
-    click.option("--interface", metavar="NAME", help="Network interface to use [DMLC_INTERFACE]."),
+    click.option(
+        "--host",
+        "bind_host",
+        metavar="HOST",
+        help="Address to listen on [KVSTORE_BIND_HOST].  [default: the address at which other processes reach this "
+        "one]",
+    ),
+    click.option(
+        "--interface",
+        metavar="NAME",
+        help="Network interface through which other machines reach this one, such as eth0 [DMLC_INTERFACE].  [default: "
+        "chosen automatically]",
+    ),
 )
 _TUNING = together(
     click.option(
-        "--insecure", is_flag=True, default=None, help="Accept connections without a secret [KVSTORE_INSECURE]."
+        "--insecure",
+        is_flag=True,
+        default=None,
+        help="Accept connections from other machines without a shared secret (KVSTORE_SECRET), so that anyone can "
+        "connect [KVSTORE_INSECURE].",
     ),
-    click.option("--transport", metavar="auto|tcp|ipc", help="Transport within one host [KVSTORE_TRANSPORT]."),
-    click.option("--timeout", metavar="DURATION", help="Timeout for stalled operations [KVSTORE_TIMEOUT]."),
-    click.option("--log", metavar="LEVEL", help=f"Log level: {', '.join(LEVELS)} [KVSTORE_LOG]."),
+    click.option(
+        "--transport",
+        metavar="auto|tcp|ipc",
+        help="Transport between processes on the same machine; auto uses ipc [KVSTORE_TRANSPORT].  [default: auto]",
+    ),
+    click.option(
+        "--timeout",
+        metavar="DURATION",
+        help="Time after which a push, pull or other operation fails if no transfer makes progress, such as 90s or "
+        "5min [KVSTORE_TIMEOUT].  [default: 60s]",
+    ),
+    click.option("--log", metavar="LEVEL", help=f"Log level: {', '.join(LEVELS)} [KVSTORE_LOG].  [default: warning]"),
 )
 _READY_FD = click.option(
-    "--ready-fd", type=int, hidden=True, help="Write the endpoint to this descriptor when listening."
+    "--ready-fd",
+    type=int,
+    hidden=True,
+    help="File descriptor to which the process writes its endpoint once it listens. The launcher sets it.",
 )
 _GPUS = click.option(
     "--gpus-per-worker",
@@ -162,12 +199,24 @@ _SSH = together(
         "--hosts",
         multiple=True,
         metavar="[USER@]HOST[:SLOTS],...",
-        help="Start the workers on these hosts, over ssh; localhost needs no ssh.",
+        help="Start the workers on these hosts over ssh, up to SLOTS on each; localhost needs no ssh.",
     ),
     click.option("--hostfile", metavar="FILE", help="Read the hosts from FILE, one per line: HOST [slots=N]."),
-    click.option("--ssh-command", metavar="COMMAND", help="ssh and its options, such as 'ssh -p 2222'."),
-    click.option("--remote-python", metavar="PATH", help="Python with gradkv on the hosts.  [default: this path]"),
-    click.option("--remote-dir", metavar="DIR", help="Working directory on the hosts.  [default: the current one]"),
+    click.option(
+        "--ssh-command",
+        metavar="COMMAND",
+        help="Command that connects to the hosts, with its options, such as 'ssh -p 2222'.  [default: ssh]",
+    ),
+    click.option(
+        "--remote-python",
+        metavar="PATH",
+        help="Python interpreter on the hosts, with gradkv installed.  [default: the same path as on this machine]",
+    ),
+    click.option(
+        "--remote-dir",
+        metavar="DIR",
+        help="Working directory on the hosts.  [default: the same path as on this machine]",
+    ),
 )
 
 
@@ -180,8 +229,12 @@ def cli(ctx: click.Context) -> int:
     \b
     gradkv launch -n 2 -s 1 -- python train.py
 
-    Without a command, the role is read from DMLC_ROLE (scheduler or server). With no servers (DMLC_NUM_SERVER=0) the
-    scheduler coordinates a gossip job.
+    A job has workers that run your script, parameter servers that aggregate the workers' updates, and a scheduler that
+    tracks them all. `gradkv COMMAND --help` describes a command. There, a name in brackets, such as [KVSTORE_LOG], is
+    the environment variable that sets the same option.
+
+    Without a command, gradkv runs a scheduler or a server, as DMLC_ROLE says. With DMLC_NUM_SERVER=0, the scheduler
+    coordinates a gossip job, in which pairs of workers average their weights.
 
     \b
     For tab completion, add this to ~/.bashrc (for zsh, use zsh_source):
@@ -208,22 +261,30 @@ def cli(ctx: click.Context) -> int:
 @_MEMBER
 @click.option("--port", metavar="PORT", help="Port to listen on, 0 for any; the same as --root-port.")
 @_TUNING
-@click.option("--gossip", is_flag=True, help="Coordinate the workers of a gossip job, which has no servers.")
+@click.option(
+    "--gossip",
+    is_flag=True,
+    help="Coordinate a gossip job, in which pairs of workers average their weights without servers.",
+)
 @click.option(
     "--journal",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="With --gossip: the file from which a restarted scheduler resumes the job.",
+    help="With --gossip, record the job's state in FILE, so that a restarted scheduler can resume the job.",
 )
 @_renamed(
     "--dashboard",
     "--page",
     metavar="PORT|off",
-    help="Port of the dashboard and /metrics, on localhost [KVSTORE_DASHBOARD].  [default: off]",
+    help="Port of the web dashboard and of Prometheus' /metrics, on localhost [KVSTORE_DASHBOARD].  [default: off]",
 )
 @_READY_FD
 def scheduler(port: str | None, gossip: bool, journal: Path | None, ready_fd: int | None, **settings: Any) -> int:
-    """Run the scheduler, which tracks the members of a job."""
+    """Run the scheduler, which tracks a job's processes.
+
+    Workers and servers connect to the scheduler to find each other. `gradkv launch` starts it for you, so use this
+    command only to start a job's processes by hand. --root-uri defaults to 127.0.0.1.
+    """
     settings["root_port"] = settings["root_port"] or port
     settings["root_uri"] = settings["root_uri"] or os.environ.get("DMLC_PS_ROOT_URI") or "127.0.0.1"
     if gossip:
@@ -240,67 +301,101 @@ def scheduler(port: str | None, gossip: bool, journal: Path | None, ready_fd: in
 @click.option(
     "--port",
     metavar="PORT|FIRST-LAST",
-    help="Port or port range to listen on [KVSTORE_PORT].",
+    help="Port or port range to listen on, such as 9100-9110 [KVSTORE_PORT].  [default: any free port]",
 )
 @_TUNING
 @IMPORTS
 @_READY_FD
 def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> int:
-    """Run a parameter server, which aggregates gradients."""
+    """Run a parameter server, which aggregates gradients.
+
+    The server connects to the scheduler at --root-uri and --root-port. `gradkv launch` starts servers for you, so use
+    this command only to start a job's processes by hand.
+    """
     return _run_server(read_config(role=Role.SERVER, **settings), imports, ready_fd)
 
 
 @cli.command(cls=GroupedCommand, groups=LAUNCH_GROUPS, context_settings=BEFORE_COMMAND)
 @click.option(
-    "-n", "--workers", type=int, help="Number of workers that run COMMAND. With hosts, the default is all slots."
+    "-n",
+    "--workers",
+    type=int,
+    metavar="N",
+    help="Number of workers, each of which runs COMMAND. Required, except with --hosts or --hostfile, where the "
+    "default is one worker per slot.",
 )
 @_SSH
 @_renamed(
     "--remote-workers",
     "--elsewhere",
     metavar="N",
-    help="Number of these workers that join from other machines, with the printed command [KVSTORE_REMOTE_WORKERS].",
+    help="How many of the -n workers you start on other machines, with the `gradkv join` command that launch "
+    "prints [KVSTORE_REMOTE_WORKERS].  [default: 0]",
 )
 @_GPUS
-@click.option("-s", "--servers", type=int, help="Number of servers.  [default: 1; a gossip job has none]")
+@click.option(
+    "-s",
+    "--servers",
+    type=int,
+    metavar="N",
+    help="Number of parameter servers, all on this machine.  [default: 1; a gossip job has none]",
+)
 @click.option(
     "--local-steps",
     is_flag=True,
-    help="Train any Hugging Face Trainer in COMMAND with local steps, on all machines, and share its data among them.",
+    help="Make the Hugging Face Trainer in COMMAND use local steps (DiLoCo): workers divide the data, and "
+    "synchronize only every few optimizer steps.",
 )
 @click.option(
     "--local-steps-option",
     multiple=True,
     metavar="NAME=VALUE",
-    help="A setting of the attached LocalStepsCallback, such as sync_every=50 or auto_scale=false; repeatable.",
+    help="Keyword argument for the LocalStepsCallback that --local-steps adds to the Trainer, such as "
+    "sync_every=50 or auto_scale=false; repeatable.",
 )
-@click.option("--gossip", is_flag=True, help="Run a job without servers, for create('dist_gossip').")
+@click.option(
+    "--gossip",
+    is_flag=True,
+    help="Run a gossip job, in which pairs of workers average their weights without servers. COMMAND must call "
+    "kvstore.create('dist_gossip').",
+)
 @click.option(
     "--host",
     metavar="HOST[:PORT]",
-    help="Address at which others reach this machine. With remote workers it may be that of a router, a cloud or a "
-    "container's host, with the port that is mapped to --port. With --hosts, traffic then bypasses ssh.  [default: "
-    "127.0.0.1; with --remote-workers, the address of the default route]",
+    help="Address at which other machines reach this one. Behind NAT (a router, a cloud or a container), give the "
+    "public address and the port that is forwarded to --port. With --hosts, workers then connect directly "
+    "instead of through ssh.  [default: 127.0.0.1; with --remote-workers, the address of the default route]",
 )
 @click.option(
     "--port",
     type=PORT,
     default=0,
     metavar="PORT",
-    help="Port to listen on. Remote workers need no other.  [default: that of --host, else any free port]",
+    help="TCP port to listen on. It is the only port that remote workers need to reach.  [default: the port in "
+    "--host, else any free port]",
 )
-@click.option("--interface", metavar="NAME", help="Network interface to use [DMLC_INTERFACE].")
+@click.option(
+    "--interface",
+    metavar="NAME",
+    help="Network interface through which other machines reach this one, such as eth0 [DMLC_INTERFACE].  [default: "
+    "chosen automatically]",
+)
 @_TUNING
 @IMPORTS
 @click.option(
-    "-x", "--env", multiple=True, metavar="NAME[=VALUE]", help="Environment variable for every role; repeatable."
+    "-x",
+    "--env",
+    multiple=True,
+    metavar="NAME[=VALUE]",
+    help="Set an environment variable for all processes of the job; NAME alone passes on its current value. "
+    "Repeatable.",
 )
-@click.option("--worker-env", multiple=True, metavar="NAME[=VALUE]", help="Environment variable for workers only.")
-@click.option("--server-env", multiple=True, metavar="NAME[=VALUE]", help="Environment variable for servers only.")
+@click.option("--worker-env", multiple=True, metavar="NAME[=VALUE]", help="Like --env, but only for workers.")
+@click.option("--server-env", multiple=True, metavar="NAME[=VALUE]", help="Like --env, but only for servers.")
 @click.option(
     "--grace",
     type=Amount(SECONDS, "duration"),
-    help="Time that workers get to save and exit after a signal or a failure [KVSTORE_GRACE].  "
+    help="Time that workers get to save and exit after a signal or a failure, such as 30s or 2min [KVSTORE_GRACE].  "
     "[default: twice --timeout after a signal, --timeout after a failure]",
 )
 @click.option(
@@ -312,27 +407,30 @@ def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> i
 @click.option(
     "--max-workers",
     metavar="N",
-    help="Make the job elastic: it starts with -n workers, and others may join and leave with the printed command, up "
-    "to N at a time. For LocalSteps or --local-steps [KVSTORE_MAX_WORKERS].",
+    help="Make the job elastic: it starts with -n workers, and others may join (with `gradkv join`) and leave, up "
+    "to N workers at a time. Needs --local-steps, or a script that uses local steps [KVSTORE_MAX_WORKERS].  "
+    "[default: not elastic]",
 )
 @_renamed(
     "--max-restarts",
     "--restarts",
     metavar="N",
     help="Recover from up to N failures. A failed worker or scheduler is replaced; after a failed server, the job "
-    "restarts from its last checkpoint [KVSTORE_MAX_RESTARTS].",
+    "restarts from its last checkpoint [KVSTORE_MAX_RESTARTS].  [default: 0]",
 )
 @_renamed(
     "--checkpoint-dir",
     "--snapshot-dir",
     metavar="DIR",
-    help="Write checkpoints to DIR in the background, and resume from it if it holds one [KVSTORE_CHECKPOINT_DIR].",
+    help="Write periodic checkpoints to DIR in the background. If DIR already holds a checkpoint, resume from it "
+    "[KVSTORE_CHECKPOINT_DIR].",
 )
 @_renamed(
     "--checkpoint-every",
     "--snapshot-every",
     metavar="N",
-    help="Rounds between checkpoints [KVSTORE_CHECKPOINT_EVERY].  [default: every 2 s to 15 min, by model size]",
+    help="Write a checkpoint every N rounds. A round is one synchronization of the workers "
+    "[KVSTORE_CHECKPOINT_EVERY].  [default: every 2 s to 15 min, depending on the model's size]",
 )
 @click.option(
     "--resume",
@@ -344,13 +442,14 @@ def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> i
     "--dashboard",
     "--page",
     metavar="PORT|off",
-    help="Port of the dashboard and /metrics, on localhost [KVSTORE_DASHBOARD].  [default: any free port]",
+    help="Port of the web dashboard and of Prometheus' /metrics, on localhost [KVSTORE_DASHBOARD].  [default: any "
+    "free port]",
 )
 @click.option(
     "--no-token",
     is_flag=True,
-    help="Keep the secret out of logs: print the join command with the address in place of the token. All machines "
-    "then need KVSTORE_SECRET.",
+    help="Keep the job's secret out of logs: print the join command with this machine's address instead of the "
+    "token. All machines then need the same KVSTORE_SECRET.",
 )
 @click.option("--no-prefix", is_flag=True, help="Do not prefix output lines with the process name.")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="COMMAND...")
@@ -365,8 +464,8 @@ def launch(**options: Any) -> int:
     gradkv launch --local-steps -n 1 --max-workers 8 -- trl sft --config a.yaml
 
     Exits with the code of the first process that failed, and leaves nothing running. With --min-workers or
-    --max-restarts, and in a gossip job, training continues without failed workers. The failure of a worker from
-    `gradkv join` counts only if it makes a local process fail, or if no worker succeeds. With --max-workers, the exit
+    --max-restarts, and in a gossip job, training continues without failed workers. A failed worker of `gradkv join`
+    affects the exit code only if it makes a local process fail, or if no worker succeeds. With --max-workers, the exit
     code is 0 if the training finished.
     """
     with lasting_imports():
@@ -383,12 +482,16 @@ def launch(**options: Any) -> int:
     metavar="HOST[:PORT]",
     help="Connect here instead of the address in the token, for example to the local end of `ssh -L`.",
 )
-@click.option("--proxy", metavar="URL", help="Connect through socks5://[USER:PASSWORD@]HOST:PORT [KVSTORE_PROXY].")
+@click.option(
+    "--proxy",
+    metavar="URL",
+    help="Connect through a SOCKS5 proxy, given as socks5://[USER:PASSWORD@]HOST:PORT [KVSTORE_PROXY].",
+)
 @click.option(
     "--no-local-checkpoints",
     is_flag=True,
-    help="With local steps, keep no copy of the job's checkpoints on this machine, which then cannot take over the job "
-    "[KVSTORE_LOCAL_CHECKPOINTS=0].",
+    help="With local steps, keep no copy of the job's checkpoints on this machine. It then cannot take over the "
+    "job if the first machine is lost [KVSTORE_LOCAL_CHECKPOINTS=0].",
 )
 @click.argument("token")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="COMMAND...")
@@ -402,15 +505,18 @@ def join(
 ) -> int:
     """Run COMMAND as a remote worker of a job.
 
-    `gradkv launch` prints the TOKEN if it has --remote-workers or --max-workers. If the job has --max-restarts, COMMAND
-    is restarted when it fails, and when the whole job restarts. If the job has a fixed port and --checkpoint-dir,
-    COMMAND is also restarted after a reboot of the launcher's machine. Ctrl-C leaves a job with --max-workers at once.
-    With local steps, this machine keeps checkpoints in KVSTORE_STATE_DIR, and can take over if the launcher's is lost.
+    TOKEN holds the job's address and secret. `gradkv launch` prints it on the job's first machine, if given
+    --remote-workers or --max-workers.
 
     \b
     gradkv join TOKEN -- python train.py
     gradkv join TOKEN -- gradkv status
     gradkv join --address 127.0.0.1:9091 TOKEN -- python train.py
+
+    If the job has --max-restarts, COMMAND is restarted when it fails, and when the whole job restarts. If the job has a
+    fixed port and --checkpoint-dir, COMMAND is also restarted after a reboot of the first machine. In a job with
+    --max-workers, Ctrl-C makes this worker leave at once. With local steps, this machine keeps checkpoints in
+    KVSTORE_STATE_DIR, and can take over the job if the first machine is lost.
 
     If all machines have the same KVSTORE_SECRET, the first machine's address can replace the token. `join` then waits
     for that machine to come up, for 15 minutes or KVSTORE_JOIN_TIMEOUT:

@@ -20,11 +20,11 @@ class GroupedCommand(click.Command):
         self.groups = groups
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the help's options in one section per heading. Hidden options are omitted."""
+        """Write the help's options in one section per heading. Arguments and hidden options are omitted."""
         records = {}
         for parameter in self.get_params(ctx):
             record = parameter.get_help_record(ctx)
-            if record is not None:
+            if record is not None and isinstance(parameter, click.Option):
                 records[max(parameter.opts, key=len)] = record
 
         sections = {heading: [records.pop(name) for name in names] for heading, names in self.groups.items()}

@@ -74,15 +74,17 @@ class Amount(click.ParamType):  # type: ignore[type-arg,unused-ignore]  # generi
 
 
 ROOT = together(
-    click.option("--root-uri", metavar="HOST", help="Host of the scheduler [DMLC_PS_ROOT_URI]."),
-    click.option("--root-port", metavar="PORT", help="Port of the scheduler [DMLC_PS_ROOT_PORT]."),
+    click.option(
+        "--root-uri", metavar="HOST", help="Host name or IP address of the job's scheduler [DMLC_PS_ROOT_URI]."
+    ),
+    click.option("--root-port", metavar="PORT", help="TCP port of the job's scheduler [DMLC_PS_ROOT_PORT]."),
 )
 IMPORTS = click.option(
     "--import",
     "imports",
     metavar="MODULE",
     multiple=True,
-    help="Python module or .py file that registers optimizers or codecs; repeatable.",
+    help="Import a Python module or .py file that registers your own optimizers or codecs; repeatable.",
 )
 _LONGEST_WAIT = 1e6
 """The maximum `--timeout` in seconds. A socket's timeout must fit into 31 bits of milliseconds."""
@@ -92,9 +94,9 @@ _WAIT = click.option(
     default="5s",
     show_default=True,
     callback=lambda context, option, seconds: min(seconds, _LONGEST_WAIT),
-    help="Time to wait for an answer.",
+    help="Time to wait for the job's processes to answer, such as 500ms or 1min.",
 )
-_BANDWIDTH = "Bandwidth per worker, such as 100Mbit/s, 1gbit or 10MB/s."
+_BANDWIDTH = "Bandwidth of each worker's link, with a unit, such as 100Mbit/s, 1gbit or 10MB/s."
 
 
 def set_up_log(config: Config) -> None:
@@ -134,11 +136,20 @@ def _client_config(root: dict[str, Any]) -> Config:
 @click.command()
 @ROOT
 @_WAIT
-@click.option("--keys", is_flag=True, help="Also list every key.")
+@click.option("--keys", is_flag=True, help="Also list every key (named array) that the servers hold.")
 @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
-@click.option("--watch", is_flag=True, help="Show throughput and worker activity until the job ends.")
+@click.option(
+    "--watch", is_flag=True, help="Keep showing the throughput and each worker's activity until the job ends."
+)
 def status(timeout: float, keys: bool, as_json: bool, watch: bool, **root: Any) -> int:
-    """Show a running job's processes, keys and traffic."""
+    """Show a running job's processes, keys and traffic.
+
+    Give the scheduler's address, or the token that `gradkv launch` printed:
+
+    \b
+    gradkv status --root-uri 127.0.0.1 --root-port 9091
+    gradkv join TOKEN -- gradkv status
+    """
     from kvstore.server.status.ask import ask_job
     from kvstore.server.status.report import print_status, status_json
 
@@ -163,7 +174,12 @@ def status(timeout: float, keys: bool, as_json: bool, watch: bool, **root: Any) 
 def check(timeout: float, **root: Any) -> int:
     """Diagnose why a job does not start.
 
-    Tries to connect to each of the job's processes.
+    Tries to connect to each of the job's processes, and names the cause of any failure. Give the scheduler's address,
+    or the token that `gradkv launch` printed:
+
+    \b
+    gradkv check --root-uri 127.0.0.1 --root-port 9091
+    gradkv join TOKEN -- gradkv check
     """
     from kvstore.server.status.ask import check_job
     from kvstore.server.status.report import print_findings
@@ -179,17 +195,18 @@ def check(timeout: float, **root: Any) -> int:
     type=Amount(SECONDS, "duration", positive=True),
     default="5min",
     show_default=True,
-    help="Time after which a test job counts as failed.",
+    help="Time after which a test job counts as failed, such as 90s or 10min.",
 )
 def doctor(timeout: float) -> int:
-    """Test fine-tuning and CuPy on this machine, and print a report.
+    """Test that gradkv works on this machine and its GPU.
 
-    Two workers train a tiny adapter with local steps. If there is a GPU, they share it, and its rounds are compared
-    with the host's, and the codec auto is timed on it for `gradkv plan`. This takes about a minute, downloads nothing,
-    and needs PyTorch, transformers, accelerate and PEFT.
+    Two workers train a tiny LoRA adapter with local steps. If there is a GPU, they share it and train twice: once
+    computing their synchronization on the GPU, and once on the CPU. The doctor compares the two adapters, and times the
+    codec auto on the GPU for `gradkv plan`. This takes about a minute, downloads nothing, and needs PyTorch,
+    transformers, accelerate and PEFT.
 
-    Where CuPy is installed, the stores' results for its arrays are compared with NumPy's, and the 2-bit kernel is
-    timed. That needs none of those packages.
+    If CuPy is installed, the doctor also checks that CuPy and NumPy arrays give the same results, and times the 2-bit
+    kernel. This check needs none of the packages above.
 
     Exits with 0 if the test passed, with 1 if it failed, and with 3 if a package is missing or a GPU was not used.
     """
@@ -203,12 +220,17 @@ def doctor(timeout: float) -> int:
 @click.command()
 @click.argument("checkpoint_dir", type=click.Path(file_okay=False, path_type=Path))
 @click.argument("output_dir", type=click.Path(file_okay=False, path_type=Path))
-@click.option("--strict", is_flag=True, help="Exit with 1 after any warning, such as that the final files are missing.")
+@click.option(
+    "--strict",
+    is_flag=True,
+    help="Exit with code 1 after any warning, such as when the job did not save a final model.",
+)
 def export(checkpoint_dir: Path, output_dir: Path, strict: bool = False) -> int:
     """Get a finished job's model from its checkpoints.
 
-    Writes the files that saving the model gave at the end of a job with local steps. If the job did not get that far,
-    it writes the weights of the last round and the configuration, with a warning. It needs no PyTorch.
+    CHECKPOINT_DIR is the --checkpoint-dir of a job with local steps. The model files that the job saved at its end are
+    written to OUTPUT_DIR. If the job saved none, export warns, and writes the last round's weights and the model's
+    configuration instead. It does not need PyTorch.
 
     \b
     gradkv export saved adapter
@@ -222,7 +244,7 @@ def export(checkpoint_dir: Path, output_dir: Path, strict: bool = False) -> int:
 @click.command()
 @IMPORTS
 def codecs(imports: tuple[str, ...]) -> int:
-    """List the codecs with their parameters."""
+    """List the compression codecs and their parameters."""
     from kvstore.server.status.report import print_codecs
 
     import_modules(imports)
@@ -231,11 +253,15 @@ def codecs(imports: tuple[str, ...]) -> int:
 
 
 @click.command("bench-codec")
-@click.option("--array", type=click.Path(dir_okay=False, path_type=Path), help="An .npy file with a gradient.")
+@click.option(
+    "--array",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Measure on the gradient in this NumPy .npy file, instead of --model.",
+)
 @click.option(
     "--model",
     type=click.Choice(["resnet50"], case_sensitive=False),
-    help="Use random gradients with this model's shapes.  [default: resnet50]",
+    help="Measure on random gradients with the shapes of this model's parameters.  [default: resnet50]",
 )
 @click.option("--bandwidth", default="1gbit", show_default=True, metavar="RATE", help=_BANDWIDTH)
 @click.option(
@@ -243,7 +269,7 @@ def codecs(imports: tuple[str, ...]) -> int:
     "chosen",
     metavar="TYPE[,NAME=VALUE...]",
     multiple=True,
-    help="Codec to measure; repeatable.  [default: all]",
+    help="Codec to measure, such as qsgd,bits=4; repeatable. `gradkv codecs` lists them.  [default: all]",
 )
 @click.option(
     "--workers",
@@ -251,16 +277,24 @@ def codecs(imports: tuple[str, ...]) -> int:
     default=2,
     show_default=True,
     metavar="N",
-    help="Number of workers. Lossless pulls grow with it.",
+    help="Number of workers in the predicted job. Losslessly compressed pulls grow with this number.",
 )
-@click.option("--repeats", type=click.IntRange(1), default=3, show_default=True, help="Report the best of N runs.")
+@click.option(
+    "--repeats",
+    type=click.IntRange(1),
+    metavar="N",
+    default=3,
+    show_default=True,
+    help="Time each codec N times, and report the fastest run.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 @IMPORTS
 def bench_codec(array: Path | None, bandwidth: str, chosen: tuple[str, ...], workers: int, **options: Any) -> int:
-    """Benchmark codecs on this CPU and predict the time per round.
+    """Benchmark the compression codecs on this CPU.
 
-    A round is a synchronous push and pull, with as many servers on other machines as there are workers. Pulls use the
-    setting's pull codec, as with auto, and otherwise their cheapest lossless form.
+    Measures each codec's size, error and speed, and predicts the time of a round, in which all workers push a gradient
+    and pull the sum. The prediction assumes one server per worker, on other machines. Pulls are lossy if the codec's
+    setting asks for it, as auto does. Otherwise they use the cheapest lossless encoding.
     """
     from kvstore.server.measure import codecs as bench
     from kvstore.server.measure.codecs import bench_json, print_bench
@@ -282,7 +316,10 @@ def bench_codec(array: Path | None, bandwidth: str, chosen: tuple[str, ...], wor
 
     print_bench(figures, speed, bandwidth, workers)
     least, middle, most = bench.thresholds(arrays)
-    click.echo(f"2bit chooses thresholds of {least:.2g} to {most:.2g} here; a good fixed one is about {middle:.2g}.")
+    click.echo(
+        f"On these gradients, 2bit chooses thresholds of {least:.2g} to {most:.2g}. "
+        f"A good fixed threshold is about {middle:.2g}."
+    )
     return 0
 
 
@@ -327,12 +364,21 @@ def _packet_loss(text: str) -> float:
 
 @click.command(context_settings={"show_default": True})
 @click.option("--bandwidth", default="100Mbit/s", metavar="RATE", help=_BANDWIDTH)
-@click.option("--upload", metavar="RATE", help="A worker's upload rate, if it differs from --bandwidth.")
-@click.option("--download", metavar="RATE", help="A worker's download rate, if it differs from --bandwidth.")
+@click.option("--upload", metavar="RATE", help="Upload bandwidth of a worker's link.  [default: --bandwidth]")
+@click.option("--download", metavar="RATE", help="Download bandwidth of a worker's link.  [default: --bandwidth]")
 @click.option(
-    "--first-bandwidth", metavar="RATE", help="That of the machine of gradkv launch. Predicts only such a job."
+    "--first-bandwidth",
+    metavar="RATE",
+    help="Bandwidth of the first machine, which runs `gradkv launch` and all servers. With this option, plan "
+    "predicts only local steps under `gradkv launch`.  [default: the same as a worker's]",
 )
-@click.option("--loss", type=_packet_loss, default="0%", metavar="PERCENT", help="Packet loss, such as 0.1%.")
+@click.option(
+    "--loss",
+    type=_packet_loss,
+    default="0%",
+    metavar="PERCENT",
+    help="Percentage of packets that the network loses, such as 0.1%.",
+)
 @click.option(
     "--latency",
     "--rtt",
@@ -340,13 +386,19 @@ def _packet_loss(text: str) -> float:
     default="1ms",
     help="Round-trip time between workers, as ping shows it. A bare number is in ms.",
 )
-@click.option("--workers", type=click.IntRange(2, 1_000_000), default=4, metavar="N", help="Number of workers.")
+@click.option(
+    "--workers",
+    type=click.IntRange(2, 1_000_000),
+    default=4,
+    metavar="N",
+    help="Number of workers on all machines together.",
+)
 @click.option(
     "--gpus-per-machine",
     type=click.IntRange(1),
     default=1,
     metavar="N",
-    help="How many of the workers share a machine, and with it one link.",
+    help="Number of workers (one per GPU) on each machine. They share the machine's link.",
 )
 @click.option(
     "--params",
@@ -359,14 +411,15 @@ def _packet_loss(text: str) -> float:
     "--step-time",
     type=Amount(SECONDS, "duration", positive=True, limits=(1e-6, 86_400)),
     default="0.5s",
-    help="Compute time of one training step, such as 500ms.",
+    help="Time of one optimizer step on one worker, without communication, such as 500ms. A bare number is in seconds.",
 )
 @click.option(
     "--accumulation",
     type=click.IntRange(1, 2**20),
     default=1,
     metavar="N",
-    help="Batches of gradient accumulation in that step. Local steps divide them, which makes rounds more frequent.",
+    help="Number of batches accumulated in one optimizer step. With local steps, the machines divide these batches "
+    "among themselves, and so synchronize more often.",
 )
 @click.option(
     "--codec",
@@ -374,20 +427,22 @@ def _packet_loss(text: str) -> float:
     metavar="TYPE[,NAME=VALUE...]",
     multiple=True,
     default=["auto"],
-    help="Codec to measure and compare; repeatable. With auto or pull=auto, pulls are compressed too. Otherwise the "
-    "rows for servers have lossless pulls, and local steps have uncompressed ones.",
+    help="Codec to measure and compare, such as qsgd,bits=4; repeatable. With auto or pull=auto, the results that "
+    "workers pull are compressed like their pushes. Otherwise pulls are lossless in the 'servers' rows, and "
+    "uncompressed for local steps.",
 )
 @click.option(
     "--device",
     type=click.Choice(["gpu", "cpu"], case_sensitive=False),
     default="gpu",
-    help="What runs the training step. On a CPU, the exchange competes with it.",
+    help="Device that the workers train on. On a CPU, compression and communication compete with training for the "
+    "cores.",
 )
 @click.option(
     "--gpu-codec",
     metavar="ENCODE,DECODE",
-    help="Rates of the codec auto on the workers' GPUs, such as 20GB/s,30GB/s, as gradkv doctor prints them. "
-    "Without it, all codec times are this CPU's.",
+    help="Encoding and decoding speed of the codec auto on the workers' GPUs, such as 20GB/s,30GB/s. `gradkv "
+    "doctor` prints this option.  [default: time the codecs on this CPU]",
 )
 @IMPORTS
 def plan(
@@ -407,9 +462,10 @@ def plan(
 ) -> int:
     """Recommend a training method for your network.
 
-    Predicts each method's step time, utilization (the fraction of time spent computing), speed-up over one machine
-    and traffic. On a local network, it recommends the simplest method that is about as fast as any. Where the
-    machines' links differ, describe the slowest.
+    Compares plain DDP, DDP with compression hooks, parameter servers and local steps (DiLoCo), without training. It
+    predicts each method's step time, utilization (the fraction of time spent computing), speed-up over one machine and
+    traffic. On a local network, it recommends the simplest method that is nearly as fast as the best. If the machines'
+    links differ, describe the slowest.
     """
     from kvstore.server.measure import plan as planning
     from kvstore.server.measure.codecs import parse_bandwidth
@@ -470,7 +526,9 @@ def plan(
     default="uniform",
     show_default=True,
     metavar="uniform|cities|FILE",
-    help="Bandwidths between workers: random, or a CSV file in MB/s. The slower direction of a link counts.",
+    help="Bandwidth between each pair of workers. uniform draws it from 0 to 5 MB/s. cities draws it from 2.5 to "
+    "37.5 MB/s, but gives two in seven workers at most 0.25 MB/s. FILE is a CSV matrix in MB/s, in which the "
+    "slower direction of each link counts.",
 )
 @click.option("--compare", is_flag=True, help="Also simulate random pairing, and a ring that sends whole models.")
 @click.option(
@@ -478,17 +536,33 @@ def plan(
     metavar="RATE|auto",
     default="auto",
     show_default=True,
-    help="Prefer links faster than this. A bare number is in MB/s.",
+    help="Bandwidth threshold: prefer to pair workers whose link is faster than this. A bare number is in MB/s. "
+    "auto is the highest threshold that keeps all workers connected, each with a quarter of its links.",
 )
-@click.option("--t-thres", type=int, default=20, show_default=True, help="Rounds for which an exchange is recent.")
+@click.option(
+    "--t-thres",
+    type=int,
+    metavar="N",
+    default=20,
+    show_default=True,
+    help="Reconnect groups of workers after N rounds without a direct or indirect exchange between them.",
+)
 @click.option(
     "--variant",
     metavar="bridge|paper",
     default="bridge",
     show_default=True,
-    help="How to reconnect groups of workers that have had no recent exchange.",
+    help="How to reconnect such groups (see --t-thres): bridge uses their fastest links, and paper ignores "
+    "bandwidth in that round, as SAPS-PSGD does.",
 )
-@click.option("-c", type=int, default=100, show_default=True, metavar="C", help="Exchange 1 in C elements per round.")
+@click.option(
+    "-c",
+    type=int,
+    default=100,
+    show_default=True,
+    metavar="C",
+    help="Compression ratio: a pair of workers exchanges 1 in C parameters per round.",
+)
 @click.option(
     "--elements",
     type=Amount(ELEMENTS, "count", positive=True, limits=(0, 1e13)),
@@ -496,18 +570,33 @@ def plan(
     show_default=True,
     help="Number of float32 model parameters, such as 25M.",
 )
-@click.option("--rounds", type=click.IntRange(1), default=3000, show_default=True, help="Number of rounds.")
-@click.option("--seed", type=int, default=0, show_default=True, help="Random seed for bandwidths, pairing and masks.")
+@click.option(
+    "--rounds",
+    type=click.IntRange(1),
+    metavar="N",
+    default=3000,
+    show_default=True,
+    help="Number of rounds to simulate. In each round, the workers form new pairs.",
+)
+@click.option(
+    "--seed",
+    type=int,
+    metavar="N",
+    default=0,
+    show_default=True,
+    help="Random seed for the bandwidths, the pairs and the choice of exchanged parameters.",
+)
 @click.option("-o", "--output", type=click.Path(dir_okay=False, path_type=Path), help="Plot the result to a PNG file.")
 def simulate_gossip(
     workers: int | None, matrix: str, compare: bool, elements: float, rounds: int, output: Path | None, **settings: Any
 ) -> int:
-    """Simulate how fast gossip reaches consensus on a network.
+    """Simulate how fast gossip averages workers' models.
 
-    Pairs workers as the coordinator does and averages random models, without training. Prints rho (the second
-    eigenvalue of the mean mixing matrix; lower is faster), the bandwidths of the links used, and the time until the
-    distance between the models has shrunk tenfold. With --compare, a strategy runs beyond --rounds while it is ahead
-    by the clock.
+    In gossip (SAPS-PSGD), pairs of workers average a part of their weights in each round. This command pairs workers
+    as a real job does and averages random models, without training. It prints rho (the second eigenvalue of the mean
+    mixing matrix; lower is faster), the bandwidths of the links used, and the time until the distance between the
+    models has shrunk tenfold. With --compare, a strategy with short rounds may run more than --rounds, so that it gets
+    as much simulated time as the others.
     """
     from kvstore.server.measure.gossip import Scheme, cities, compared, plot, print_traces, read_speeds, uniform
 

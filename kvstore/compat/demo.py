@@ -18,17 +18,23 @@ def _root() -> Path:
 
 
 @click.command(hidden=True)
-@click.option("--data", metavar="digits|fashion-mnist", help="Dataset  [default: digits]")
-@click.option("--epochs", metavar="N", help="Number of epochs.")
-@click.option("-n", "--workers", metavar="N", help="Number of workers  [default: 2, with --gossip 8]")
-@click.option("-s", "--servers", metavar="N", help="Number of servers  [default: 2]")
+@click.option("--data", metavar="digits|fashion-mnist", help="Dataset to train on.  [default: digits]")
+@click.option("--epochs", metavar="N", help="Number of epochs.  [default: 20, for fashion-mnist 8]")
+@click.option("-n", "--workers", metavar="N", help="Number of workers.  [default: 2, with --gossip 8]")
+@click.option("-s", "--servers", metavar="N", help="Number of parameter servers.  [default: 2]")
 @click.option("--gossip", is_flag=True, help="Compare parameter servers and gossip over slow links.")
-@click.option("--threshold", metavar="NUMBER", default="auto", show_default=True, help="Threshold of the 2-bit codec.")
-@click.option("--output", metavar="DIR", help="Output directory  [default: demo-results]")
-@click.option("--seed", metavar="N", help="Random seed for the weights and the data order  [default: 0]")
-@click.option("--seeds", metavar="N", help="Number of runs to average  [default: 1]")
+@click.option(
+    "--threshold",
+    metavar="NUMBER",
+    default="auto",
+    show_default=True,
+    help="Magnitude that the 2-bit codec sends for an element; auto adapts it to the gradient.",
+)
+@click.option("--output", metavar="DIR", help="Directory for the figure and its data.  [default: demo-results]")
+@click.option("--seed", metavar="N", help="Random seed for the weights and the data order.  [default: 0]")
+@click.option("--seeds", metavar="N", help="Number of runs to average, each with its own seed.  [default: 1]")
 def demo(gossip: bool, threshold: str, **options: Any) -> int:
-    """Train a small classifier with and without 2-bit compression, and compare."""
+    """Compare training with and without 2-bit compression."""
     sys.path.insert(0, str(_root()))
     program = importlib.import_module("scripts.training.demo")
 

@@ -380,16 +380,24 @@ def test_the_version_is_told() -> None:
     assert run("--version").output == f"gradkv, version {__version__}\n"
 
 
-def test_every_command_has_help() -> None:
+def test_the_help_lists_the_public_commands() -> None:
     assert sorted(name for name, command in cli.commands.items() if not command.hidden) == [
         *("bench-codec", "check", "codecs", "doctor", "export", "join", "launch", "plan", "scheduler", "server"),
         *("simulate-gossip", "status"),
     ]
-    for name, command in cli.commands.items():
-        result = run(name, "--help")
-        assert result.exit_code == 0
-        undocumented = [p.name for p in command.params if isinstance(p, click.Option) and not p.help and not p.hidden]
-        assert undocumented == []
+
+
+@pytest.mark.parametrize("name", cli.commands)
+def test_no_summary_is_cut_off_and_every_option_has_help(name: str) -> None:
+    command = cli.commands[name]
+    summary = (command.help or "").partition("\n")[0]
+    overview = CliRunner().invoke(cli, ["--help"], terminal_width=78).output  # click's width in 80 columns
+    assert summary.endswith(".") and (command.hidden or f" {summary}\n" in overview)
+    assert [option.name for option in command.params if isinstance(option, click.Option) and not option.help] == []
+
+    result = run(name, "--help")
+    assert result.exit_code == 0
+    assert re.findall(r"^  [A-Z]+(?:\.\.\.)?$", result.output, re.MULTILINE) == [], "an argument is listed as an option"
 
 
 def test_the_help_of_launch_lists_each_option_once_and_the_everyday_ones_first() -> None:
