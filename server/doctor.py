@@ -151,7 +151,7 @@ def diagnose(timeout: float, progress: Callable[[str], None]) -> tuple[Verdict, 
         progress("Two workers train a tiny adapter. The first run also compiles kernels, which takes longer.")
         jobs.append(run_job(environment, timeout, cpu_offload=False))
         if not _failure(jobs[0]) and all(worker.used_device for worker in jobs[0].workers):
-            progress("They train it again, with rounds on the host.")
+            progress("They train it again, synchronizing on the CPU instead of the GPU.")
             jobs.append(run_job(environment, timeout, cpu_offload=True))
         verdict, reason = judge(jobs, len(gpus.ids), os.environ.get(KERNELS, ""))
         if verdict is Verdict.PASSED and jobs[0].workers[0].used_device:
@@ -206,7 +206,7 @@ def judge(jobs: Sequence[Job], visible_gpus: int, kernels: str) -> tuple[Verdict
     # The rounds ran only on the host. That is expected without a GPU; otherwise name the cause.
     if not any(worker.has_gpu for worker in workers):
         if not visible_gpus:
-            return Verdict.PASSED, "the job works with rounds on the host. There is no CUDA or ROCm GPU to compare with"
+            return Verdict.PASSED, "local steps work on the CPU. There is no CUDA or ROCm GPU to test"
         cause = "PyTorch cannot use it. Install a build of PyTorch that suits the GPU's driver"
     elif kernels.strip().lower() not in ("", "auto"):
         cause = f"{KERNELS}={kernels} keeps rounds on the host. Unset it"
@@ -444,6 +444,9 @@ def _results(jobs: Sequence[Job]) -> list[str]:
         name = f"worker {rank}, {'GPU' if worker.used_device else 'host'}"
         times = "".join(f"{worker.milliseconds.get(part, 0):{len(part) + 4}.1f}" for part in _PARTS)
         lines.append(f"{name:14}{times}    {worker.losses[0]:.2f} to {worker.losses[1]:.2f}")
+    if timed:
+        lines.append("A round is one synchronization of the workers, computed on the GPU or on the host's CPU.")
+        lines.append("The columns after round are its stages. loss is the loss before and after training.")
 
     # A missing compiler is only a warning, since the plain Trainer needs none.
     if any(worker.has_gpu for job in jobs for worker in job.workers) and not _has_c_compiler():

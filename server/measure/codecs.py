@@ -367,7 +367,11 @@ def print_bench(figures: Sequence[Figure], bandwidth: float, asked: str, workers
         for figure in figures
         if not figure.usable
     ]
-    legend = "Pushes and pulls are in bits per element. NMSE includes the error of a pull codec. Speeds are this CPU's."
+    legend = (
+        "push and pull are the bits per element that a worker sends and receives. NMSE is the normalized mean squared "
+        "error, including that of a lossy pull. encode and decode were measured on this CPU. round is the predicted "
+        "time of one push and pull."
+    )
     console().print(shown, legend, *remarks, verdict(figures, bandwidth, workers), sep="\n")
 
 

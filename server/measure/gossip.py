@@ -268,6 +268,11 @@ def print_traces(traces: Sequence[Trace], title: str) -> None:
         shown.add_row(trace.scheme, f"{trace.rho:.3f}", *speeds, f"{trace.reconnects:.1%}", together)
 
     console().print(shown)
+    console().print(
+        "adaptive pairs workers by bandwidth. mean is the mean speed of the links used. slowest and harmonic are the "
+        "mean and the harmonic mean of each round's slowest link. The last column is the time until the distance "
+        "between the models has shrunk tenfold."
+    )
     for remark in _remarks(traces):
         console().print(remark)
 

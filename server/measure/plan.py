@@ -81,7 +81,7 @@ __all__ = [
 ]
 
 RULE = (
-    "Use local steps if the machines are distant, or may come and go. Use the hook if a fixed set of machines shares "
+    "Use local steps if the machines are distant, or may come and go. Use codec_hook if a fixed set of machines shares "
     "a slow local network. Keep plain DDP if the network is fast."
 )
 """The rule of thumb that the plan prints. The quick start has the same conditions."""
@@ -90,9 +90,9 @@ ABOUT_AS_FAST = 0.8
 BUSY = 0.9
 """The utilization from which even distant machines keep plain DDP."""
 THRESHOLDS = (
-    f"On a local network, plan takes the first of plain DDP, the hook and local steps that reaches {ABOUT_AS_FAST:.0%} "
-    f"of their best speed-up. From a round trip of {FAR * 1000:g} ms, it takes local steps unless plain DDP computes "
-    f"for {BUSY:.0%} of the time."
+    f"On a local network, plan recommends the simplest method that reaches {ABOUT_AS_FAST:.0%} of the best speed-up: "
+    f"plain DDP, then codec_hook, then local steps. If a round trip takes {FAR * 1000:g} ms or more, it recommends "
+    f"local steps, unless plain DDP computes for {BUSY:.0%} of the time."
 )
 """How `recommended` applies the `RULE`. The quick start has the same sentences."""
 
@@ -201,13 +201,13 @@ def verdict(found: Sequence[Method], job: Job) -> str:
         )
         if way.speedup(job) < 1:
             text += " So one machine alone is faster."
-        return f"{text} The rest applies only if you need local steps because machines may come and go."
+        return f"{text} Use local steps, described below, only if machines may come and go."
 
     text = f"Recommended: local steps: {way.code}."
     exact = _best_for_every_step(found, job)
     use = job.step / exact.seconds(job)
     if use >= BUSY:
-        method = "The hook" if exact.name.startswith("codec_hook") else "DistributedOptimizer"
+        method = "codec_hook" if exact.name.startswith("codec_hook") else "DistributedOptimizer"
         return f"{text} {method} would keep the workers busy too, but every step would depend on all distant machines."
     return f"{text} Synchronizing every step, {_bottleneck(exact, job)} would limit utilization to {percent(use)}."
 
@@ -225,16 +225,16 @@ def _bottleneck(way: Way, job: Job) -> str:
 def describe_codec_times(job: Job, has_gpu_times: bool) -> str:
     """Return a paragraph on the processors on which the predictions assume that training and the codecs run."""
     if job.trains_on_cpu:
-        return "Codec times are this CPU's. Training is taken to share that CPU, so they add to each step."
+        return "Codec times were measured on this CPU. Training is assumed to share the CPU, so they add to each step."
     if has_gpu_times:
         return (
             f"With {DEFAULT_CODEC}, workers encode at the rate of --gpu-codec, and the hook also decodes on the GPU. "
-            "That work adds to each step, while an idle CPU's can overlap with backward. "
-            "All other codec times are this CPU's, including the servers' and the decoding of pulls."
+            "Work on the GPU adds to each step, whereas work on an idle CPU can overlap with the backward pass. "
+            "All other codec times were measured on this CPU, including the servers' work and the decoding of pulls."
         )
     return (
-        "Codec times are this CPU's, beside a GPU that trains (see --device). On a GPU, `gradkv doctor` times "
-        f"{DEFAULT_CODEC} and prints the option --gpu-codec for this command."
+        "Codec times were measured on this CPU, and training is assumed to run on a GPU (see --device). To use a GPU's "
+        f"times for the codec {DEFAULT_CODEC}, run `gradkv doctor` there, and pass the --gpu-codec that it prints."
     )
 
 
@@ -267,16 +267,20 @@ def print_plan(job: Job, found: Sequence[Method]) -> None:
     if job.throughput(1) < job.rate:
         console().print(
             f"One TCP connection carries only {job.throughput(1) * 8 / 1e6:.3g} Mbit/s on this link, with Linux's "
-            "default settings. DistributedDataParallel and PowerSGD send over one."
+            "default settings. DistributedDataParallel and PowerSGD use a single connection."
         )
     if job.loss > 0.05:
         console().print("Above 5 % packet loss TCP stalls in retransmission timeouts: expect much longer steps.")
 
     console().print(
-        "The speed-up is over one machine. For local steps it is the middle of the estimated range for the time to a "
-        f"loss, as if with {DEFAULT_CODEC}. For the other methods it is the throughput."
+        "> marks the recommended method. Utilization is the share of time spent computing. The speed-up is relative to "
+        "one machine. For local steps, it compares the time to reach the same loss, and is the middle of the range "
+        f"estimated for the codec {DEFAULT_CODEC}. For the other methods, it compares throughput."
     )
     console().print("PyTorch's fp16 and PowerSGD hooks are for comparison. PowerSGD needs more steps to reach a loss.")
-    console().print("The rows named servers are DistributedOptimizer, for Horovod scripts, with one on each machine.")
+    console().print(
+        "codec_hook is gradkv's compression hook for DDP. The 'servers' rows are gradkv's Horovod-style "
+        "DistributedOptimizer, with a parameter server on each machine."
+    )
     console().print(f"\n{RULE} {THRESHOLDS}")
     console().print(f"\n{verdict(found, job)}\n")

@@ -121,7 +121,8 @@ def print_codecs() -> None:
             special.add_row("" if number else codec_name, *map(plain, row))
 
     console().print(
-        "auto is balanced with 2 bits for both pushes and pulls. A store compresses nothing until you set a codec.\n"
+        "The type auto selects the codec balanced, with 2 bits per element for both pushes and pulls. "
+        "A store compresses nothing until you set a codec.\n"
     )
     console().print(codecs, "", special, "", common)
 

@@ -265,10 +265,10 @@ def test_the_command_predicts_with_the_rates_of_a_gpu() -> None:
     assert "codec_hook, auto 11.500" in output and "the hook also decodes on the GPU" in output
 
 
-@pytest.mark.parametrize(("options", "text"), [("", "beside a GPU"), ("--device cpu", "they add to each step")])
+@pytest.mark.parametrize(("options", "text"), [("", "run on a GPU"), ("--device cpu", "they add to each step")])
 def test_the_command_says_that_codec_times_are_this_cpus(options: str, text: str) -> None:
     output = run_plan(options)
-    assert "Codec times are this CPU's" in output and text in output
+    assert "Codec times were measured on this CPU" in output and text in output
 
 
 @pytest.mark.parametrize(
@@ -297,7 +297,7 @@ def test_a_small_model_on_a_fast_network_stays_with_what_it_has() -> None:
 
 def test_nothing_is_offered_that_would_be_refused() -> None:
     output = CliRunner().invoke(cli, ["plan", "--codec", "ef21"]).output
-    assert "servers, ef21" in output and "codec_hook" not in output
+    assert "servers, ef21" in output and "codec_hook, ef21" not in output and "codec_hook(" not in output
     assert "single keys" in " ".join(CliRunner().invoke(cli, ["plan", "--codec", "none"]).output.split())
 
 

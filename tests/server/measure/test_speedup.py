@@ -72,7 +72,7 @@ def test_each_published_run_is_in_the_published_range(run_plan, task, accumulati
 def test_fine_tuning_on_distant_machines_gets_the_command_of_the_readme(run_plan, machines):
     output = run_plan(f"{EMULATED_JOB} --workers {machines} {LINKS['`ocean`']}")
     assert "Recommended: local steps: gradkv launch --local-steps " in output
-    assert machines > 2 or "The hook would keep the workers busy too" in output
+    assert machines > 2 or "codec_hook would keep the workers busy too" in output
 
 
 def test_the_example_of_the_quick_start(run_plan):
