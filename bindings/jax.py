@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.store import KVStore
 
-OLDEST = (0, 4, 30)
+MIN_JAX_VERSION = (0, 4, 30)
 """The oldest supported version of JAX."""
 _ADVICE = "run pip install --upgrade jax optax to install compatible versions"
 try:
@@ -23,8 +23,8 @@ try:
     import jax.numpy as jnp
 except ImportError as error:
     raise ImportError(f"kvstore.bindings.jax needs JAX ({error}): {_ADVICE}", name="jax") from error
-if jax.__version_info__ < OLDEST:
-    wanted = ".".join(map(str, OLDEST))
+if jax.__version_info__ < MIN_JAX_VERSION:
+    wanted = ".".join(map(str, MIN_JAX_VERSION))
     raise ImportError(f"kvstore.bindings.jax needs JAX {wanted} or later, not {jax.__version__}: {_ADVICE}", name="jax")
 
 _KEYS: WeakKeyDictionary[KVStore, set[str]] = WeakKeyDictionary()

@@ -15,7 +15,7 @@ from kvstore.config import read_config
 from kvstore.errors import JoinError
 from kvstore.launchers.machine import this_machine
 from kvstore.launchers.place import start_timeout
-from kvstore.launchers.ray import Services
+from kvstore.launchers.ray import RayJobServices
 
 try:
     import ray
@@ -29,7 +29,7 @@ except (ImportError, AttributeError) as error:
     text = f"kvstore.bindings.ray needs Ray Train 2.56 or later ({error}): pip install 'ray[train]>=2.56'"
     raise ImportError(text) from error
 
-PATIENCE = 180.0
+MIN_START_TIMEOUT_SECONDS = 180.0
 """The minimum timeout, in seconds, for Ray to start the actor and for the actor to start the scheduler."""
 
 
@@ -64,7 +64,7 @@ class Job:
 
     def __init__(self, workers: int, servers: int = 1) -> None:
         here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
-        actor = ray.remote(Services).options(num_cpus=0, scheduling_strategy=here)
+        actor = ray.remote(RayJobServices).options(num_cpus=0, scheduling_strategy=here)
         self._services = actor.remote(workers, servers, ray.util.get_node_ip_address())
         self.workers = workers
 
@@ -77,7 +77,7 @@ class Job:
         Raises:
             JoinError: The scheduler did not start in time.
         """
-        timeout = max(PATIENCE, start_timeout(read_config(os.environ, ())))
+        timeout = max(MIN_START_TIMEOUT_SECONDS, start_timeout(read_config(os.environ, ())))
         try:
             os.environ.update(ray.get(self._services.enter.remote(rank, this_machine()), timeout=timeout))
         except GetTimeoutError as error:

@@ -32,11 +32,11 @@ def is_encoded_whole(codec: Codec, elements: int, length: int) -> bool:
         return True
     if elements <= length or length % codec.bucket_elements == 0:
         return False
-    return not _gives_way(codec)
+    return not _allows_cut_buckets(codec)
 
 
 @cache
-def _gives_way(codec: Codec) -> bool:
+def _allows_cut_buckets(codec: Codec) -> bool:
     """Return whether chunks may cut this codec's buckets, and if so, log a warning once per codec.
 
     Only a built-in codec with its default bucket size allows that.
@@ -64,7 +64,7 @@ def check_pulls(codec: Codec, key: Key, elements: int, chunk_elements: int) -> N
         raise error
 
 
-def whole_reason(codec: Codec) -> str:
+def explain_whole_encoding(codec: Codec) -> str:
     """Return a sentence for error messages that explains why a key is encoded whole, and how to avoid that.
 
     The text begins with ". ", so that it can be appended. It is empty if the codec always encodes whole keys.

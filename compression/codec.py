@@ -37,11 +37,11 @@ Opened: TypeAlias = Any
 
 CHUNK_ELEMENTS = 262_144
 """The number of elements in a chunk of a large key."""
-SHARES = 4
+MAX_SMALL_KEY_CHUNKS = 4
 """A smaller key is divided into up to this many chunks, so that several servers share its transfer."""
 BLOCK = 4096
 """The maximum number of elements that a codec rotates or scales together by default. Chunks begin at its multiples."""
-LEAST_CHUNK = 12 * BLOCK
+MIN_CHUNK_ELEMENTS = 12 * BLOCK
 """The minimum number of elements that is worth a chunk, since each chunk costs 0.1 to 0.2 ms whatever its size."""
 FIXED_META_BYTES = 40
 """The maximum size of a payload's meta as msgpack, if its codec sets `fixed_payload_size`."""
@@ -53,7 +53,9 @@ def chunk_length(elements: int, most: int = CHUNK_ELEMENTS) -> int:
     It depends on the key alone, so that results are equal for any number of servers. Large keys get as few chunks as
     possible, since a model with large keys has enough chunks to occupy all servers anyway.
     """
-    count = -(-elements // most) if elements >= most else max(min(SHARES, elements // LEAST_CHUNK), 1)
+    count = (
+        -(-elements // most) if elements >= most else max(min(MAX_SMALL_KEY_CHUNKS, elements // MIN_CHUNK_ELEMENTS), 1)
+    )
     return min(most, max(1, -(-elements // (count * BLOCK))) * BLOCK)
 
 

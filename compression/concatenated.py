@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 
 from kvstore.compression.codec import Codec, Params
 from kvstore.compression.codecs.twobit import SMALLEST, TwoBit
-from kvstore.compression.encoder import KeyEncoder, Prepared
+from kvstore.compression.encoder import KeyEncoder, PreparedGradient
 from kvstore.compression.kernels.choose import kernels_for
 from kvstore.compression.payloads import shares_of_codes
 from kvstore.compression.plugins import is_built_in
@@ -73,14 +73,14 @@ class PreparedBucket(msgspec.Struct, frozen=True, eq=False, gc=False):
     distinct_rounds: set[int]
     bound: float
 
-    def watched(self) -> Iterable[Prepared]:
-        """Return a `Prepared` for each key, for `SentWatch.look`. Return none if it ignores all of these rounds."""
+    def watched(self) -> Iterable[PreparedGradient]:
+        """Return a `PreparedGradient` for each key, for `SentWatch.check`, or none if it ignores these rounds."""
         if not any(map(is_watched, self.distinct_rounds)):
             return ()
         codec = self.bucket.codec
         feedback = self.bucket.two_bit is not None
         return [
-            Prepared(encoder, gradient, codec if encoder.n > 1 else None, feedback, round, 0, self.bound)
+            PreparedGradient(encoder, gradient, codec if encoder.n > 1 else None, feedback, round, 0, self.bound)
             for encoder, gradient, round in zip(self.bucket.encoders, self.gradients(), self.rounds, strict=True)
         ]
 

@@ -16,13 +16,13 @@ import numpy as np
 from kvstore.compression.codec import Array, Codec, Context, Payload
 from kvstore.compression.conversions import as_float32, largest
 from kvstore.compression.kernels.choose import kernels_for
-from kvstore.compression.plugins import checked
+from kvstore.compression.plugins import normalize_payload
 
 WIDE = (np.float32, np.float64)
 """The dtypes of copies to which a difference is added directly. Narrower copies are converted to float32 and back."""
 
 
-class Difference(NamedTuple):
+class EncodedDifference(NamedTuple):
     """An encoded difference that was added to one chunk of a copy, with the codec's name and the chunk's context."""
 
     codec: str
@@ -88,7 +88,7 @@ def encode_difference(difference: Array | LazyDifference, codec: Codec, ctx: Con
     if ctx.n < 2 or not in_range:
         return None
 
-    payload = checked(codec, codec.encode(x, None, ctx)[0], ctx)
+    payload = normalize_payload(codec, codec.encode(x, None, ctx)[0], ctx)
     return payload if payload.nbytes < ctx.n * ctx.dtype.itemsize else None
 
 

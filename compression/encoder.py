@@ -48,8 +48,8 @@ from kvstore.compression.codecs.none import NoneCodec
 from kvstore.compression.conversions import as_float32, moved_to, norm, on_host, saturated
 from kvstore.compression.copies import LazyDifference
 from kvstore.compression.kernels.choose import kernels_for
-from kvstore.compression.kernels.threads import MOST, in_order, in_parallel
-from kvstore.compression.plugins import checked
+from kvstore.compression.kernels.threads import MAX_DEFAULT_THREADS, in_order, in_parallel
+from kvstore.compression.plugins import normalize_payload
 from kvstore.compression.registry import feedback_enabled, make_codec, wire_name
 from kvstore.compression.sent_share import SentShare
 from kvstore.errors import ArrayError, CheckpointError, ConfigError, NonFiniteError
@@ -59,7 +59,7 @@ from kvstore.validation import FLOAT32_MAX
 log = logging.getLogger("kvstore")
 
 _RAW = NoneCodec()
-_TOGETHER = 2 * MOST
+_PARALLEL_CHUNKS = 2 * MAX_DEFAULT_THREADS
 """The number of chunks that are encoded in parallel before the first of them is yielded."""
 _WHOLE = ("residual", "momentum")
 """The names of the saved arrays that cover the whole key."""
@@ -119,7 +119,7 @@ class EncodedOnDevice(msgspec.Struct, frozen=True, eq=False):
     seconds: float
 
 
-class Prepared(msgspec.Struct, frozen=True, eq=False, gc=False):
+class PreparedGradient(msgspec.Struct, frozen=True, eq=False, gc=False):
     """A gradient that `KeyEncoder.prepare` has validated, with the decisions on how to encode it.
 
     Attributes:
@@ -211,7 +211,7 @@ class KeyEncoder:
         self._raw_on_error = raw_on_error
         self._has_warned = False
 
-    def prepare(self, gradient: Array, params: Params, round: int = 1) -> Prepared:
+    def prepare(self, gradient: Array, params: Params, round: int = 1) -> PreparedGradient:
         """Validate a gradient and decide how to encode it. This reads the gradient once, and changes nothing.
 
         Args:
@@ -230,12 +230,12 @@ class KeyEncoder:
 
         # A lazy difference stays lazy if it is finite and needs no state. Its norm then bounds its elements.
         if isinstance(flat, LazyDifference):
-            if self._keeps_nothing(codec, momentum) and math.isfinite(flat.norm):
-                return Prepared(self, flat, codec, False, round, 0, flat.norm)
+            if self._is_stateless(codec, momentum) and math.isfinite(flat.norm):
+                return PreparedGradient(self, flat, codec, False, round, 0, flat.norm)
             flat = flat[:]
 
         if codec is None and not momentum:
-            return Prepared(self, flat, None, False, round, 0, 0.0)
+            return PreparedGradient(self, flat, None, False, round, 0, 0.0)
 
         clip = self._clip(codec, flat)
         bound, count = self._largest(flat, momentum)
@@ -250,9 +250,9 @@ class KeyEncoder:
         if count and self.encodes_whole(codec):
             codec = None
         feedback = codec is not None and feedback_enabled(codec)
-        return Prepared(self, flat, codec, feedback, round, count, bound, momentum, clip)
+        return PreparedGradient(self, flat, codec, feedback, round, count, bound, momentum, clip)
 
-    def _keeps_nothing(self, codec: Codec | None, momentum: float) -> bool:
+    def _is_stateless(self, codec: Codec | None, momentum: float) -> bool:
         """Return whether a push needs no residual, momentum or clipping, so that its chunks are encoded unchanged."""
         plain = codec is None or (not feedback_enabled(codec) and codec.largest_norm == math.inf)
         return plain and not momentum and self.residual is None
@@ -285,7 +285,7 @@ class KeyEncoder:
         seed = 0 if codec is None else codec.params.seed
         return Context(self.key, n, chunk, offset, rank, round, seed, self.dtype, self.shape, self.earlier)
 
-    def encode(self, prepared: Prepared) -> Iterator[EncodedChunk]:
+    def encode(self, prepared: PreparedGradient) -> Iterator[EncodedChunk]:
         """Encode a gradient and yield its chunks in order, updating the residual, momentum and statistics.
 
         The payloads do not share memory with the gradient. If the key was already encoded on its device, those payloads
@@ -307,7 +307,7 @@ class KeyEncoder:
         elif done.samples:
             self.sent.weigh_samples(*done.samples)
 
-    def encode_single(self, prepared: Prepared) -> EncodedChunk:
+    def encode_single(self, prepared: PreparedGradient) -> EncodedChunk:
         """Encode a NumPy gradient that has only one chunk, update the key's state, and return the chunk.
 
         This is the fast path of `encode`, whose generators would take longer than a small key's kernels.
@@ -318,7 +318,7 @@ class KeyEncoder:
         self._finish(prepared)
         return chunk
 
-    def _counted(self, prepared: Prepared, ctx: Context, name: str, payload: Payload) -> EncodedChunk:
+    def _counted(self, prepared: PreparedGradient, ctx: Context, name: str, payload: Payload) -> EncodedChunk:
         """Record a chunk's payload in the `sent` statistics, and return it as an `EncodedChunk`."""
         decoder = _RAW if prepared.codec is None or name == "none" else prepared.codec
         self.sent.count(decoder, payload, ctx)
@@ -326,7 +326,7 @@ class KeyEncoder:
         whole = ctx.n > self.chunk_elements
         return EncodedChunk(ctx.chunk, ctx.offset, ctx.n, decoder, payload, raw_nbytes, whole)
 
-    def _finish(self, prepared: Prepared) -> None:
+    def _finish(self, prepared: PreparedGradient) -> None:
         """Update the state after a push's last chunk: the residual's bound and the `sent` statistics.
 
         Without error feedback, the residual is dropped.
@@ -339,14 +339,16 @@ class KeyEncoder:
             self.bound = max(self.bound, kernels_for("dense", self.residual).max_abs(self.residual))
         self.sent.weigh(prepared.flat, self.residual, prepared.round)
 
-    def _encode_chunks(self, prepared: Prepared, contexts: list[Context]) -> Iterator[tuple[int, tuple[str, Payload]]]:
+    def _encode_chunks(
+        self, prepared: PreparedGradient, contexts: list[Context]
+    ) -> Iterator[tuple[int, tuple[str, Payload]]]:
         """Encode the chunks of a push, and yield `(index, (codec name, payload))` for each, in order.
 
-        Compressed chunks on the host are encoded in parallel, `_TOGETHER` at a time. If one fails, the finished chunks
-        are yielded before the exception is re-raised, because the residual already counts them as sent.
+        Compressed chunks on the host are encoded in parallel, `_PARALLEL_CHUNKS` at a time. If one fails, the finished
+        chunks are yielded before the exception is re-raised, because the residual already counts them as sent.
         """
         on_cores = prepared.codec is not None and isinstance(prepared.flat, np.ndarray | LazyDifference)
-        run, step = (in_parallel, _TOGETHER) if on_cores else (in_order, 1)
+        run, step = (in_parallel, _PARALLEL_CHUNKS) if on_cores else (in_order, 1)
         encoded: dict[int, tuple[str, Payload]] = {}
 
         def encode(ctx: Context) -> None:
@@ -475,7 +477,7 @@ class KeyEncoder:
         """Return `array`, a residual or momentum, on the device of `flat`. Return float32 zeros if it is None."""
         return np.zeros_like(flat, np.float32) if array is None else moved_to(flat, array)
 
-    def _commit(self, prepared: Prepared) -> None:
+    def _commit(self, prepared: PreparedGradient) -> None:
         """Set up the residual, the momentum and the codec's state for a push that can no longer be refused.
 
         This allocates the buffers or moves them to the gradient's device, applies the codec's residual decay, and
@@ -496,7 +498,7 @@ class KeyEncoder:
         self.momentum = self._on_device_of(prepared.flat, self.momentum) if prepared.momentum else None
         self.bound = prepared.bound
 
-    def _encode_chunk(self, prepared: Prepared, ctx: Context) -> tuple[str, Payload]:
+    def _encode_chunk(self, prepared: PreparedGradient, ctx: Context) -> tuple[str, Payload]:
         """Apply clipping and momentum to one chunk, encode it, and return the codec's name and the payload.
 
         The chunk's residual and momentum are updated in place. The chunk is sent uncompressed, with its residual added,
@@ -521,7 +523,7 @@ class KeyEncoder:
             u += as_float32(x)
             x = u
 
-        if codec is None or not finite or not self._fits(prepared, codec, ctx.n):
+        if codec is None or not finite or not self._can_compress(prepared, codec, ctx.n):
             return self._raw(x, residual, ctx)
 
         try:
@@ -540,7 +542,7 @@ class KeyEncoder:
         return self._raw(x, residual, ctx)
 
     def _compressed(
-        self, prepared: Prepared, codec: Codec, x: Array, residual: Array | None, ctx: Context
+        self, prepared: PreparedGradient, codec: Codec, x: Array, residual: Array | None, ctx: Context
     ) -> tuple[str, Payload]:
         """Run the codec on the chunk `x`, and return the codec's name and the payload, in host memory.
 
@@ -557,11 +559,11 @@ class KeyEncoder:
         state = self._states.get(ctx.offset)
         if prepared.feedback and isinstance(codec, FusedFeedback):
             payload, state = codec.encode_feedback(gradient, residual, state, ctx)
-            payload = checked(codec, payload, ctx)
+            payload = normalize_payload(codec, payload, ctx)
         else:
             p = gradient if residual is None else gradient + residual
             payload, state = codec.encode(p, state, ctx)
-            payload = checked(codec, payload, ctx)
+            payload = normalize_payload(codec, payload, ctx)
             if payload.nbytes >= ctx.n * self.dtype.itemsize:
                 return self._raw(x, residual, ctx)
 
@@ -580,7 +582,7 @@ class KeyEncoder:
         is_on_host = type(payload.data) is np.ndarray
         return codec.params.type, payload if is_on_host else Payload(on_host(payload.data), payload.meta)
 
-    def _fits(self, prepared: Prepared, codec: Codec, n: int) -> bool:
+    def _can_compress(self, prepared: PreparedGradient, codec: Codec, n: int) -> bool:
         """Return whether the codec may encode a chunk of `n` elements. If not, the chunk is sent uncompressed.
 
         The codec may decline the key's shape. If encoding changes state irreversibly, `max_bytes` must also be below

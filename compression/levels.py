@@ -19,11 +19,11 @@ import numpy as np
 
 from kvstore.compression.kernels.reference.twobit import Bytes, Floats
 
-MOST_LEVELS = 255
+MAX_LEVELS = 255
 """The maximum number of levels: the largest odd count whose codes fit into one byte."""
 
 
-class Grid(NamedTuple):
+class LevelGrid(NamedTuple):
     """The values that a sum of 2-bit pushes can take: `i * unit` for each integer i from `-reach` to `reach`."""
 
     unit: float
@@ -34,17 +34,17 @@ class Grid(NamedTuple):
         return np.arange(-self.reach, self.reach + 1, dtype=np.float32) * np.float32(self.unit)
 
 
-def grid_of(thresholds: Sequence[float]) -> Grid | None:
+def grid_of(thresholds: Sequence[float]) -> LevelGrid | None:
     """Return the grid of a sum of pushes with these thresholds.
 
-    Return None if a threshold is not a multiple of the smallest one, or if there would be more than `MOST_LEVELS`
+    Return None if a threshold is not a multiple of the smallest one, or if there would be more than `MAX_LEVELS`
     levels.
     """
     unit = min(thresholds)
     multiples = [threshold / unit for threshold in thresholds]
-    if 2 * sum(multiples) + 1 > MOST_LEVELS or not all(multiple.is_integer() for multiple in multiples):
+    if 2 * sum(multiples) + 1 > MAX_LEVELS or not all(multiple.is_integer() for multiple in multiples):
         return None
-    return Grid(unit, int(sum(multiples)))
+    return LevelGrid(unit, int(sum(multiples)))
 
 
 @cache
@@ -63,7 +63,7 @@ def packed_bytes(elements: int, levels: int) -> int:
 
 
 @np.errstate(all="ignore")  # An infinite sum fails the comparison.
-def encode_levels(total: Floats, grid: Grid) -> Bytes | None:
+def encode_levels(total: Floats, grid: LevelGrid) -> Bytes | None:
     """Return the packed codes of a flat float32 sum, or None if an element is not exactly a level of `grid`."""
     levels = 2 * grid.reach + 1
     unit = np.float32(grid.unit)
@@ -79,7 +79,7 @@ def encode_levels(total: Floats, grid: Grid) -> Bytes | None:
         work += reach + np.float32(0.5)
         codes = work.astype(np.uint8)
 
-        # Decode the codes as `Grid.levels` does, and compare the bits with the input.
+        # Decode the codes as `LevelGrid.levels` does, and compare the bits with the input.
         np.subtract(codes, reach, out=work)
         work *= unit
         if codes.max() >= levels or (work.view(np.uint32) != run.view(np.uint32)).any():

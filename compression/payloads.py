@@ -10,10 +10,10 @@ import numpy as np
 
 from kvstore.compression.codec import Array, Context, Payload
 from kvstore.compression.conversions import moved_to
-from kvstore.compression.kernels.reference.dense import LARGEST, Format
+from kvstore.compression.kernels.reference.dense import LARGEST, FloatFormat
 from kvstore.errors import PayloadError
 
-LEAST_SHARE, MOST_SHARE = 0.002, 0.8
+MIN_SENT_SHARE, MAX_SENT_SHARE = 0.002, 0.8
 """The range of the fraction of elements that two-bit codes send as +t or -t, if the threshold t suits the gradient."""
 
 _LARGEST_NUMBER = float(np.finfo(np.float64).max)
@@ -154,7 +154,7 @@ def scales_and_codes(payload: Payload, scales: int, codes: int, largest: float, 
     return floats, data[4 * scales :]
 
 
-def check_codes(codes: Array, kind: Format, ctx: Context) -> None:
+def check_codes(codes: Array, kind: FloatFormat, ctx: Context) -> None:
     """Raise PayloadError if a code of the floating-point format `kind` encodes infinity or NaN."""
     if codes.size and int((codes & codes.dtype.type(kind.magnitude)).max()) > kind.top:
         raise payload_error(ctx, "the payload contains infinity or NaN")

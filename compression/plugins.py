@@ -1,8 +1,8 @@
 """Makes the payloads of third-party codecs behave identically within one process and between processes.
 
-A payload is sent as bytes and a table of numbers and strings. `checked` converts it to that form as soon as it is
-encoded, whether or not it leaves the process. `wrap_decoder` restores the original form before the codec reads it.
-Built-in codecs skip both steps, because the conformance tests ensure that their payloads already have that form.
+A payload is sent as bytes and a table of numbers and strings. `normalize_payload` converts it to that form as soon as
+it is encoded, whether or not it leaves the process. `wrap_decoder` restores the original form before the codec reads
+it. Built-in codecs skip both steps, because the conformance tests ensure that their payloads already have that form.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ _AS_TEXT = "gradkv.text:"
 """The prefix of the name of a `meta` entry whose value was serialized by `to_text`."""
 
 # The range of msgpack's integers.
-_LEAST_INTEGER = -(2**63)
-_LARGEST_INTEGER = 2**64 - 1
+_MIN_INTEGER = -(2**63)
+_MAX_INTEGER = 2**64 - 1
 _too_large: set[Params] = set()
 """The parameters of the codecs for which `_check_size` has already warned."""
 
@@ -43,7 +43,7 @@ def is_built_in(params: Params) -> bool:
     return isinstance(params.type, CompressionType)
 
 
-def checked(codec: Codec, payload: Payload, ctx: Context) -> Payload:
+def normalize_payload(codec: Codec, payload: Payload, ctx: Context) -> Payload:
     """Validate a third-party codec's payload, and convert it losslessly to the form in which it is sent.
 
     That form is a flat uint8 array with a `meta` of numbers and strings. A built-in codec's payload is returned
@@ -90,7 +90,7 @@ def _as_sent(value: Any) -> tuple[str, int | float | str]:
         return "", str.__str__(value)
     if isinstance(value, float):
         return "", float(value)
-    if isinstance(value, int) and not isinstance(value, bool) and _LEAST_INTEGER <= value <= _LARGEST_INTEGER:
+    if isinstance(value, int) and not isinstance(value, bool) and _MIN_INTEGER <= value <= _MAX_INTEGER:
         return "", int(value)
     return _AS_TEXT, to_text(value)
 
@@ -143,7 +143,7 @@ def wrap_decoder(codec: Codec) -> Codec:
 
 
 def _read(method: Callable[[Payload, Context], Any], seed: int, payload: Payload, ctx: Context) -> Any:
-    """Undo the conversions of `checked`, and call a codec's `method` with that payload and with `seed` in `ctx`.
+    """Undo `normalize_payload`, and call a codec's `method` with the resulting payload and with `seed` in `ctx`.
 
     Plain bytes are passed as a `ByteArray`. Raises PayloadError if the original form cannot be restored.
     """

@@ -20,17 +20,17 @@ from kvstore.compression.conversions import as_float32, on_host
 from kvstore.shared_types import Key
 
 if TYPE_CHECKING:
-    from kvstore.compression.encoder import Prepared
+    from kvstore.compression.encoder import PreparedGradient
 
 log = logging.getLogger(__name__)
 
-EVERY = 8
+SAMPLING_INTERVAL = 8
 """The number of rounds between two sampled pushes of a key."""
 SAMPLE = 256
 """The approximate number of elements from which the norms of a gradient and of its residual are estimated."""
-PATIENCE = 3
+UNUSUAL_CHECKS_TO_WARN = 3
 """The number of consecutive checks that must find an unusual share before a warning is logged."""
-LEAST_PART = 0.1
+MIN_STALLED_FRACTION = 0.1
 """The minimum fraction of the model's elements that stalled keys must hold to cause a warning.
 
 A model trains well despite a few stalled biases.
@@ -106,12 +106,12 @@ class SentShare:
 
 def is_counted(round: int) -> bool:
     """Return whether `SentShare` counts the elements sent in this round: 1, 9, 17, ..."""
-    return round % EVERY == 1
+    return round % SAMPLING_INTERVAL == 1
 
 
 def is_watched(round: int) -> bool:
-    """Return whether `SentWatch.look` checks the pushes of this round: 8, 16, 24, ..."""
-    return round % EVERY == 0
+    """Return whether `SentWatch.check` checks the pushes of this round: 8, 16, 24, ..."""
+    return round % SAMPLING_INTERVAL == 0
 
 
 def is_weighed(round: int) -> bool:
@@ -143,7 +143,7 @@ def share_of(keys: Iterable[SentShare]) -> float:
     return sum(sent for sent, _ in counted) / max(sum(elements for _, elements in counted), 1)
 
 
-class _Unfit(NamedTuple):
+class _UnsuitedKey(NamedTuple):
     """The measurements of a key whose codec setting does not suit its gradient.
 
     Attributes:
@@ -161,17 +161,17 @@ class SentWatch:
     """Warns if a codec's threshold, clip or range does not suit the gradients, at most once per setting.
 
     It judges the whole model, whose keys may be pushed in separate calls. *Stalled* keys, which send almost nothing,
-    must hold `LEAST_PART` of the model's elements. One *saturated* key, which sends almost everything, is enough
-    however small it is: its gradient arrives late, which can make training diverge.
+    must hold `MIN_STALLED_FRACTION` of the model's elements. One *saturated* key, which sends almost everything, is
+    enough however small it is: its gradient arrives late, which can make training diverge.
     """
 
     def __init__(self) -> None:
         self._warned: set[Params] = set()
         self._looks: Counter[Key] = Counter()  # Consecutive checks that found an unusual share.
         self._elements: dict[Key, int] = {}  # The size of each key with a gradient, whatever its codec.
-        self._unfit: dict[Params, dict[Key, _Unfit]] = defaultdict(dict)
+        self._unfit: dict[Params, dict[Key, _UnsuitedKey]] = defaultdict(dict)
 
-    def look(self, pushes: Iterable[Prepared]) -> None:
+    def check(self, pushes: Iterable[PreparedGradient]) -> None:
         """Check the pushes of rounds 8, 16, ..., and log a warning if a setting does not suit their keys.
 
         Each key is judged by its last sampled push (`SentShare.latest`). Only `Scaled` codecs are checked.
@@ -195,31 +195,31 @@ class SentWatch:
         # If the unsuited keys are only a small part of the model, warn about the saturated ones alone.
         for params, codec in suspects.items():
             keys = self._unfit[params]
-            if sum(unfit.elements for unfit in keys.values()) < LEAST_PART * sum(self._elements.values()):
+            if sum(unfit.elements for unfit in keys.values()) < MIN_STALLED_FRACTION * sum(self._elements.values()):
                 keys = {key: unfit for key, unfit in keys.items() if unfit.share > codec.usual_shares[1]}
             if keys and params not in self._warned:
                 self._warned.add(params)
                 _warn(codec, keys)
 
-    def _judge(self, push: Prepared, codec: Scaled) -> _Unfit | None:
+    def _judge(self, push: PreparedGradient, codec: Scaled) -> _UnsuitedKey | None:
         """Update the key's count of consecutive unusual shares, and return its measurements if a warning is due.
 
-        Return None before `PATIENCE` unusual shares in a row, for an all-zero gradient, and if the codec is already set
-        as the warning would advise.
+        Return None before `UNUSUAL_CHECKS_TO_WARN` unusual shares in a row, for an all-zero gradient, and if the codec
+        is already set as the warning would advise.
         """
         # `dgc`, the codec that masks momentum, sends a fixed share. So it is judged by its clipping factor instead.
         share = push.clip if codec.masks_momentum else push.encoder.sent.latest
         key = push.encoder.key
         (least, most) = codec.usual_shares
         self._looks[key] = 0 if least <= share <= most else self._looks[key] + 1
-        if self._looks[key] < PATIENCE:
+        if self._looks[key] < UNUSUAL_CHECKS_TO_WARN:
             return None
 
         threshold = threshold_for(as_float32(on_host(push.flat)))  # This is 0 for an all-zero gradient.
-        return _Unfit(push.encoder.n, share, threshold) if threshold and not codec.is_set_to(threshold) else None
+        return _UnsuitedKey(push.encoder.n, share, threshold) if threshold and not codec.is_set_to(threshold) else None
 
 
-def _warn(codec: Scaled, unfit: Mapping[Key, _Unfit]) -> None:
+def _warn(codec: Scaled, unfit: Mapping[Key, _UnsuitedKey]) -> None:
     """Log that the codec saturates or sends too little of the `unfit` keys, with the codec's advice.
 
     The figures are those of the largest key, because it matters most.

@@ -13,7 +13,7 @@ from typing import Any, Self, SupportsFloat, TypeVar, cast
 from kvstore.errors import ClosedError, ConfigError, public
 from kvstore.shared_types import Key
 from kvstore.validation import given_twice
-from kvstore.values.progress import Logged
+from kvstore.values.progress import LoggedMetrics
 
 C = TypeVar("C", bound=Callable[..., Any])
 
@@ -212,9 +212,9 @@ class BaseStore(ABC):
         return f"<{self.type} store: {', '.join(facts)}>"
 
     @functools.cached_property
-    def _logged(self) -> Logged:
+    def _logged(self) -> LoggedMetrics:
         """The scalars that were passed to `log`."""
-        return Logged()
+        return LoggedMetrics()
 
     @public
     def log(self, **values: SupportsFloat) -> None:

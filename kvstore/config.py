@@ -26,12 +26,12 @@ from kvstore.units import BYTES, ELEMENTS, MEGABYTES_PER_SECOND, SECONDS
 from kvstore.validation import canonical, convert_parameters, did_you_mean, read_boolean, refuse_url, wrong_parameter
 
 log = logging.getLogger("kvstore")
-LONGEST = 1e9
+MAX_POSITIVE_SETTING = 1e9
 """The upper bound of durations in seconds, and of other positive settings."""
-Positive: TypeAlias = Annotated[float, msgspec.Meta(gt=0, le=LONGEST)]
+Positive: TypeAlias = Annotated[float, msgspec.Meta(gt=0, le=MAX_POSITIVE_SETTING)]
 Duration: TypeAlias = Annotated[Positive, SECONDS.meta]
 Size: TypeAlias = Annotated[int, msgspec.Meta(ge=1024), BYTES.meta]
-SHORTEST_SECRET = 16
+MIN_SECRET_LENGTH = 16
 """The minimum number of characters in a job's secret."""
 DEFAULT_CREDIT = 12 << 20
 """The default for `credit_bytes`, the bytes in flight between a worker and a server."""
@@ -170,7 +170,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     timeout: Duration = 60.0
     peer_timeout: Duration | None = None
     join_timeout: Duration | None = None
-    grace: Annotated[float, msgspec.Meta(ge=0, le=LONGEST), SECONDS.meta] | None = None
+    grace: Annotated[float, msgspec.Meta(ge=0, le=MAX_POSITIVE_SETTING), SECONDS.meta] | None = None
     retry: Duration = 5.0
     chunk_elements: Annotated[int, msgspec.Meta(ge=64, le=1 << 26, multiple_of=64), ELEMENTS.meta] = 262_144
     message_bytes: Size = 4 << 20
@@ -184,7 +184,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     rate_limit: Annotated[Positive, MEGABYTES_PER_SECOND.meta] | None = None
     snapshot_dir: str = ""
     snapshot_every: Annotated[int, msgspec.Meta(ge=0)] = 0
-    checkpoint_upload_rate: Annotated[float, msgspec.Meta(ge=0, le=LONGEST), MEGABYTES_PER_SECOND.meta] | None = None
+    checkpoint_upload_rate: (
+        Annotated[float, msgspec.Meta(ge=0, le=MAX_POSITIVE_SETTING), MEGABYTES_PER_SECOND.meta] | None
+    ) = None
     resume: str = ""
     local_checkpoints: bool = True
     max_restarts: Annotated[int, msgspec.Meta(ge=0)] | None = None
@@ -364,7 +366,7 @@ def _process_group_timeout() -> float | None:
     timeout = timeout_of(dist.group.WORLD)
     if not timeout:
         return None
-    return min(timeout.total_seconds(), LONGEST)
+    return min(timeout.total_seconds(), MAX_POSITIVE_SETTING)
 
 
 def role_in(environment: Mapping[str, str]) -> str:
@@ -411,8 +413,8 @@ def _check(config: Config, gossip: bool) -> None:
     if config.root_uri and config.max_workers and (config.max_workers != config.num_workers or not config.min_workers):
         raise refused("max_workers", "0 in this job: only `gradkv launch --max-workers` starts an elastic one")
 
-    if config.secret and len(config.secret) < SHORTEST_SECRET:
-        raise refused("secret", f"at least {SHORTEST_SECRET} characters; generate one with: openssl rand -hex 32")
+    if config.secret and len(config.secret) < MIN_SECRET_LENGTH:
+        raise refused("secret", f"at least {MIN_SECRET_LENGTH} characters; generate one with: openssl rand -hex 32")
     if config.staleness == 0 and config.on_stale is OnStale.SCALE:
         allowed = "1 or more with KVSTORE_ON_STALE=scale: with 0 every late push would be multiplied by 0"
         raise refused("staleness", allowed)

@@ -22,7 +22,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 
 Fact: TypeAlias = str | int | float | None
 log = logging.getLogger("kvstore")
-OURS = ("kvstore", "contextlib", "threading")
+INTERNAL_PACKAGES = ("kvstore", "contextlib", "threading")
 """The packages whose stack frames `public` removes from tracebacks."""
 C = TypeVar("C", bound=Callable[..., Any])
 
@@ -460,17 +460,17 @@ def public(call: C) -> C:
             return call(*args, **kwargs)
         except (KVStoreError, KeyboardInterrupt) as error:
             if not log.isEnabledFor(logging.DEBUG):
-                error.__traceback__ = _foreign(error.__traceback__)
+                error.__traceback__ = _without_internal_frames(error.__traceback__)
             raise  # With a bare `raise`, Python adds no frame.
 
     return cast(C, checked)
 
 
-def _foreign(trace: TracebackType | None) -> TracebackType | None:
-    """Return a copy of the traceback without the frames of `OURS`. Frames such as a user's updater's remain."""
+def _without_internal_frames(trace: TracebackType | None) -> TracebackType | None:
+    """Return a copy of the traceback without the frames of `INTERNAL_PACKAGES`. A user's own frames remain."""
     if trace is None:
         return None
-    rest = _foreign(trace.tb_next)
-    if trace.tb_frame.f_globals.get("__name__", "").partition(".")[0] in OURS:
+    rest = _without_internal_frames(trace.tb_next)
+    if trace.tb_frame.f_globals.get("__name__", "").partition(".")[0] in INTERNAL_PACKAGES:
         return rest
     return TracebackType(rest, trace.tb_frame, trace.tb_lasti, trace.tb_lineno)

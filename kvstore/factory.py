@@ -161,15 +161,15 @@ def create(name: str = "local", *, average: bool = False, **settings: Any) -> Ba
                 "a 'dist_gossip' store always averages: omit the argument average", parameter="average"
             )
         chosen = read_gossip_settings(**{name: settings.pop(name) for name in settings.keys() - ENVIRONMENT.keys()})
-        with _job(settings, REQUIRED_FOR_GOSSIP) as config:
-            gossip = _placed(GossipStore(config, chosen), config)
+        with _job_config(settings, REQUIRED_FOR_GOSSIP) as config:
+            gossip = _with_local_rank(GossipStore(config, chosen), config)
         _MEMBERSHIPS.append(_Membership.of(gossip, config))
         return gossip
 
     from kvstore.distributed.store import DistStore
 
-    with _job(settings, REQUIRED) as config:
-        store = _JOINED[name] = _placed(DistStore(name, config, average), config)
+    with _job_config(settings, REQUIRED) as config:
+        store = _JOINED[name] = _with_local_rank(DistStore(name, config, average), config)
     _MEMBERSHIPS.append(_Membership.of(store, config))
     return store
 
@@ -226,7 +226,7 @@ class _Membership:
             raise JoinError(f"this process {text}: {remedy}", role=str(Role.WORKER), rank=self.rank)
 
 
-def _placed(store: _Store, config: Config) -> _Store:
+def _with_local_rank(store: _Store, config: Config) -> _Store:
     """Set the store's local rank, and return the store.
 
     The rank comes from gradkv's launchers, or else from another launcher. Without either, it is the store's rank in a
@@ -252,7 +252,7 @@ def store_name(name: str) -> str:
 
 
 @contextlib.contextmanager
-def _job(settings: dict[str, Any], required: tuple[str, ...]) -> Iterator[Config]:
+def _job_config(settings: dict[str, Any], required: tuple[str, ...]) -> Iterator[Config]:
     """Yield the `Config` with which this worker joins its job.
 
     If no scheduler is configured, the job is first set up under torchrun or Slurm. Raises NotSupportedError if this

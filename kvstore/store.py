@@ -26,7 +26,7 @@ if TYPE_CHECKING:  # launcher and scheduler do without NumPy, which takes half o
     import numpy as np
 
     from kvstore.checkpoint.interface import Checkpoints
-    from kvstore.compression.copies import Difference
+    from kvstore.compression.copies import EncodedDifference
     from kvstore.optimizer.spec import OptimizerSpec
     from kvstore.values.dtypes import DType
 
@@ -201,7 +201,7 @@ class KVStore(BaseStore):
         """
         return None
 
-    def take_pulled_differences(self, key: Key) -> list[Difference] | None:
+    def take_pulled_differences(self, key: Key) -> list[EncodedDifference] | None:
         """Return and forget the differences that pulls have added to the copy from `borrow_pulled_copy`.
 
         Args:

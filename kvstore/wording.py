@@ -12,7 +12,7 @@ SCRIPT_HAS_CALLBACK = threading.Event()
 """Set once the script has created its own callback, to which `--local-steps-option` does not apply."""
 
 
-def is_unchanged_command() -> bool:
+def is_configured_by_launcher() -> bool:
     """Return whether `launch --local-steps` configures this process, so that its user may have no script to edit.
 
     That is not so once the script has created its own callback.
@@ -22,7 +22,7 @@ def is_unchanged_command() -> bool:
 
 def setting(name: str, value: object) -> str:
     """Return a setting of local steps as the user types it: `delay='auto'`, or `--local-steps-option delay=auto`."""
-    if not is_unchanged_command():
+    if not is_configured_by_launcher():
         return f"{name}={value!r}"
     text = value if isinstance(value, str) else json.dumps(value, separators=(",", ":"))
     return f"{OPTION} {shlex.quote(f'{name}={text}')}"
@@ -30,12 +30,12 @@ def setting(name: str, value: object) -> str:
 
 def settings(**values: object) -> str:
     """Return several settings of local steps as the user types them: keyword arguments, or command-line options."""
-    return (" " if is_unchanged_command() else ", ").join(setting(name, value) for name, value in values.items())
+    return (" " if is_configured_by_launcher() else ", ").join(setting(name, value) for name, value in values.items())
 
 
 def remedy(*, script: str, command: str) -> str:
     """Return the advice `command` under `launch --local-steps`, where there may be no script, and else `script`."""
-    return command if is_unchanged_command() else script
+    return command if is_configured_by_launcher() else script
 
 
 def describe_size(size: float) -> str:

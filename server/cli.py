@@ -36,7 +36,7 @@ from kvstore.config import (
 from kvstore.errors import ConfigError, KVStoreError
 from kvstore.server.cli_help import GroupedCommand
 from kvstore.server.cli_tools import COMMANDS, IMPORTS, ROOT, Amount, F, set_up_log, together
-from kvstore.server.process import lasting_imports
+from kvstore.server.process import imports_without_gc
 from kvstore.server.tables import command_name, remark
 from kvstore.shared_types import Role
 from kvstore.units import SECONDS
@@ -77,7 +77,7 @@ LAUNCH_GROUPS = {
 """The headings of `gradkv launch --help`, each with its options."""
 
 
-class Commands(click.Group):
+class ErrorReportingGroup(click.Group):
     """A group of commands that turns every error into one readable message and an exit code."""
 
     def invoke(self, ctx: click.Context) -> Any:
@@ -220,7 +220,7 @@ _SSH = together(
 )
 
 
-@click.group(cls=Commands, invoke_without_command=True, context_settings=SETTINGS)
+@click.group(cls=ErrorReportingGroup, invoke_without_command=True, context_settings=SETTINGS)
 @click.version_option(__version__, prog_name=command_name())
 @click.pass_context
 def cli(ctx: click.Context) -> int:
@@ -468,10 +468,10 @@ def launch(**options: Any) -> int:
     affects the exit code only if it makes a local process fail, or if no worker succeeds. With --max-workers, the exit
     code is 0 if the training finished.
     """
-    with lasting_imports():
+    with imports_without_gc():
         from kvstore.server.launch.launch import launch as run
 
-    _outlast_log_files()
+    _guard_against_log_file_errors()
     return run(options)
 
 
@@ -563,7 +563,7 @@ def join(
             {**os.environ, TOKEN: token},
         )
 
-    with lasting_imports():
+    with imports_without_gc():
         from kvstore.server.launch.plan import joined_environment
         from kvstore.server.launch.remote.address import split_address
 
@@ -585,11 +585,11 @@ def join(
     if re.search(r"(kvstore[-.]server|gradkv) (status|check)\b", " ".join(command)):
         os.execvpe(command[0], command, environment)
 
-    with lasting_imports():
+    with imports_without_gc():
         from kvstore.server.launch.processes.gpus import find_gpus
         from kvstore.server.launch.remote.join import join as run
 
-    _outlast_log_files()
+    _guard_against_log_file_errors()
     return run(command, environment, find_gpus(environment, gpus_per_worker), is_address)
 
 
@@ -605,8 +605,8 @@ def _run_scheduler(config: Config, ready_fd: int | None = None, journal: Path | 
         ready_fd: The supervisor's pipe, which receives the scheduler's endpoint. If None, the endpoint is printed.
         journal: The file from which a restarted gossip coordinator resumes the job.
     """
-    with lasting_imports():
-        from kvstore.server.observe.web import HANDED_OVER, Address, Observer
+    with imports_without_gc():
+        from kvstore.server.observe.web import DASHBOARD_VARIABLE, DashboardAddress, Observer
         from kvstore.server.scheduler.run import run_scheduler
 
     def ready(endpoint: str) -> None:
@@ -616,15 +616,15 @@ def _run_scheduler(config: Config, ready_fd: int | None = None, journal: Path | 
         else:
             _tell_launcher(ready_fd, endpoint)
 
-    _outlast_log_files()
+    _guard_against_log_file_errors()
     set_up_log(config)
 
     # The dashboard uses the address that the supervisor has handed over, or else the configured port.
     address = None
-    if handed_over := os.environ.get(HANDED_OVER):
-        address = Address.inherited(handed_over)
+    if handed_over := os.environ.get(DASHBOARD_VARIABLE):
+        address = DashboardAddress.inherited(handed_over)
     elif config.dashboard != "" and config.dashboard_port is not None:
-        address = Address.at(config.dashboard_port)
+        address = DashboardAddress.at(config.dashboard_port)
         click.echo(f"dashboard at {address.url}")
 
     name = "gradkv: " if config.local_steps else ""
@@ -649,10 +649,10 @@ def _run_server(config: Config, imports: tuple[str, ...], ready_fd: int | None =
         imports: Modules that register optimizers or codecs. If empty, `config.modules` is used.
         ready_fd: The supervisor's pipe, which receives the server's endpoint.
     """
-    with lasting_imports():
+    with imports_without_gc():
         from kvstore.server.shard.node import run_server
 
-    _outlast_log_files()
+    _guard_against_log_file_errors()
     set_up_log(config)
 
     if config.snapshot_dir and not config.resume and Path(config.snapshot_dir).is_dir():
@@ -667,7 +667,7 @@ def _run_server(config: Config, imports: tuple[str, ...], ready_fd: int | None =
     return run_server(config, imports=imports or config.modules, ready=partial(_tell_launcher, ready_fd))
 
 
-def _outlast_log_files() -> None:
+def _guard_against_log_file_errors() -> None:
     """Route stdout and stderr through pipes if they are files, so that a write error cannot end the job.
 
     The pipes last until the command ends. Only commands that run a job call this. The output of the others is their

@@ -86,14 +86,14 @@ IMPORTS = click.option(
     multiple=True,
     help="Import a Python module or .py file that registers your own optimizers or codecs; repeatable.",
 )
-_LONGEST_WAIT = 1e6
+_MAX_TIMEOUT_SECONDS = 1e6
 """The maximum `--timeout` in seconds. A socket's timeout must fit into 31 bits of milliseconds."""
 _WAIT = click.option(
     "--timeout",
     type=Amount(SECONDS, "duration", positive=True),
     default="5s",
     show_default=True,
-    callback=lambda context, option, seconds: min(seconds, _LONGEST_WAIT),
+    callback=lambda context, option, seconds: min(seconds, _MAX_TIMEOUT_SECONDS),
     help="Time to wait for the job's processes to answer, such as 500ms or 1min.",
 )
 _BANDWIDTH = "Bandwidth of each worker's link, with a unit, such as 100Mbit/s, 1gbit or 10MB/s."
@@ -486,7 +486,7 @@ def plan(
     }
     upload = given.get("upload", both)
     download = given.get("download", both)
-    job = planning.Job(
+    job = planning.PlannedJob(
         workers,
         params,
         step_time,
@@ -598,7 +598,7 @@ def simulate_gossip(
     models has shrunk tenfold. With --compare, a strategy with short rounds may run more than --rounds, so that it gets
     as much simulated time as the others.
     """
-    from kvstore.server.measure.gossip import Scheme, cities, compared, plot, print_traces, read_speeds, uniform
+    from kvstore.server.measure.gossip import Scheme, cities, compare_schemes, plot, print_traces, read_speeds, uniform
 
     gossip = read_gossip_settings({}, **settings)
     if output is not None and not output.parent.is_dir():
@@ -614,7 +614,7 @@ def simulate_gossip(
             raise ConfigError(f"{matrix} has bandwidths for {len(speeds)} workers, not {workers}; omit -n")
 
     schemes = list(Scheme) if compare else [Scheme.ADAPTIVE]
-    traces = compared(schemes, speeds, gossip, rounds, math.ceil(elements))
+    traces = compare_schemes(schemes, speeds, gossip, rounds, math.ceil(elements))
     title = f"{len(speeds)} workers, matrix {Path(matrix).name}, 1 element in {gossip.c}, seed {gossip.seed}"
     print_traces(traces, title)
     if output is not None:

@@ -55,7 +55,7 @@ _PARTS = ("round", "send", "wait", "apply", "checkpoint", "check_device")
 """The timed parts of a round, which are the columns of the report's table."""
 _KEPT = (KERNELS, "KVSTORE_THREADS")
 """The `KVSTORE_` variables that are passed on to the test jobs and shown in the report."""
-_OF_OTHER_JOBS = (
+_FOREIGN_VARIABLE_PREFIXES = (
     "KVSTORE_",
     "DMLC_",
     "ACCELERATE_",
@@ -88,7 +88,7 @@ class Verdict(IntEnum):
     INCOMPLETE = 3
 
 
-class WorkerReport(msgspec.Struct):
+class DoctorWorkerResult(msgspec.Struct):
     """The results that one worker of the test job writes to `worker-*.json`.
 
     Attributes:
@@ -114,7 +114,7 @@ class WorkerReport(msgspec.Struct):
 
 
 @dataclass
-class Job:
+class DoctorJobResult:
     """The outcome of one test job.
 
     Attributes:
@@ -124,7 +124,7 @@ class Job:
         output: The job's stdout and stderr.
     """
 
-    workers: list[WorkerReport] = field(default_factory=list)
+    workers: list[DoctorWorkerResult] = field(default_factory=list)
     adapters: list[dict[str, NDArray]] = field(default_factory=list)
     error: str = ""
     output: str = ""
@@ -140,7 +140,7 @@ def diagnose(timeout: float, progress: Callable[[str], None]) -> tuple[Verdict, 
     began = time.monotonic()
     versions = _versions()
     gpus = find_gpus(os.environ)
-    jobs: list[Job] = []
+    jobs: list[DoctorJobResult] = []
     codec_lines: list[str] = []
 
     if missing := [name for name in NEEDED if name not in versions]:
@@ -179,7 +179,7 @@ def diagnose(timeout: float, progress: Callable[[str], None]) -> tuple[Verdict, 
     return verdict, "\n".join(["```text", *lines, "```"])
 
 
-def judge(jobs: Sequence[Job], visible_gpus: int, kernels: str) -> tuple[Verdict, str]:
+def judge(jobs: Sequence[DoctorJobResult], visible_gpus: int, kernels: str) -> tuple[Verdict, str]:
     """Return the verdict on the fine-tuning jobs, with its reason.
 
     The check fails if a job failed, or if the GPU's and the host's rounds gave adapters that differ by more than
@@ -215,7 +215,7 @@ def judge(jobs: Sequence[Job], visible_gpus: int, kernels: str) -> tuple[Verdict
     return Verdict.INCOMPLETE, f"the job works, but its rounds did not run on the GPU: {cause}"
 
 
-def judge_cupy(job: Job, report: CupyReport, visible_gpus: int) -> tuple[Verdict, str] | None:
+def judge_cupy(job: DoctorJobResult, report: CupyReport, visible_gpus: int) -> tuple[Verdict, str] | None:
     """Return the verdict on the CuPy job with its reason, or None if the machine has no GPU to check.
 
     The check fails if the job failed or a store's results differ from NumPy's. It is incomplete if CuPy cannot use the
@@ -252,7 +252,7 @@ def with_cupy(verdict: Verdict, reason: str, cupy: tuple[Verdict, str] | None, h
     return worse, f"{reason}; {cupy[1]}"
 
 
-def _failure(job: Job) -> str:
+def _failure(job: DoctorJobResult) -> str:
     """Return why a fine-tuning job counts as failed, or "" if it passed.
 
     To pass, each worker must have run rounds without a fault and lowered its loss by more than 10%. Both workers and
@@ -301,13 +301,17 @@ def job_environment(environment: Mapping[str, str], gpus: Gpus) -> dict[str, str
 
 def _own_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """Return `environment` without the variables of a surrounding job or launcher, except for those in `_KEPT`."""
-    return {name: value for name, value in environment.items() if name in _KEPT or not name.startswith(_OF_OTHER_JOBS)}
+    return {
+        name: value
+        for name, value in environment.items()
+        if name in _KEPT or not name.startswith(_FOREIGN_VARIABLE_PREFIXES)
+    }
 
 
-def run_cupy_job(environment: Mapping[str, str], timeout: float) -> tuple[Job, CupyReport]:
+def run_cupy_job(environment: Mapping[str, str], timeout: float) -> tuple[DoctorJobResult, CupyReport]:
     """Launch `doctor_cupy` as one worker with two servers in a temporary directory, and return its results.
 
-    If the worker's report cannot be read, the `CupyReport` is empty and the `Job` has an error.
+    If the worker's report cannot be read, the `CupyReport` is empty and the `DoctorJobResult` has an error.
     """
     command = [
         sys.executable,
@@ -328,7 +332,7 @@ def run_cupy_job(environment: Mapping[str, str], timeout: float) -> tuple[Job, C
 
     with tempfile.TemporaryDirectory(prefix="gradkv-doctor-", ignore_cleanup_errors=True) as name:
         folder = Path(name)
-        job = Job(error=_run(command, {**environment, STATE_DIR: str(folder / "state")}, folder, timeout))
+        job = DoctorJobResult(error=_run(command, {**environment, STATE_DIR: str(folder / "state")}, folder, timeout))
         job.output = (folder / "output").read_text(errors="replace")
         try:
             return job, msgspec.json.decode((folder / doctor_cupy.REPORT).read_bytes(), type=CupyReport)
@@ -347,11 +351,11 @@ def time_codec(environment: Mapping[str, str], timeout: float) -> list[str]:
         return msgspec.json.decode((folder / doctor_codec.REPORT).read_bytes(), type=CodecRates).describe()
 
 
-def run_job(environment: Mapping[str, str], timeout: float, cpu_offload: bool) -> Job:
+def run_job(environment: Mapping[str, str], timeout: float, cpu_offload: bool) -> DoctorJobResult:
     """Launch the tiny fine-tuning job with two workers in a temporary directory, and collect its results.
 
     The results are the workers' reports and adapters, and the adapter that `export` gives. A failure is stored in
-    `Job.error`. The round length and the delay are fixed, so that the job is reproducible bit for bit. With
+    `DoctorJobResult.error`. The round length and the delay are fixed, so that the job is reproducible bit for bit. With
     `cpu_offload`, the rounds run on the host.
     """
     settings = ("sync_every=4", "delay=1", f"cpu_offload={str(cpu_offload).lower()}")
@@ -378,12 +382,12 @@ def run_job(environment: Mapping[str, str], timeout: float, cpu_offload: bool) -
 
     with tempfile.TemporaryDirectory(prefix="gradkv-doctor-", ignore_cleanup_errors=True) as name:
         folder = Path(name)
-        job = Job(error=_run(command, {**environment, STATE_DIR: str(folder / "state")}, folder, timeout))
+        job = DoctorJobResult(error=_run(command, {**environment, STATE_DIR: str(folder / "state")}, folder, timeout))
         job.output = (folder / "output").read_text(errors="replace")
 
         try:
             for path in sorted(folder.glob("worker-*.json")):
-                job.workers.append(msgspec.json.decode(path.read_bytes(), type=WorkerReport))
+                job.workers.append(msgspec.json.decode(path.read_bytes(), type=DoctorWorkerResult))
             if not job.error:
                 export(folder / "saved", folder / "exported")
                 saved = ("adapter-0", "adapter-1", "exported")
@@ -429,7 +433,7 @@ def _has_c_compiler() -> bool:
     return any(map(shutil.which, [os.environ["CC"]] if "CC" in os.environ else ["gcc", "clang"]))
 
 
-def _results(jobs: Sequence[Job]) -> list[str]:
+def _results(jobs: Sequence[DoctorJobResult]) -> list[str]:
     """Return the report's lines about the fine-tuning jobs: the devices, and each worker's times and losses.
 
     They end with a warning if a machine with a GPU has no C compiler, and with the last job's output if that job
@@ -457,7 +461,7 @@ def _results(jobs: Sequence[Job]) -> list[str]:
     return lines
 
 
-def _cupy_results(job: Job, report: CupyReport) -> list[str]:
+def _cupy_results(job: DoctorJobResult, report: CupyReport) -> list[str]:
     """Return the report's lines about the CuPy job: its devices, each store's result and the kernel's speed.
 
     If the job failed, return the end of its output instead. If CuPy has no GPU, return the reason.

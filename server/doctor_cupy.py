@@ -25,9 +25,9 @@ SETTINGS = {"fixed": {"type": "2bit", "threshold": "0.5"}, "auto": {"type": "2bi
 SIZES = (1000, 300_001)
 """The numbers of elements of the keys that are checked with each setting."""
 ROUNDS = 3
-MOST_ELEMENTS = 1 << 25
+MAX_TIMED_ELEMENTS = 1 << 25
 """The maximum number of elements of the array on which the 2-bit kernel is timed."""
-LONG_ENOUGH = 0.01
+MIN_TIMED_SECONDS = 0.01
 """The kernel time in seconds at which the timed array stops growing."""
 
 
@@ -160,7 +160,7 @@ def _rounds(kv: kvstore.KVStore, library: str, put: Callable[[Any, int], Any]) -
 def _throughputs(cupy: Any) -> tuple[float, float]:
     """Return the throughputs of the 2-bit kernel and of a copy within the device, in GB of float32 per second.
 
-    The array grows until the kernel takes `LONG_ENOUGH` seconds, or until it has `MOST_ELEMENTS` elements.
+    The array grows until the kernel takes `MIN_TIMED_SECONDS`, or until it has `MAX_TIMED_ELEMENTS` elements.
     """
 
     def seconds(call: Callable[..., object], *arguments: Any) -> float:
@@ -174,13 +174,13 @@ def _throughputs(cupy: Any) -> tuple[float, float]:
             times.append(time.perf_counter() - started)
         return min(times)
 
-    size = MOST_ELEMENTS >> 6
+    size = MAX_TIMED_ELEMENTS >> 6
     while True:
         gradient = cupy.asarray(np.random.default_rng(0).standard_normal(size, np.float32))
         residual = cupy.zeros(size, np.float32)
         codes = cupy.empty(packed_size(size), np.uint8)
         kernel = seconds(kernels_for("twobit", gradient).quantise2, gradient, residual, 0.5, 0.5, codes)
-        if kernel >= LONG_ENOUGH or size == MOST_ELEMENTS:
+        if kernel >= MIN_TIMED_SECONDS or size == MAX_TIMED_ELEMENTS:
             copy = seconds(residual.data.copy_from_device_async, gradient.data, gradient.nbytes)
             return gradient.nbytes / kernel / 1e9, gradient.nbytes / copy / 1e9
         size *= 4

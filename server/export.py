@@ -13,8 +13,8 @@ import numpy as np
 from kvstore.checkpoint.drafts import PLACEHOLDER
 from kvstore.checkpoint.final import FOLDER, PACK_BYTES, TRAINED, Block, File, Manifest, Slice, latest_model, pack_path
 from kvstore.checkpoint.finished import has_finished
-from kvstore.checkpoint.format import replaced, safetensors_layout
-from kvstore.checkpoint.periodic import PeriodicCheckpoint, complete, latest_round, parts_in, run_of, short_name
+from kvstore.checkpoint.format import atomic_write, safetensors_layout
+from kvstore.checkpoint.periodic import PeriodicCheckpoint, complete, job_hash, latest_round, parts_in, run_of
 from kvstore.compat import final_weights
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.values.dtypes import NDArray
@@ -82,7 +82,7 @@ def describe_final(directory: Path, job: str) -> str:
     Return "" if the checkpoint directory has no final model of the job with the id `job`.
     """
     found = latest_model(directory / FOLDER)
-    if found is None or run_of(found[0]) != short_name(job):
+    if found is None or run_of(found[0]) != job_hash(job):
         return ""
 
     _, manifest = found
@@ -143,7 +143,7 @@ def _assemble(file: File, folder: Path, inline: bytes, values: Mapping[str, NDAr
     """
     digest = hashlib.sha256()
     path.parent.mkdir(parents=True, exist_ok=True)
-    with replaced(path) as target:
+    with atomic_write(path) as target:
         for piece in file.pieces:
             data = _read_piece(piece, folder, inline, values)
             digest.update(data.data)
@@ -176,10 +176,10 @@ def _read_piece(piece: Slice | Block | str, folder: Path, inline: bytes, values:
 def _write_version_1(data: bytes, values: Mapping[str, NDArray], output: Path) -> Manifest:
     """Write a final model in the format of gradkv 0.8.0 to `output`, and return a manifest that describes it.
 
-    `data` is the encoded `final_weights.Description`. The weights file is always written, and the configuration files
-    are added unless it holds only the bare trained tensors.
+    `data` is the encoded `final_weights.FinalModelV1Description`. The weights file is always written, and the
+    configuration files are added unless it holds only the bare trained tensors.
     """
-    description = final_weights.Description.decode(data)
+    description = final_weights.FinalModelV1Description.decode(data)
     name, tensors = description.weights_file(values)
     _write_tensors(output / name, tensors)
     if name != TRAINED:
@@ -196,7 +196,7 @@ def _write_version_1(data: bytes, values: Mapping[str, NDArray], output: Path) -
 def _write_tensors(path: Path, tensors: Mapping[str, NDArray]) -> None:
     """Write `tensors` atomically to a safetensors file that is marked as PyTorch's format."""
     header, ordered = safetensors_layout(tensors, {"format": "pt"})
-    with replaced(path) as file:
+    with atomic_write(path) as file:
         file.write(header)
         for _, array in ordered:
             file.write(array.reshape(-1).view(np.uint8).data)

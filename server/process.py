@@ -16,9 +16,9 @@ from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any
 
-STOPPED = 128
+SIGNAL_EXIT_BASE = 128
 """The exit code of a process that a signal ends before the job is over is this plus the signal, as in shells."""
-FLUSH = 2.0
+FLUSH_SECONDS = 2.0
 """The time in seconds that an exiting process allows for its last messages to be sent."""
 
 _MALLOC = {
@@ -62,7 +62,7 @@ def caught_signals(wake: Callable[[], object] = lambda: None) -> Iterator[list[i
 
 
 @contextmanager
-def lasting_imports() -> Iterator[None]:
+def imports_without_gc() -> Iterator[None]:
     """Pause garbage collection during the block's imports, and then exempt all existing objects from it.
 
     Imported modules live as long as the process, so scanning them for garbage is wasted time.

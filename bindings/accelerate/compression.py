@@ -16,7 +16,7 @@ from kvstore.bindings.accelerate.shared_data import check_shared_data
 from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.torch.ddp.job.data import shard_loader
-from kvstore.bindings.torch.ddp.job.job import Job
+from kvstore.bindings.torch.ddp.job.job import MachineInJob
 from kvstore.bindings.torch.internals import at_end_of_pass, tensors_in, uncompiled
 from kvstore.errors import NotSupportedError
 
@@ -111,7 +111,7 @@ class _DdpStandIn:
             self._average()
 
 
-def prepare_shard(job: Job, accelerator: Any, loader: Any, seed: int) -> Any:
+def prepare_shard(job: MachineInJob, accelerator: Any, loader: Any, seed: int) -> Any:
     """Shard an unprepared loader over all processes of `job`, prepare the shard, and return it.
 
     The result is appended to the accelerator's prepared loaders. `shard_loader` lists the errors.

@@ -1,4 +1,4 @@
-"""`Extension`: adds the state and metrics of life cycles to `save_state`, `load_state` and `log` of an accelerator."""
+"""`AcceleratorExtension`: adds life cycles' state and metrics to `save_state`, `load_state` and `log`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.torch.local_steps.data.shared_loader import passes_of
 from kvstore.config import read_config
 from kvstore.launchers.place import start_timeout
-from kvstore.launchers.process_group import Rendezvous
+from kvstore.launchers.process_group import StoreExchange
 
 log = logging.getLogger("kvstore")
 
@@ -30,7 +30,7 @@ _SAVE_TIMEOUT = 10.0
 """The seconds for which rank 0 waits for the other ranks to call `save_state`, before it warns that they have not."""
 
 
-class Extension:
+class AcceleratorExtension:
     """gradkv's addition to one accelerator, which extends its `save_state`, `load_state` and `log`.
 
     Attributes:
@@ -49,9 +49,9 @@ class Extension:
         internals.add_hooks(accelerator, self._may_load, self._restore, self._read_metrics, self._clear)
 
     @classmethod
-    def of(cls, accelerator: Any) -> Extension:
+    def of(cls, accelerator: Any) -> AcceleratorExtension:
         """Return the accelerator's extension. The first call creates it."""
-        extension: Extension = internals.attached_to(accelerator, cls)
+        extension: AcceleratorExtension = internals.attached_to(accelerator, cls)
         return extension
 
     def add(self, module: nn.Module, cycle: LifeCycle) -> None:
@@ -164,9 +164,9 @@ class Extension:
         timeout = max(start_timeout(config), 0 if main else config.peer_timeout or 0)  # Rank 0 may be evaluating.
 
         if any(isinstance(cycle, LocalTraining) and cycle.local.replica_size > 1 for cycle in cycles):
-            Rendezvous("accelerator.save_state", None, timeout).values(ranks, timeout)
+            StoreExchange("accelerator.save_state", None, timeout).values(ranks, timeout)
         elif len(ranks) > 1 and (compressors := [cycle for cycle in cycles if isinstance(cycle, Compressor)]):
-            rendezvous = Rendezvous(f"accelerator.save_state to {directory.name}", None, timeout)
+            rendezvous = StoreExchange(f"accelerator.save_state to {directory.name}", None, timeout)
             if main and not self._warned and any(compressor.has_error_feedback() for compressor in compressors):
                 self._warned = bool(rendezvous.missing([str(rank) for rank in ranks], _SAVE_TIMEOUT))
                 if self._warned:

@@ -1,4 +1,4 @@
-"""The public functions for accelerate. Each starts a life cycle, and adds it to the accelerator's `Extension`."""
+"""The public functions for accelerate. Each starts a life cycle, and adds it to the `AcceleratorExtension`."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from torch import nn
 
 from kvstore.bindings.accelerate import checks, internals
 from kvstore.bindings.accelerate.compression import prepare_shard, stand_in_for_ddp
-from kvstore.bindings.accelerate.extension import Extension
+from kvstore.bindings.accelerate.extension import AcceleratorExtension
 from kvstore.bindings.accelerate.shared_data import JobLoader, SingleProcessLoader, check_shared_data, unprepared
 from kvstore.bindings.accelerate.state import include_state
 from kvstore.bindings.frameworks.compressor import Compressor
-from kvstore.bindings.frameworks.life_cycle import Training
+from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
 from kvstore.bindings.frameworks.local_training import Divergence, LocalTraining
 from kvstore.bindings.frameworks.replica_state import ReplicaState
 from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
@@ -57,7 +57,7 @@ def skip_initial_broadcast(accelerator: Any) -> None:
     internals.check(accelerator)
     if internals.prepared(accelerator).models and internals.has_initial_broadcast(accelerator):
         raise ConfigError("a model has been prepared already: call skip_initial_broadcast before accelerator.prepare")
-    internals.replace_initial_broadcast(accelerator, Extension.of(accelerator).own_tensors)
+    internals.replace_initial_broadcast(accelerator, AcceleratorExtension.of(accelerator).own_tensors)
 
 
 def compress_gradients(
@@ -107,7 +107,7 @@ def compress_gradients(
     _check_arguments(accelerator, model)
     checks.check_compression(accelerator, model)
 
-    extension = Extension.of(accelerator)
+    extension = AcceleratorExtension.of(accelerator)
     module = unwrapped(model)
     compressor = Compressor(compression_params, exempt, number=extension.count(Compressor))
     if isinstance(extension.cycles.get(module), LocalTraining):
@@ -116,7 +116,7 @@ def compress_gradients(
     remedy = "pass the model that accelerator.prepare returned" if accelerator.num_processes > 1 else checks.LAUNCH
     prepared = internals.prepared(accelerator)
     schedulers = [wrapper.scheduler for wrapper in prepared.schedulers]
-    training = Training(
+    training = TrainingRunSpec(
         model, accelerator.device, remedy, optimizers=lambda: prepared.optimizers, schedulers=schedulers
     )
 
@@ -163,7 +163,7 @@ def share_data(accelerator: Any, loader: Any, seed: int = 0) -> Any:
         prepared.loaders[prepared.loaders.index(loader)] = shard
 
     # Have present and future schedulers take one step for each process of the job.
-    patches = Extension.of(accelerator).patches
+    patches = AcceleratorExtension.of(accelerator).patches
     follow_job = partial(internals.step_for_all_processes, patches, accelerator, job.layout.world_size)
     for scheduler in prepared.schedulers:
         follow_job(scheduler)
@@ -230,7 +230,7 @@ def use_local_steps(
     if not any(optimizer is prepared for prepared in internals.prepared(accelerator).optimizers):
         raise refused("optimizer", type(optimizer).__name__, "an optimizer that accelerator.prepare returned")
 
-    extension = Extension.of(accelerator)
+    extension = AcceleratorExtension.of(accelerator)
     module = unwrapped(model)
     if extension.count(LocalTraining):
         raise ConfigError(
@@ -245,7 +245,7 @@ def use_local_steps(
         prepared = internals.prepared(accelerator)
         return [ReplicaState(prepared.optimizers, prepared.schedulers, accelerator.scaler)]
 
-    training = Training(
+    training = TrainingRunSpec(
         model,
         accelerator.device,
         checks.LAUNCH,
@@ -318,7 +318,7 @@ class LocalStepsHandle(FixedSettings):
         self._steps = 0
         self._accelerator = accelerator
         self._optimizer = optimizer
-        self._extension = extension = Extension.of(accelerator)
+        self._extension = extension = AcceleratorExtension.of(accelerator)
 
         patches = extension.patches
         internals.around_update(patches, accelerator, optimizer, self._before_step, self._step)
@@ -542,7 +542,7 @@ def _skip_later_broadcasts(accelerator: Any, model: nn.Module) -> None:
     A script may prepare its model again, or prepare further models.
     """
     checks.warn_of_initial_broadcast(accelerator, model)
-    internals.replace_initial_broadcast(accelerator, Extension.of(accelerator).own_tensors)
+    internals.replace_initial_broadcast(accelerator, AcceleratorExtension.of(accelerator).own_tensors)
 
 
 def _check_accelerator(accelerator: Any) -> None:

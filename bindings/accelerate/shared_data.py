@@ -46,7 +46,7 @@ class JobLoader:
         self._has_finished = self._has_taken_last_step = self._has_backward = False
         self._rates: list[float] = []
         """The learning rates of the first steps, for `_check_schedule`."""
-        self._of_script: int = accelerator.gradient_accumulation_steps
+        self._script_accumulation_steps: int = accelerator.gradient_accumulation_steps
         """The script's own `gradient_accumulation_steps`, which is restored after each pass."""
         self._step: int | None = None
 
@@ -89,7 +89,7 @@ class JobLoader:
                     yield batch
         finally:
             if self._shared.divides_accumulation:
-                internals.set_accumulation(accelerator, self._of_script, begins_step=False)
+                internals.set_accumulation(accelerator, self._script_accumulation_steps, begins_step=False)
 
         # A joiner makes more passes than the other machines, and must not finish again in the surplus ones.
         if not is_surplus:

@@ -96,10 +96,10 @@ def _get_num_dead_node(store: int, node_id: int, ret: Any, timeout_sec: int) -> 
 
     roles = [role for bit, role in NODES.items() if node_id & bit]
     counts = [flat.num_dead_node(store, role, timeout_sec or None) for role in roles]
-    return _give(ret, -1 if -1 in counts else sum(counts))
+    return _write_result(ret, -1 if -1 in counts else sum(counts))
 
 
-def _give(ret: Any, value: int) -> int:
+def _write_result(ret: Any, value: int) -> int:
     """Write `value` to the C pointer `ret`, and return 0. A negative value means a failure: return -1 instead."""
     if value < 0:
         return -1
@@ -148,7 +148,9 @@ def _pairs(num: int, keys: Any, vals: Any, *priority: int) -> tuple[Any, ...]:
     return _keys(num, keys, "keys"), _arrays(num, vals, "vals"), *priority
 
 
-def _both(vnum: int, vkeys: Any, onum: int, okeys: Any, vals: Any, outs: Any, priority: int) -> tuple[Any, ...]:
+def _exchange_arguments(
+    vnum: int, vkeys: Any, onum: int, okeys: Any, vals: Any, outs: Any, priority: int
+) -> tuple[Any, ...]:
     """Convert the C arguments of a pushpull or broadcast into those of `flat`.
 
     The result is the keys of the values, the keys of the outputs, the values, the outputs and the priority.
@@ -167,8 +169,8 @@ _WITH_KEYS: dict[str, Callable[..., int]] = {
     "MXKVStoreInit": lambda store, *arguments: flat.init(store, *_pairs(*arguments)),
     "MXKVStorePush": lambda store, *arguments: flat.push(store, *_pairs(*arguments)),
     "MXKVStorePull": lambda store, *arguments: flat.pull(store, *_pairs(*arguments)),
-    "MXKVStorePushPull": lambda store, *arguments: flat.pushpull(store, *_both(*arguments)),
-    "MXKVStoreBroadcast": lambda store, *arguments: flat.broadcast(store, *_both(*arguments)),
+    "MXKVStorePushPull": lambda store, *arguments: flat.pushpull(store, *_exchange_arguments(*arguments)),
+    "MXKVStoreBroadcast": lambda store, *arguments: flat.broadcast(store, *_exchange_arguments(*arguments)),
 }
 """The functions that take keys. Each has a variant whose name ends in Ex and whose keys are strings."""
 
@@ -184,8 +186,8 @@ _OF_STORES: dict[str, Callable[..., int]] = {
     "MXKVStoreSetUpdater": lambda store, updater, closure: _set_updater(store, updater, ffi.NULL, closure),
     "MXKVStoreSetUpdaterEx": _set_updater,
     "MXKVStoreGetType": _get_type,
-    "MXKVStoreGetRank": lambda store, ret: _give(ret, flat.rank(store)),
-    "MXKVStoreGetGroupSize": lambda store, ret: _give(ret, flat.group_size(store)),
+    "MXKVStoreGetRank": lambda store, ret: _write_result(ret, flat.rank(store)),
+    "MXKVStoreGetGroupSize": lambda store, ret: _write_result(ret, flat.group_size(store)),
     "MXKVStoreBarrier": flat.barrier,
     "MXKVStoreGetNumDeadNode": _get_num_dead_node,
 }
@@ -194,9 +196,9 @@ _OTHERS: dict[str, Callable[..., int | None]] = {
     **{name: call for name, call in vars(ndarray).items() if name.startswith("MX")},
     "MXInitPSEnv": lambda *arguments: os.environ.update(zip(*_parameters(*arguments), strict=True)),
     "MXKVStoreCreate": _create,
-    "MXKVStoreIsWorkerNode": lambda ret: _give(ret, _has_role(Role.WORKER)),
-    "MXKVStoreIsServerNode": lambda ret: _give(ret, _has_role(Role.SERVER)),
-    "MXKVStoreIsSchedulerNode": lambda ret: _give(ret, _has_role(Role.SCHEDULER)),
+    "MXKVStoreIsWorkerNode": lambda ret: _write_result(ret, _has_role(Role.WORKER)),
+    "MXKVStoreIsServerNode": lambda ret: _write_result(ret, _has_role(Role.SERVER)),
+    "MXKVStoreIsSchedulerNode": lambda ret: _write_result(ret, _has_role(Role.SCHEDULER)),
 }
 """The functions that take no store's handle."""
 

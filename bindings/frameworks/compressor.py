@@ -18,11 +18,11 @@ import torch.distributed as dist
 from torch import nn
 
 from kvstore.bindings.frameworks.hook_files import HookFiles, read_hook_file
-from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
+from kvstore.bindings.frameworks.life_cycle import LifeCycle, TrainingRunSpec
 from kvstore.bindings.frameworks.wrappers import sharding_of
 from kvstore.bindings.torch.checkpoint.gather import gather_states
 from kvstore.bindings.torch.communication.store import Compression
-from kvstore.bindings.torch.ddp.buckets import Names, Patterns
+from kvstore.bindings.torch.ddp.buckets import ParameterNames, Patterns
 from kvstore.bindings.torch.ddp.fsdp import average_shards
 from kvstore.bindings.torch.ddp.hook import CodecHook, codec_hook
 from kvstore.bindings.torch.ddp.job.average import SHARD_THE_DATA, check_same_step
@@ -60,7 +60,7 @@ class Compressor(LifeCycle):
             number: Distinguishes the models that share a checkpoint.
         """
         # This validates the codec; `attach` replaces it.
-        self._hook: CodecHook | Reducer = CodecHook(compression_params, None, Names())
+        self._hook: CodecHook | Reducer = CodecHook(compression_params, None, ParameterNames())
         self._compression_params = codec_fields(compression_params)
         self._exempt = list(exempt) if isinstance(exempt, Iterable) and not isinstance(exempt, str) else exempt
         self._number = number
@@ -75,7 +75,7 @@ class Compressor(LifeCycle):
         """Pickle only the settings, so that a copy has no hook attached."""
         return Compressor, (self._compression_params, self._exempt, self._number)
 
-    def start(self, training: Training) -> bool:
+    def start(self, training: TrainingRunSpec) -> bool:
         """Attach the hook to the run's model, and return False if training runs in a single process.
 
         Under `gradkv launch`, it also compares the model's configuration and the hyperparameters between the machines.
@@ -180,7 +180,7 @@ class Compressor(LifeCycle):
     def job_channel(self) -> JobChannel | None:
         """Return a new channel among all processes of the `gradkv launch` job that the hook spans, or None."""
         job = find_job() if self._spans_groups else None
-        return None if job is None else JobChannel(job, job.rail())
+        return None if job is None else JobChannel(job, job.new_leader_channel())
 
     def expect_run(self, first_step: int, last_step: float, accumulation_steps: int, shares_data: bool) -> None:
         """Check that all machines of a `gradkv launch` job are about to take the same steps. Every process calls it.
@@ -196,7 +196,7 @@ class Compressor(LifeCycle):
         if job is None:
             return
 
-        everyone = JobChannel(job, job.rail())
+        everyone = JobChannel(job, job.new_leader_channel())
         check_same_step(everyone, first_step)
         # Equal gradients reveal equal batches, but machines of different sizes read the same samples in other steps.
         may_overlap = not shares_data and len({len(ranks) for ranks in job.layout.machines}) > 1

@@ -58,7 +58,7 @@ class HookFiles:
 
         # List the previous versions before reading the labels, since other ranks may be saving.
         previous = previous_in(self._directory, f"{self._prefix}.*")
-        if (whole := _latest_whole(self._labelled())) is None:
+        if (whole := _latest_complete_label(self._labelled())) is None:
             discard(previous_versions(file)[1:])
             return
 
@@ -75,7 +75,7 @@ class HookFiles:
         files |= {rank: versions(file)[0] for rank, file in self._numbered("safetensors").items() if versions(file)}
 
         labelled = self._labelled()
-        if (whole := _latest_whole(labelled)) is not None:
+        if (whole := _latest_complete_label(labelled)) is not None:
             files |= {rank: by_label[whole] for rank, by_label in labelled.items() if whole in by_label}
         return files
 
@@ -117,7 +117,7 @@ def read_hook_file(path: Path) -> tuple[dict[str, Any], int]:
     return state, shards
 
 
-def _latest_whole(labelled: Mapping[int, Mapping[_Label | None, Path]]) -> _Label | None:
+def _latest_complete_label(labelled: Mapping[int, Mapping[_Label | None, Path]]) -> _Label | None:
     """Return the label of the latest checkpoint for which every rank in `labelled` has a file, or None."""
     for label in labelled[min(labelled)] if labelled else ():
         # Files of higher ranks are left from a larger job.

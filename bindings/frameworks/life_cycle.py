@@ -25,7 +25,7 @@ from torch import nn
 
 
 @dataclass(frozen=True)
-class Training:
+class TrainingRunSpec:
     """The description of one training run, which a binding passes to `LifeCycle.start`."""
 
     model: nn.Module
@@ -57,7 +57,7 @@ class LifeCycle(ABC):
         return set()
 
     @abstractmethod
-    def start(self, training: Training) -> bool:
+    def start(self, training: TrainingRunSpec) -> bool:
         """Begin a run. Returns False, with a warning, in a single process: call no other method then."""
 
     def step(self) -> None:  # noqa: B027

@@ -29,7 +29,7 @@ import torch.distributed as dist
 
 from kvstore import joined, store_name
 from kvstore.bindings.frameworks.framework_state import FrameworkState
-from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
+from kvstore.bindings.frameworks.life_cycle import LifeCycle, TrainingRunSpec
 from kvstore.bindings.frameworks.randomness import OwnRandomness
 from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
 from kvstore.bindings.torch.checkpoint.gather import gather_states
@@ -38,7 +38,7 @@ from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.binding import handle_of
 from kvstore.bindings.torch.local_steps.checkpoint.file_names import PATTERN, VERSION
 from kvstore.bindings.torch.local_steps.checkpoint.save_and_load import saved_steps
-from kvstore.bindings.torch.local_steps.closing import Closing
+from kvstore.bindings.torch.local_steps.closing import LocalStepsCloser
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.bindings.torch.local_steps.framework_handle import FrameworkHandle
 from kvstore.bindings.torch.model.parameters import Exclusion
@@ -47,11 +47,11 @@ from kvstore.errors import ConfigError, ParameterError
 from kvstore.local_steps.rounds.bits import DefaultCodec, is_default_codec
 from kvstore.local_steps.settings import STANDARD_NAMES, Interface, Settings, names_of
 from kvstore.terminal import inform
-from kvstore.wording import is_unchanged_command, setting
+from kvstore.wording import is_configured_by_launcher, setting
 
 log = logging.getLogger("kvstore")
 
-_using_job: list[Closing] = []
+_using_job: list[LocalStepsCloser] = []
 """The closer of the `LocalSteps` that uses the job's servers, if any. The servers serve only one at a time.
 
 It is closed only by the next run, since a program may save after training. Until then only the script's own objects
@@ -61,7 +61,7 @@ _FROM_FRAMEWORK = ("optimizer", "ddp")
 """The arguments of `LocalSteps` that are not settings, because each run has its own."""
 
 
-class _Found(NamedTuple):
+class _ResumedCheckpoint(NamedTuple):
     """The checkpoint from which a replica's framework has resumed."""
 
     name: str
@@ -119,7 +119,7 @@ class LocalTraining(LifeCycle):
         self.notes: dict[int, Any] = {}
         self._follows_round = False
         self._finished_at: int | None = None
-        self._open: list[Closing] = []
+        self._open: list[LocalStepsCloser] = []
         """The closer of `local`, as the list's only entry, until another run closes it."""
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -158,7 +158,7 @@ class LocalTraining(LifeCycle):
         """Return the `id` of each tensor of `module` that the setting `exclude` selects."""
         return Exclusion(self.settings.exclude).select(module)
 
-    def start(self, training: Training, **defaults: Any) -> bool:
+    def start(self, training: TrainingRunSpec, **defaults: Any) -> bool:
         """Close the previous run's `LocalSteps`, and create one for `training`, which joins the job.
 
         `defaults` are settings that depend on the run, and apply unless the user has given them. Returns False, with a
@@ -214,7 +214,7 @@ class LocalTraining(LifeCycle):
         try:
             self.loader = self.local.share_data(loader, **arguments)
         except ParameterError as error:
-            if not is_unchanged_command() or setting("share_data", False) in str(error):
+            if not is_configured_by_launcher() or setting("share_data", False) in str(error):
                 raise
             # A tool's user may be unable to change its loader.
             advice = f"With {setting('share_data', False)}, each machine reads its own data, with its own data_seed"
@@ -223,7 +223,7 @@ class LocalTraining(LifeCycle):
         if self.local.num_replicas > 1:
             gather = self.handle.replica_group.all_gather_bytes
             self._randomness = randomness = OwnRandomness(self.local.replica, self._training.device, gather)
-            self.loader.before_step = lambda: randomness.before("loading", self.local.steps)
+            self.loader.before_step = lambda: randomness.seed_stage("loading", self.local.steps)
         return self.loader
 
     @property
@@ -336,7 +336,7 @@ class LocalTraining(LifeCycle):
         self._framework_state.begin_step(follows_round)
         self.handle.agree_on_optimizer_settings()
         if self._randomness is not None:
-            self._randomness.before("training", self.local.steps)
+            self._randomness.seed_stage("training", self.local.steps)
 
     def record_loss(self, loss: Any) -> None:
         """Record a batch's loss if it is a tensor of one element and the run is open, and otherwise ignore it.
@@ -426,9 +426,9 @@ class LocalTraining(LifeCycle):
 
         # The first replica's checkpoint decides for all.
         name = "" if directory is None else directory.name
-        own = first = _Found(name, bool(found), steps, epoch, self.handle.schedules.positions())
+        own = first = _ResumedCheckpoint(name, bool(found), steps, epoch, self.handle.schedules.positions())
         if not self.local.group_spans_replicas:
-            first = _Found(*self.handle.first_replica_value(own, "the checkpoint") or own)
+            first = _ResumedCheckpoint(*self.handle.first_replica_value(own, "the checkpoint") or own)
             strict = False
 
         if first.has_state:
@@ -493,7 +493,7 @@ class LocalTraining(LifeCycle):
         inform("local steps begin with worker 0's model from %s, at step %d%s", source, steps, place)
 
 
-def _inner_optimizers(training: Training) -> list[torch.optim.Optimizer] | None:
+def _inner_optimizers(training: TrainingRunSpec) -> list[torch.optim.Optimizer] | None:
     """Return the framework's optimizers without their wrappers, or None if `LocalSteps` has to search for them."""
     if training.optimizers is None:
         return None

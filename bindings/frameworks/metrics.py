@@ -8,7 +8,7 @@ from typing import Any, Protocol
 _COUNTERS = ("raw_bytes", "sent_bytes", "wait_seconds", "straggler_seconds")
 
 
-class Counting(Protocol):
+class StatsSource(Protocol):
     """An object with cumulative communication counters: a codec hook, a `Compressor`, a `LocalSteps` or a store."""
 
     def stats(self) -> Mapping[str, Any]:
@@ -22,7 +22,7 @@ class Counting(Protocol):
 class IntervalMetrics:
     """Turns one rank's cumulative counters into metrics for the interval since the last `read`."""
 
-    def __init__(self, source: Counting, now: float) -> None:
+    def __init__(self, source: StatsSource, now: float) -> None:
         """Begin the first interval at `now`, a monotonic time in seconds."""
         self._source = source
         self._counts, self._time = self._count(now)

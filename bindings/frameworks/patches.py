@@ -17,7 +17,7 @@ from kvstore.torch_internals import warn_of_missing
 def require(package: str, owner: Any, *members: str) -> None:
     """Raise NotSupportedError unless `owner`, an object of `package`, has all these attributes or dotted paths."""
     if missing := first_missing(owner, *members):
-        raise changed(package, missing)
+        raise missing_member_error(package, missing)
 
 
 def first_missing(owner: Any, *members: str) -> str | None:
@@ -36,7 +36,7 @@ def fall_back_to_broadcast(package: str, missing: str, own_tensors: Collection[i
     Raises NotSupportedError instead if there are `own_tensors`, which that broadcast would overwrite.
     """
     if own_tensors:
-        raise changed(package, missing)
+        raise missing_member_error(package, missing)
     warn_of_missing(package, missing, "the whole model is broadcast, also to ranks that have it")
 
 
@@ -49,7 +49,7 @@ def require_version(package: str, oldest: str, use: str) -> None:
         )
 
 
-def changed(package: str, member: str) -> NotSupportedError:
+def missing_member_error(package: str, member: str) -> NotSupportedError:
     """Return the error for a version of an imported package that lacks something that a binding relies on."""
     return NotSupportedError(
         f"gradkv needs {member}, which is missing in {package} {sys.modules[package].__version__}: upgrade gradkv, or "

@@ -61,7 +61,7 @@ class OwnRandomness:
         Frameworks finish twice, and the state has 10 kB, so an unchanged state is not sent again.
         """
 
-    def before(self, stage: Literal["loading", "training"], step: int) -> None:
+    def seed_stage(self, stage: Literal["loading", "training"], step: int) -> None:
         """Seed this replica's global generators for one `stage` of `step`. The first replica's are left alone.
 
         Further calls for the same stage and step do nothing. Each stage is seeded separately, because a framework may

@@ -14,7 +14,7 @@ from kvstore.bindings.accelerate.compression import prepare_shard, stand_in_for_
 from kvstore.bindings.accelerate.internals import unprepared_loader
 from kvstore.bindings.accelerate.mesh import choose_mesh
 from kvstore.bindings.frameworks.compressor import Compressor
-from kvstore.bindings.frameworks.life_cycle import Training
+from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
 from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.huggingface.base import CommunicationCallback
 from kvstore.bindings.huggingface.internals import (
@@ -104,7 +104,7 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         if run.resumed_from is not None:
             checks.check_compression_resumes(trainer.accelerator)
 
-        training = Training(
+        training = TrainingRunSpec(
             trainer.model_wrapped,
             args.device,
             checks.LAUNCH,

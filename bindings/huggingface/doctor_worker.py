@@ -1,6 +1,6 @@
 """The training script of `gradkv doctor`: LoRA on a tiny random Llama, to which `launch --local-steps` attaches.
 
-It writes the fields of `server.doctor.WorkerReport` to worker-RANK.json, and its adapter to adapter-RANK.
+It writes the fields of `server.doctor.DoctorWorkerResult` to worker-RANK.json, and its adapter to adapter-RANK.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ from kvstore.bindings.torch.communication.store import open_store
 from kvstore.config import ENVIRONMENT
 from kvstore.local_steps.resume.run_order import has_trained
 from kvstore.store import KVStore
-from kvstore.wording import is_unchanged_command
+from kvstore.wording import is_configured_by_launcher
 
 
 @functools.cache
@@ -65,7 +65,7 @@ def _search(run: Callable[..., Any], backend: str, trainer: Any, options: dict[s
     cycle = _local_training(trainer)
 
     with Patches() as patches:
-        if backend == "ray" and (cycle is not None or is_unchanged_command()):
+        if backend == "ray" and (cycle is not None or is_configured_by_launcher()):
             search.refuse_ray_tune()
 
         elif cycle is not None:

@@ -10,12 +10,12 @@ from typing import Any
 from kvstore.bindings.frameworks.wrappers import unwrapped
 from kvstore.bindings.huggingface.internals import save_without_upload
 from kvstore.bindings.huggingface.known_trainers import SAVE, SAVE_METHODS
-from kvstore.bindings.torch.local_steps.checkpoint.final_model import FinalModel
+from kvstore.bindings.torch.local_steps.checkpoint.final_model import FinalModelUploader
 from kvstore.bindings.torch.local_steps.checkpoint.overrides import is_overridden, library_method
 from kvstore.checkpoint.final_files import Files, span_of, stamps_in
 
 
-def follow_trainer(final_model: FinalModel, trainer: Any) -> None:
+def follow_trainer(final_model: FinalModelUploader, trainer: Any) -> None:
     """Set up `final_model` to export this Trainer's files, but only its floor until `is_deferred` is cleared.
 
     If the script has overridden a save method, the Trainer's save methods are watched for the files that they write.
@@ -29,7 +29,7 @@ def follow_trainer(final_model: FinalModel, trainer: Any) -> None:
             final_model.script_saves.watch(trainer, name, default_folder=lambda: trainer.args.output_dir)
 
 
-def save_with_library(final_model: FinalModel, trainer: Any, folder: str) -> None:
+def save_with_library(final_model: FinalModelUploader, trainer: Any, folder: str) -> None:
     """Write the Trainer's model to `folder` as `save_model` does, but without calling the script's overrides.
 
     If the script has any, the result is as close to that as the libraries' own methods can get.
@@ -44,7 +44,7 @@ def save_with_library(final_model: FinalModel, trainer: Any, folder: str) -> Non
         _save_parts(final_model, trainer, folder)
 
 
-def _save_for_export(final_model: FinalModel, trainer: Any, folder: str) -> str:
+def _save_for_export(final_model: FinalModelUploader, trainer: Any, folder: str) -> str:
     """Write the files for `gradkv export` to `folder`, and return a description of their source for the user."""
     # With sharded state dicts, `save_model` writes nothing. Of a plain module, it would write the frozen base too.
     if trainer.is_fsdp_enabled or not hasattr(unwrapped(trainer.model), "save_pretrained"):
@@ -67,7 +67,7 @@ def _script_saves_parts(trainer: Any) -> bool:
     return any(is_overridden(part, "save_pretrained") for part in (unwrapped(trainer.model), _processor(trainer)))
 
 
-def _save_parts(final_model: FinalModel, trainer: Any, folder: str) -> str:
+def _save_parts(final_model: FinalModelUploader, trainer: Any, folder: str) -> str:
     """Save the model in `final_model`'s default way, and then the processor. Return the source's description."""
     source = final_model.save_by_default(folder)
     _save_processor(trainer, folder)

@@ -19,7 +19,7 @@ It is not named `checkpoint-*`, because tools take every such folder for a step 
 """
 
 
-class _Note(msgspec.Struct):
+class _WorkerFigures(msgspec.Struct):
     """The figures that a worker sends to the others with `finish`. JSON turns a non-finite number into None.
 
     Attributes:
@@ -53,7 +53,7 @@ class FinalReport:
         self._steps = 0
         self._loss_sum = track_loss_sum(run)
         run.before_best_model(self._conclude)
-        self._notes: dict[int, _Note] = {}
+        self._notes: dict[int, _WorkerFigures] = {}
         self._evaluated_own = self._evaluated_merged = self._saved_merged = False
 
     def after_step(self) -> None:
@@ -74,7 +74,9 @@ class FinalReport:
         """Merge the replicas as `LocalTraining.finish` does, and exchange the workers' figures."""
         self._cycle.finish(is_asked, msgspec.to_builtins(self._own_note()))
         # A worker with another loop than the Trainer's sends no note.
-        self._notes = {worker: msgspec.convert(note, _Note) for worker, note in self._cycle.notes.items() if note}
+        self._notes = {
+            worker: msgspec.convert(note, _WorkerFigures) for worker, note in self._cycle.notes.items() if note
+        }
 
     def complete_summary(self, logs: dict[str, Any]) -> None:
         """Add the other workers' counters to the state and `logs`, and make `train_loss` the mean over all workers.
@@ -143,7 +145,7 @@ class FinalReport:
         if saved_as_best:
             self._trainer.state.best_metric = metrics["eval_" + args.metric_for_best_model.removeprefix("eval_")]
 
-    def _own_note(self) -> _Note:
+    def _own_note(self) -> _WorkerFigures:
         """Return this worker's figures for the exchange in `finish`."""
         args = self._trainer.args
         state = self._trainer.state
@@ -153,7 +155,7 @@ class FinalReport:
         if args.load_best_model_at_end and state.best_model_checkpoint is not None:
             loaded_best = float(state.best_metric), state.best_global_step
 
-        return _Note(
+        return _WorkerFigures(
             counters=own_counters(self._trainer, self.added),
             samples=self._steps * args.train_batch_size * args.gradient_accumulation_steps * args.world_size,
             mean_loss=mean_loss,

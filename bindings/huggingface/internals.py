@@ -54,7 +54,7 @@ import numpy as np
 import torch
 
 from kvstore.bindings.accelerate.internals import save_first_replica, uses_fsdp2
-from kvstore.bindings.frameworks.patches import Patches, changed, require, require_version, view_of
+from kvstore.bindings.frameworks.patches import Patches, missing_member_error, require, require_version, view_of
 
 _MEMBERS = ("_get_output_dir", "_save_checkpoint", "log", "callback_handler.callbacks", "model_wrapped", "accelerator")
 _TRAIN_ARGUMENTS = ("resume_from_checkpoint", "trial")
@@ -434,7 +434,7 @@ class TrainerRun(Patches):
         if not all(name in train_arguments for name in _TRAIN_ARGUMENTS):
             names = ", ".join(_TRAIN_ARGUMENTS)
             needed = f"a call of {type(trainer).__name__}._inner_training_loop with the keywords {names}"
-            raise changed("transformers", needed)
+            raise missing_member_error("transformers", needed)
 
         self.trainer = trainer
         self.resumed_from: Path | None = None

@@ -14,7 +14,7 @@ import torch
 
 from kvstore.bindings.accelerate import checks
 from kvstore.bindings.accelerate.mesh import choose_mesh
-from kvstore.bindings.frameworks.life_cycle import Training
+from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.bindings.frameworks.patches import Patches
@@ -53,7 +53,7 @@ log = logging.getLogger("kvstore")
 
 _HYPERPARAMETERS = ("lr_scheduler_type", "warmup_steps", "warmup_ratio", "max_grad_norm", "label_smoothing_factor")
 """The fields of `TrainingArguments` that are compared between machines. A difference gets a warning."""
-_OF_OPTIMIZER = ("learning_rate", "weight_decay", "adam_beta1", "adam_beta2")
+_OPTIMIZER_ARGUMENTS = ("learning_rate", "weight_decay", "adam_beta1", "adam_beta2")
 """The optimizer's fields of `TrainingArguments`, which are compared too.
 
 Comparing the optimizers is not enough, since they may already have the values of the Trainer's checkpoint.
@@ -240,10 +240,10 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         run = self._new_run(state)
         if run is None:
             log.warning("no Trainer is calling LocalStepsCallback, so its state is neither saved nor restored with one")
-            training = Training(model, torch.device("cpu"), checks.LAUNCH)
+            training = TrainingRunSpec(model, torch.device("cpu"), checks.LAUNCH)
         else:
             checks.check_local_steps(run.trainer.accelerator, model, self._cycle.settings.replica_size)
-            training = Training(
+            training = TrainingRunSpec(
                 model,
                 args.device,
                 checks.LAUNCH,
@@ -272,7 +272,9 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             self._register_buffers(args, model)
 
         self._cycle.handle.add_hyperparameters({name: getattr(args, name, None) for name in _HYPERPARAMETERS})
-        self._cycle.handle.add_hyperparameters({f"args.{name}": getattr(args, name, None) for name in _OF_OPTIMIZER})
+        self._cycle.handle.add_hyperparameters(
+            {f"args.{name}": getattr(args, name, None) for name in _OPTIMIZER_ARGUMENTS}
+        )
         self._resume(run, state, others.get("optimizer"), others.get("lr_scheduler"))
 
         # Patch the Trainer for the duration of this run.

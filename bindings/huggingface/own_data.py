@@ -21,7 +21,7 @@ def continue_data_at(run: TrainerRun, step: int) -> None:
     Call it before the first epoch. If this version of transformers does not allow it, a warning is logged, unless
     `ignore_data_skip` is set.
     """
-    if not run.around_epoch(_Epochs(run.trainer, step).run) and not run.trainer.args.ignore_data_skip:
+    if not run.around_epoch(_ResumedEpochRunner(run.trainer, step).run) and not run.trainer.args.ignore_data_skip:
         log.warning(
             "the job continues at step %d, but this Trainer reads its data from step %d, so it repeats some samples "
             "and misses others: upgrade transformers to 5.3 or later, or use resume_from_checkpoint on all machines",
@@ -30,7 +30,7 @@ def continue_data_at(run: TrainerRun, step: int) -> None:
         )
 
 
-class _Epochs:
+class _ResumedEpochRunner:
     """A wrapper of the Trainer's method for one epoch, which runs the epochs that follow a given step.
 
     It keeps its own epoch count, in place of the one in the Trainer's loop.

@@ -85,7 +85,7 @@ class OptunaSearch:
 
         _check_search(store, options)
         sampler = options.get("sampler") or self._optuna.samplers.TPESampler()
-        options["sampler"] = _SharedSampler(sampler, self._first_workers)
+        options["sampler"] = _SharedSampler(sampler, self._from_first_worker)
         # Optuna would read each machine's own clock, and one might begin a trial without the others.
         if (timeout := options.pop("timeout", None)) is not None:
             self._deadline = time.monotonic() + timeout
@@ -99,14 +99,14 @@ class OptunaSearch:
             return best
         runs = best if isinstance(best, list) else [best]
         own = json.dumps([run[:3] for run in runs], default=lambda value: type(value).__name__)
-        first = self._first_workers(own, "the best trial")
+        first = self._from_first_worker(own, "the best trial")
         if first == own:  # Keep the original, whose categories need not fit JSON.
             return best
 
         shared = [type(runs[0])(*fields) for fields in json.loads(first)]
         return shared if isinstance(best, list) else shared[0]
 
-    def _first_workers(self, value: Any, topic: str) -> Any:
+    def _from_first_worker(self, value: Any, topic: str) -> Any:
         """Return the first worker's `value`. All workers must call this, and never while one of them trains."""
         if self._store is None:
             return value
@@ -131,7 +131,7 @@ class OptunaSearch:
             return output
 
         own = [np.asarray(trainer.objective, float).tolist(), self._is_pruned, time.monotonic() >= self._deadline]
-        objective, is_pruned, is_overdue = self._first_workers(own, "the result of the trial")
+        objective, is_pruned, is_overdue = self._from_first_worker(own, "the result of the trial")
         internals.set_objective(trainer, objective)
 
         if is_overdue:

@@ -13,7 +13,7 @@ import weakref
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
+from kvstore.bindings.frameworks.life_cycle import LifeCycle, TrainingRunSpec
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.bindings.frameworks.wrappers import ddp_around
 from kvstore.bindings.lightning import internals
@@ -44,7 +44,7 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
         self._cycle = cycle
         self._reset()
 
-    def _start(self, trainer: Any, training: Training) -> bool:
+    def _start(self, trainer: Any, training: TrainingRunSpec) -> bool:
         """Start the life cycle for a training run. Return False if it trains in a single process and does nothing."""
         return self._cycle.start(training)
 
@@ -126,7 +126,7 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Start the life cycle, apply the state of a loaded checkpoint, and begin measuring the metrics."""
         strategy = trainer.strategy
-        training = Training(
+        training = TrainingRunSpec(
             strategy.model,
             strategy.root_device,
             USE_DDP,

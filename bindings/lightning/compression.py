@@ -9,7 +9,7 @@ from typing import Any
 from weakref import WeakSet
 
 from kvstore.bindings.frameworks.compressor import Compressor
-from kvstore.bindings.frameworks.life_cycle import Training
+from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
 from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.base import CommunicationCallback
 from kvstore.bindings.torch.ddp.job.data import shard_loader
@@ -87,7 +87,7 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         """Return whether the Trainer has one process, and `gradkv launch` has no other workers."""
         return super()._trains_alone(trainer) and not has_other_workers()
 
-    def _start(self, trainer: Any, training: Training) -> bool:
+    def _start(self, trainer: Any, training: TrainingRunSpec) -> bool:
         """Register the hook. Under `gradkv launch`, also check that all machines will take the same steps.
 
         Returns False in a single process.

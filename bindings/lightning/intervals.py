@@ -26,7 +26,7 @@ def fixed_intervals(trainer: Any, batch_steps: int) -> list[int]:
     return [interval // math.gcd(interval, per_step) for interval, per_step in counts if interval]
 
 
-def follow_one_machine(patches: Patches, trainer: Any, local: LocalSteps, loader: SharedLoader) -> None:
+def align_intervals_with_data(patches: Patches, trainer: Any, local: LocalSteps, loader: SharedLoader) -> None:
     """Have Lightning save, log and validate after the same shares of the data as it would on one machine.
 
     This is for a job that divides the accumulation, whose steps vary in size. The Trainer's intervals are replaced

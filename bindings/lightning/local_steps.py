@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from kvstore.bindings.frameworks.incomplete import first_checkpoint_loads
-from kvstore.bindings.frameworks.life_cycle import Training
+from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
 from kvstore.bindings.frameworks.local_training import LocalTraining, warn_of_single_process
 from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.lightning import internals, shared_data
@@ -169,7 +169,9 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             shared_data.check(trainer)
             internals.keep_train_loader_whole(self._patches, trainer)
         if _has_scheduler():
-            internals.if_nothing_to_train(self._patches, trainer, lambda: self._ask_the_job(trainer, pl_module))
+            internals.if_nothing_to_train(
+                self._patches, trainer, lambda: self._join_after_finished_checkpoint(trainer, pl_module)
+            )
             internals.skip_truncated_checkpoint(self._patches, trainer, partial(setattr, self, "_truncated"))
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
@@ -178,7 +180,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         if self._loaded is not None:
             self._initial_state = OptimizerState(trainer)
 
-    def _ask_the_job(self, trainer: Any, pl_module: Any) -> None:
+    def _join_after_finished_checkpoint(self, trainer: Any, pl_module: Any) -> None:
         """Join the job although Lightning sees nothing left to train, and end the run if the job agrees.
 
         This machine's checkpoint is that of a finished run, but the job may be at another step.
@@ -189,11 +191,11 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
                 self.on_train_end(trainer, pl_module)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
-        """Start the run, unless `_ask_the_job` has already started it."""
+        """Start the run, unless `_join_after_finished_checkpoint` has already started it."""
         if self._module is None:
             super().on_train_start(trainer, pl_module)
 
-    def _start(self, trainer: Any, training: Training) -> bool:
+    def _start(self, trainer: Any, training: TrainingRunSpec) -> bool:
         """Check the Trainer, join the job, resume at its step, and patch Lightning's saving and its SIGTERM broadcast.
 
         Returns False, with a warning, in a single process.

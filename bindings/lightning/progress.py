@@ -9,7 +9,7 @@ from typing import Any
 
 from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.lightning import internals
-from kvstore.bindings.lightning.intervals import fixed_intervals, follow_one_machine
+from kvstore.bindings.lightning.intervals import align_intervals_with_data, fixed_intervals
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.binding import handle_of
@@ -43,7 +43,7 @@ class JobProgress:
 
         # Keep stragglers from skipping the steps at which Lightning saves or validates.
         if loader is not None and loader.divides_accumulation:
-            follow_one_machine(patches, trainer, local, loader)
+            align_intervals_with_data(patches, trainer, local, loader)
         else:
             for interval in fixed_intervals(trainer, self._batch_steps):
                 handle_of(local).visit_multiples(interval)

@@ -259,7 +259,7 @@ def tensors_in(output: Any) -> list[Tensor]:
     return list(nn.parallel.distributed._find_tensors(output))
 
 
-def narrow(ddp: Any, group: Any) -> None:
+def set_ddp_process_group(ddp: Any, group: Any) -> None:
     """Move all collectives of a DDP wrapper to `group`: gradients, buffers, unused parameters and bucket order."""
     ddp.process_group = group
     ddp.reducer._update_process_group(group)

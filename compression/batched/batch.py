@@ -37,14 +37,14 @@ from kvstore.errors import ArrayError, NotSupportedError
 
 SLAB = 2**23
 """The maximum number of elements in a slab, unless one chunk has more. This bounds the scratch memory."""
-_SLABS_OF_TERMS = 2
+_DECODE_SLAB_FACTOR = 2
 """The size of the slabs in which `decode_sum` decodes, in `SLAB`s. Decoding needs half the scratch memory."""
 _PLANS = 512
 """The number of layouts whose `Batch` is cached. Layers of the same shapes share one entry."""
 _Item = TypeVar("_Item")
 
 
-class Encoded(NamedTuple):
+class EncodedSlots(NamedTuple):
     """The slots of several chunks, concatenated in a uint8 tensor, and the size of each in bytes."""
 
     data: Tensor
@@ -122,7 +122,7 @@ class Batch:
         self.feedback = any(group.feedback for slab in self._slabs for group in slab.groups)
         self._repeated: dict[int, Batch] = {}
 
-    def encode(self, flat: Tensor, contexts: Sequence[Context], residual: Tensor | None = None) -> Encoded:
+    def encode(self, flat: Tensor, contexts: Sequence[Context], residual: Tensor | None = None) -> EncodedSlots:
         """Encode all chunks of `flat`, and return their slots. The residual is updated in place.
 
         Args:
@@ -144,7 +144,7 @@ class Batch:
             unsent = None if residual is None else residual[slab.elements]
             data, sizes[slab.chunks] = _encode(slab, flat.detach()[slab.elements], contexts[slab.chunks], unsent)
             parts.append(data)
-        return Encoded(joined(parts) if parts else flat.new_empty(0, dtype=torch.uint8), sizes)
+        return EncodedSlots(joined(parts) if parts else flat.new_empty(0, dtype=torch.uint8), sizes)
 
     def decode(
         self, data: Tensor, contexts: Sequence[Context], out: Tensor, sizes: Sequence[int] | None = None
@@ -181,7 +181,7 @@ class Batch:
 
         # Decode as many senders at once as the scratch memory allows.
         total = out.detach() if out.dtype == torch.float32 else torch.empty_like(out, dtype=torch.float32)
-        at_once = max(_SLABS_OF_TERMS * SLAB // self.n, 1)
+        at_once = max(_DECODE_SLAB_FACTOR * SLAB // self.n, 1)
         start = 0
         for first in range(0, len(senders), at_once):
             own_sizes = sizes[first * chunks : (first + at_once) * chunks]
@@ -204,7 +204,7 @@ class Batch:
         count = len(senders)
         if count not in self._repeated:
             chunks = list(zip(self.params, self._layout, strict=True)) * count
-            self._repeated[count] = Batch(chunks, self.device, _SLABS_OF_TERMS * SLAB)
+            self._repeated[count] = Batch(chunks, self.device, _DECODE_SLAB_FACTOR * SLAB)
 
         contexts = [ctx for own in senders for ctx in own]
         slabs = self._repeated[count]._decode_slabs(data, contexts, sizes)
@@ -282,13 +282,13 @@ def slab_runs(items: Sequence[_Item], most: int, elements_of: Callable[[_Item], 
     yield run
 
 
-def planned(chunks: Sequence[tuple[Params, Context]], device: torch.device) -> Batch:
+def cached_batch(chunks: Sequence[tuple[Params, Context]], device: torch.device) -> Batch:
     """Return a cached `Batch` for these chunks, which all callers with the same layout and device share."""
     return _plan(tuple((params, ctx.n, ctx.offset, ctx.shape, ctx.dtype) for params, ctx in chunks), device)
 
 
 def forget_plans() -> None:
-    """Clear the cache of `planned`, which frees the tables that its batches keep on their devices."""
+    """Clear the cache of `cached_batch`, which frees the tables that its batches keep on their devices."""
     _plan.cache_clear()
 
 
@@ -306,7 +306,7 @@ def all_finite(flat: Tensor) -> Tensor:
     return torch.linalg.vector_norm(flat.detach(), torch.inf) < torch.inf
 
 
-def _encode(slab: _Slab, values: Tensor, contexts: Sequence[Context], residual: Tensor | None) -> Encoded:
+def _encode(slab: _Slab, values: Tensor, contexts: Sequence[Context], residual: Tensor | None) -> EncodedSlots:
     """Encode one slab's `values` plus `residual` in float32, group by group, and return the slots in chunk order.
 
     `residual`, if given, is overwritten with the compression error, or with zeros for chunks without error feedback.
@@ -329,7 +329,7 @@ def _encode(slab: _Slab, values: Tensor, contexts: Sequence[Context], residual: 
 
     if residual is not None:
         torch.cat(flattened(unsent), out=residual)
-    return Encoded(torch.cat(flattened(slots)), [sum(map(len, slot)) for slot in slots])
+    return EncodedSlots(torch.cat(flattened(slots)), [sum(map(len, slot)) for slot in slots])
 
 
 def _decode(

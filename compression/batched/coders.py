@@ -17,8 +17,8 @@ from kvstore.compression.codec import Context, Params
 from kvstore.compression.codecs.balanced import Balanced, columns_of
 from kvstore.compression.codecs.eden import Eden
 from kvstore.compression.codecs.twobit import LARGEST, LARGEST_HALF, TwoBitParams
-from kvstore.compression.kernels.reference.balanced import least_live
-from kvstore.compression.kernels.torch.balanced import Piece, Runs, Scaling
+from kvstore.compression.kernels.reference.balanced import min_live_rows
+from kvstore.compression.kernels.torch.balanced import LineScaler, MatrixPiece, RunIndex
 from kvstore.compression.kernels.torch.eden import EdenKernels, Streams
 from kvstore.compression.kernels.torch.tensors import Fragments, as_bytes, flattened, joined, upload
 from kvstore.compression.kernels.torch.twobit import TwoBitKernels
@@ -164,18 +164,18 @@ class _LiveRows:
         places: The positions of the live elements among all elements, or None if none or all of the rows are live.
     """
 
-    def __init__(self, codec: Eden, pieces: Sequence[Piece], live: Any, device: torch.device) -> None:
+    def __init__(self, codec: Eden, pieces: Sequence[MatrixPiece], live: Any, device: torch.device) -> None:
         lengths = np.concatenate([piece.row_lengths() for piece in pieces])
         first_rows = np.cumsum([0, *(piece.rows for piece in pieces[:-1])])
         self.sizes: list[int] = np.add.reduceat(lengths * live, first_rows).tolist()
 
         # Describe each chunk without its all-zero rows. It starts in mid-row only if its first row is live.
         left = [
-            Piece(n, piece.columns, piece.first if live[row] else 0)
+            MatrixPiece(n, piece.columns, piece.first if live[row] else 0)
             for piece, n, row in zip(pieces, self.sizes, first_rows, strict=True)
         ]
         self.sent = [i for i, n in enumerate(self.sizes) if n]
-        self.tall = [i for i, piece in enumerate(left) if piece.rows >= least_live(pieces[i].rows, piece.columns)]
+        self.tall = [i for i, piece in enumerate(left) if piece.rows >= min_live_rows(pieces[i].rows, piece.columns)]
         self.are_all_tall = self.tall == self.sent
 
         self.places = None
@@ -183,9 +183,9 @@ class _LiveRows:
             sizes = [self.sizes[i] for i in self.sent]
             self.eden = EdenKernels(sizes, codec.block, codec.bits, codec.params.scaled, device, codec.whole_levels)
             if not live.all():
-                self.places = Runs((np.cumsum(lengths) - lengths)[live], lengths[live], 1, device)
+                self.places = RunIndex((np.cumsum(lengths) - lengths)[live], lengths[live], 1, device)
         if self.tall:
-            self.columns = Scaling([left[i] for i in self.tall], device, by_columns=True)
+            self.columns = LineScaler([left[i] for i in self.tall], device, by_columns=True)
 
     def split_tall(self, values: Tensor) -> dict[int, Tensor]:
         """Split the concatenated elements of the `tall` chunks, and return them by chunk index."""
@@ -203,8 +203,8 @@ class BalancedCoder(Coder):
         super().__init__(layout)
         self._codec = codec
         self._device = device
-        self._pieces = [Piece(ctx.n, columns_of(ctx.shape), ctx.offset % columns_of(ctx.shape)) for ctx in layout]
-        self._rows = Scaling(self._pieces, device, by_columns=False)
+        self._pieces = [MatrixPiece(ctx.n, columns_of(ctx.shape), ctx.offset % columns_of(ctx.shape)) for ctx in layout]
+        self._rows = LineScaler(self._pieces, device, by_columns=False)
         self._all_rows = _LiveRows(codec, self._pieces, np.ones(sum(p.rows for p in self._pieces), bool), device)
         self._padding = upload([0] * 3, device, np.uint8)
         self.expects_zero_rows = False

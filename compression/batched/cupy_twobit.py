@@ -1,9 +1,9 @@
 """Encodes the CuPy gradients of one call with `2bit`, in a few kernel launches and waits for each device.
 
 Creating a `TwoBitBatch` checks the gradients, chooses the thresholds and allocates all memory. It changes no encoder,
-so the call can still be refused as a whole. `encode` then updates the residuals in place, and returns `Prepared` pushes
-with `done` set, as `pushes.py` does. Gradients with NaN or infinity are left to `KeyEncoder.prepare`, which counts
-those elements.
+so the call can still be refused as a whole. `encode` then updates the residuals in place, and returns
+`PreparedGradient` pushes with `done` set, as `pushes.py` does. Gradients with NaN or infinity are left to
+`KeyEncoder.prepare`, which counts those elements.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from msgspec import structs
 from kvstore.compression.codec import Array, Params, Payload
 from kvstore.compression.codecs.twobit import TwoBit, sampled_lines, threshold_for
 from kvstore.compression.conversions import moved_to, on_host
-from kvstore.compression.encoder import EncodedOnDevice, KeyEncoder, Prepared
+from kvstore.compression.encoder import EncodedOnDevice, KeyEncoder, PreparedGradient
 from kvstore.compression.kernels.cuda import device, spans, twobit
 from kvstore.compression.kernels.reference.twobit import packed_size
 from kvstore.compression.registry import feedback_enabled
 from kvstore.compression.sent_share import is_counted, weighed_sample
 
 
-class Gradient(NamedTuple):
+class CupyGradient(NamedTuple):
     """One key's input to a `TwoBitBatch`.
 
     Attributes:
@@ -55,14 +55,14 @@ def batch_codec(encoder: KeyEncoder, params: Params, round: int) -> TwoBit | Non
     return codec if packed_size(last) < last * encoder.dtype.itemsize else None
 
 
-class _Key:
+class _BatchKey:
     """The working state of one key in a batch: its gradient, its residual, and the places of its results.
 
     The residual is moved to the gradient's device, or allocated there as zeros. `chunks` has a (gradient, residual)
     pair of views for each chunk. `_DeviceBatch` fills in `bound`, `thresholds` and the places.
     """
 
-    def __init__(self, gradient: Gradient) -> None:
+    def __init__(self, gradient: CupyGradient) -> None:
         self.encoder, self.flat, self.codec, self.round = gradient
         encoder = self.encoder
         flat = self.flat
@@ -81,9 +81,9 @@ class _Key:
         self.samples: list[slice] = []
         """`codes`, `counters` and `samples` are byte ranges in the device's result buffer."""
 
-    def prepared(self) -> Prepared:
-        """Return this key's push as a `Prepared` with error feedback, without payloads yet."""
-        return Prepared(self.encoder, self.flat, self.codec, True, self.round, 0, self.bound)
+    def prepared(self) -> PreparedGradient:
+        """Return this key's push as a `PreparedGradient` with error feedback, without payloads yet."""
+        return PreparedGradient(self.encoder, self.flat, self.codec, True, self.round, 0, self.bound)
 
 
 class TwoBitBatch:
@@ -96,11 +96,11 @@ class TwoBitBatch:
         prepared: The pushes that `encode` can encode, by encoder. Keys that are not finite are missing.
     """
 
-    def __init__(self, gradients: Sequence[Gradient], to_host: bool) -> None:
+    def __init__(self, gradients: Sequence[CupyGradient], to_host: bool) -> None:
         started = time.perf_counter()
         by_device = defaultdict(list)
         for gradient in gradients:
-            by_device[gradient.flat.device.id].append(_Key(gradient))
+            by_device[gradient.flat.device.id].append(_BatchKey(gradient))
 
         # Start the checks on all devices before the host waits for the first.
         self._batches = [_DeviceBatch(number, keys, to_host) for number, keys in by_device.items()]
@@ -110,7 +110,7 @@ class TwoBitBatch:
         self.prepared = {key.encoder: key.prepared() for batch in self._batches for key in batch.keys}
         self._seconds = time.perf_counter() - started
 
-    def encode(self, wanted: Sequence[KeyEncoder] | None = None) -> dict[KeyEncoder, Prepared]:
+    def encode(self, wanted: Sequence[KeyEncoder] | None = None) -> dict[KeyEncoder, PreparedGradient]:
         """Encode the prepared pushes, or only those of the `wanted` encoders, and update the residuals in place.
 
         Return each push with its payloads in `done`, by encoder. Pass each to `KeyEncoder.encode`.
@@ -141,7 +141,7 @@ class _DeviceBatch:
     round's statistics, if any, then the codes.
     """
 
-    def __init__(self, number: int, keys: list[_Key], to_host: bool) -> None:
+    def __init__(self, number: int, keys: list[_BatchKey], to_host: bool) -> None:
         self.keys = keys
         self._number = number
         self._to_host = to_host
@@ -246,7 +246,9 @@ class _DeviceBatch:
         return results
 
 
-def _thresholds(key: _Key, chunk: tuple[Array, Array], largest: float, suitable: float | None) -> tuple[float, float]:
+def _thresholds(
+    key: _BatchKey, chunk: tuple[Array, Array], largest: float, suitable: float | None
+) -> tuple[float, float]:
     """Return a chunk's 2-bit threshold, and the minimum magnitude that is sent.
 
     `largest` is the chunk's largest |gradient + residual|. `suitable` is the automatic threshold that the device chose

@@ -14,15 +14,15 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from kvstore.compression.batched.batch import SLAB, planned, slab_runs
+from kvstore.compression.batched.batch import SLAB, cached_batch, slab_runs
 from kvstore.compression.batched.slots import ReceivedContext, slot_params
 from kvstore.compression.codec import Params
 from kvstore.compression.codecs.balanced import BalancedParams, columns_of
-from kvstore.compression.copies import Difference
+from kvstore.compression.copies import EncodedDifference
 from kvstore.torch_internals import for_each
 
 
-class Update(NamedTuple):
+class ChunkUpdate(NamedTuple):
     """One chunk's encoded difference, ready to be decoded on a device and added to `target`, that chunk of the copy.
 
     `data` is the payload's bytes, in host memory.
@@ -34,8 +34,8 @@ class Update(NamedTuple):
     data: np.ndarray
 
 
-def updates_of(copy: Tensor, differences: Iterable[Difference]) -> list[Update] | None:
-    """Return an `Update` for each of a key's differences, targeting its chunk of the contiguous tensor `copy`.
+def updates_of(copy: Tensor, differences: Iterable[EncodedDifference]) -> list[ChunkUpdate] | None:
+    """Return a `ChunkUpdate` for each of a key's differences, targeting its chunk of the contiguous tensor `copy`.
 
     Return None unless all can be decoded on the device. That needs `balanced` payloads with whole levels, whose row
     length matches the tensor's shape.
@@ -54,11 +54,11 @@ def updates_of(copy: Tensor, differences: Iterable[Difference]) -> list[Update] 
         )
         if slot_params(params, context) is not params:  # A `Batch` expects so small a chunk to be uncompressed.
             return None
-        updates.append(Update(flat[ctx.offset : ctx.offset + ctx.n], params, context, payload.data))
+        updates.append(ChunkUpdate(flat[ctx.offset : ctx.offset + ctx.n], params, context, payload.data))
     return updates
 
 
-def apply_updates(updates: Iterable[Update]) -> None:
+def apply_updates(updates: Iterable[ChunkUpdate]) -> None:
     """Decode the differences and add them to their targets in place, without waiting for the device.
 
     They are processed in batches of one device and dtype, of at most `SLAB` elements.
@@ -71,11 +71,11 @@ def apply_updates(updates: Iterable[Update]) -> None:
             _apply(run)
 
 
-def _apply(run: list[Update]) -> None:
+def _apply(run: list[ChunkUpdate]) -> None:
     """Decode updates of one device and dtype in one batch, and add them to their targets in float32."""
     targets = [update.target for update in run]
     contexts = [update.context for update in run]
-    batch = planned([(update.params, update.context) for update in run], targets[0].device)
+    batch = cached_batch([(update.params, update.context) for update in run], targets[0].device)
 
     data = torch.from_numpy(np.concatenate([update.data for update in run]))
     values = torch.empty(batch.n, dtype=torch.float32, device=batch.device)

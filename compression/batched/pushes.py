@@ -19,14 +19,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from kvstore.compression.batched.batch import SLAB, planned, slab_runs
+from kvstore.compression.batched.batch import SLAB, cached_batch, slab_runs
 from kvstore.compression.batched.coders import assuming_live_rows
 from kvstore.compression.batched.slots import from_slot, supports
 from kvstore.compression.batched.transfers import to_host
 from kvstore.compression.codec import CHUNK_ELEMENTS, Codec, Context, Params
 from kvstore.compression.codecs.none import NoneParams
 from kvstore.compression.conversions import on_host
-from kvstore.compression.encoder import EncodedOnDevice, KeyEncoder, Prepared
+from kvstore.compression.encoder import EncodedOnDevice, KeyEncoder, PreparedGradient
 from kvstore.compression.kernels.torch.tensors import as_bytes, joined, upload
 from kvstore.compression.registry import feedback_enabled
 from kvstore.compression.sent_share import weighed_sample
@@ -36,7 +36,7 @@ from kvstore.validation import FLOAT32_MAX
 _UNCOMPRESSED = NoneParams()
 
 
-class Gradient(NamedTuple):
+class TensorGradient(NamedTuple):
     """One key's gradient tensor, with the key's encoder, compression parameters and round number.
 
     The tensor has the key's size and dtype.
@@ -62,7 +62,7 @@ class Gradient(NamedTuple):
         return self.encoder.contexts(self.codec, self.round)
 
 
-def prepare_on_device(gradients: Sequence[Gradient]) -> dict[Key, Prepared]:
+def prepare_on_device(gradients: Sequence[TensorGradient]) -> dict[Key, PreparedGradient]:
     """Encode the gradients on their devices where possible, and return the finished pushes by key.
 
     No encoder is changed. The caller must prepare the missing keys on the host: their codec or dtype is not supported,
@@ -75,7 +75,7 @@ def prepare_on_device(gradients: Sequence[Gradient]) -> dict[Key, Prepared]:
     runs = [run for run in runs if any(gradient.codec for gradient in run)]
 
     # The first pass assumes that no row is all zeros. The second repeats the runs for which that was wrong.
-    prepared: dict[Key, Prepared] = {}
+    prepared: dict[Key, PreparedGradient] = {}
     for exact in (False, True):
         encoded = [_EncodedRun(run, exact) for run in runs]
         runs = []
@@ -87,7 +87,7 @@ def prepare_on_device(gradients: Sequence[Gradient]) -> dict[Key, Prepared]:
     return prepared
 
 
-def _suits_device(gradient: Gradient) -> bool:
+def _suits_device(gradient: TensorGradient) -> bool:
     """Return whether a gradient can be part of a run that is encoded on its device.
 
     Small uncompressed keys qualify too, which saves a separate copy to the host for each.
@@ -112,14 +112,14 @@ class _EncodedRun:
     all zeros.
     """
 
-    def __init__(self, run: list[Gradient], exact: bool) -> None:
+    def __init__(self, run: list[TensorGradient], exact: bool) -> None:
         started = time.perf_counter()
         sizes = [gradient.encoder.n for gradient in run]
         self.gradients = run
         self._values = [gradient.tensor.detach().reshape(-1) for gradient in run]
         flat = joined(self._values).contiguous()
         chunks = [(g.params if g.codec else _UNCOMPRESSED, ctx) for g in run for ctx in g.contexts()]
-        self._batch = planned(chunks, flat.device)
+        self._batch = cached_batch(chunks, flat.device)
         self._contexts = [ctx for _, ctx in chunks]
 
         residual = _copy_of_residuals(run, flat) if any(gradient.feedback for gradient in run) else None
@@ -141,8 +141,8 @@ class _EncodedRun:
         self.packed = torch.cat([as_bytes(torch.cat(numbers).float()), data])
         self._seconds_per_element = (time.perf_counter() - started) / len(flat)
 
-    def unpack(self, packed: Any) -> list[Prepared] | None:
-        """Build each key's `Prepared` push, with its payloads, from a NumPy copy of `packed`.
+    def unpack(self, packed: Any) -> list[PreparedGradient] | None:
+        """Build each key's `PreparedGradient` push, with its payloads, from a NumPy copy of `packed`.
 
         Returns:
             The pushes. None if a row was wrongly assumed to be non-zero, so that the run must be encoded again with
@@ -173,11 +173,13 @@ class _EncodedRun:
                 seconds=self._seconds_per_element * encoder.n,
             )
             bound = bounds[0] if gradient.feedback else 0.0
-            pushes.append(Prepared(encoder, x, gradient.codec, gradient.feedback, gradient.round, 0, bound, done=done))
+            pushes.append(
+                PreparedGradient(encoder, x, gradient.codec, gradient.feedback, gradient.round, 0, bound, done=done)
+            )
         return pushes
 
 
-def _copy_of_residuals(run: Sequence[Gradient], flat: Tensor) -> Tensor:
+def _copy_of_residuals(run: Sequence[TensorGradient], flat: Tensor) -> Tensor:
     """Return the keys' residuals, concatenated in a new float32 tensor on the device of `flat`.
 
     A missing residual counts as zeros. A residual that was loaded or last used on the host is uploaded.
@@ -197,7 +199,7 @@ def _copy_of_residuals(run: Sequence[Gradient], flat: Tensor) -> Tensor:
     return torch.cat(parts)
 
 
-def _samples(gradient: Gradient, values: Tensor, unsent: Tensor | None) -> list[Tensor]:
+def _samples(gradient: TensorGradient, values: Tensor, unsent: Tensor | None) -> list[Tensor]:
     """Return the strided samples of the gradient and of its residual for `SentShare.weigh_samples`.
 
     The list is empty in rounds that are not sampled.

@@ -15,7 +15,7 @@ from kvstore.compression.codecs.balanced import Balanced, columns_of
 from kvstore.compression.codecs.eden import Eden
 from kvstore.compression.codecs.none import NoneParams
 from kvstore.compression.codecs.twobit import TwoBitParams
-from kvstore.compression.kernels.philox import Purpose, stream_key
+from kvstore.compression.kernels.philox import StreamPurpose, stream_key
 from kvstore.compression.registry import make_codec
 
 CODECS = frozenset({"none", "eden", "drive", "2bit", "balanced"})
@@ -84,4 +84,4 @@ def rotation_key(ctx: Context) -> int:
     """Return the key of the Philox stream from which EDEN draws this chunk's rotation."""
     if isinstance(ctx, ReceivedContext):
         return ctx.stream
-    return stream_key(ctx.seed, Purpose.ROTATION, ctx.rank, ctx.key, ctx.earlier + ctx.round)
+    return stream_key(ctx.seed, StreamPurpose.ROTATION, ctx.rank, ctx.key, ctx.earlier + ctx.round)

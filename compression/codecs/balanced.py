@@ -25,7 +25,7 @@ from msgspec import structs
 from kvstore.compression.codec import Array, Context, Opened, Params, Payload, State, chunk_length
 from kvstore.compression.codecs.eden import Eden, EdenParams
 from kvstore.compression.kernels.choose import kernels_for
-from kvstore.compression.kernels.reference.balanced import LAST, least_live, live_size, row_count
+from kvstore.compression.kernels.reference.balanced import LAST, live_size, min_live_rows, row_count
 from kvstore.compression.payloads import add_into, payload_error, payload_integer, write_into
 
 SMALL_VECTOR = 8192
@@ -34,9 +34,9 @@ FLAT_COLUMNS = 256
 """The row length into which longer vectors are cut."""
 _SHORT_ROW = 64
 """The minimum number of elements for which a key's trailing dimensions count as a row of their own."""
-_MOST_COLUMNS = 2**61
+_MAX_COLUMNS = 2**61
 """The largest `columns` that a payload's meta may declare."""
-_LARGEST_BASE = LAST - 255
+_MAX_BASE = LAST - 255
 """The largest valid base of the scale codes. Above it, a one-byte code could point beyond the table of scales."""
 
 
@@ -132,7 +132,7 @@ class Balanced(Eden):
         if not ctx.n:
             return super().open(payload, ctx)
 
-        columns = payload_integer(payload, "columns", 1, _MOST_COLUMNS, ctx)
+        columns = payload_integer(payload, "columns", 1, _MAX_COLUMNS, ctx)
         first = ctx.offset % columns
         rows = row_count(ctx.n, columns, first)
         data = payload.data if hasattr(payload.data, "dtype") else np.frombuffer(payload.data, np.uint8)
@@ -146,7 +146,7 @@ class Balanced(Eden):
         if data.size < head:
             raise payload_error(ctx, f"the payload has {data.size} bytes, but its scales alone require {head}")
         column_codes = data[row_end:column_end]
-        if int(row_codes[0]) > _LARGEST_BASE or (column_codes.size and int(column_codes[0]) > _LARGEST_BASE):
+        if int(row_codes[0]) > _MAX_BASE or (column_codes.size and int(column_codes[0]) > _MAX_BASE):
             raise payload_error(ctx, "the payload is corrupt: its scales are out of range for float32")
 
         inner = super().open(Payload(data[head:], payload.meta), structs.replace(ctx, n=size))
@@ -168,7 +168,7 @@ def _sizes(rows: int, live: int, columns: int) -> tuple[int, int, int]:
 
     `live` is the number of rows that are not all zeros. With too few of them, there are no column codes.
     """
-    column_end = 1 + rows + (1 + columns if live >= least_live(rows, columns) else 0)
+    column_end = 1 + rows + (1 + columns if live >= min_live_rows(rows, columns) else 0)
     return 1 + rows, column_end, column_end + -column_end % 4
 
 

@@ -25,14 +25,14 @@ import numpy as np
 from kvstore.compression.codec import BLOCK, Array, Codec, Context, Opened, Params, Payload, State, parameter_error
 from kvstore.compression.conversions import empty_bytes
 from kvstore.compression.kernels.choose import kernels_for
-from kvstore.compression.kernels.philox import Purpose, stream_key
+from kvstore.compression.kernels.philox import StreamPurpose, stream_key
 from kvstore.compression.kernels.reference.dense import blocks_of
-from kvstore.compression.kernels.reference.eden import LEAST_WIDTH, LEVELS, largest_scale, padded_size
+from kvstore.compression.kernels.reference.eden import LEVELS, MIN_BLOCK_WIDTH, largest_scale, padded_size
 from kvstore.compression.payloads import add_into, payload_bytes, payload_error, payload_integer, write_into
 
-_LARGEST_BLOCK = 65536
+_MAX_BLOCK = 65536
 """The maximum number of elements that are rotated together."""
-_MOST_BITS = max(LEVELS)
+_MAX_CODE_BITS = max(LEVELS)
 """The maximum number of bits per element."""
 _SCALE = np.dtype("<f4")
 _WORD = np.dtype("<u4")
@@ -47,13 +47,13 @@ class DriveParams(Params, frozen=True, tag="drive"):
         scaled: Use the scale with the least error. That is biased, but suits error feedback.
     """
 
-    block: Annotated[int, msgspec.Meta(ge=LEAST_WIDTH, le=_LARGEST_BLOCK)] = 4096
+    block: Annotated[int, msgspec.Meta(ge=MIN_BLOCK_WIDTH, le=_MAX_BLOCK)] = 4096
     scaled: bool = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.block & (self.block - 1):
-            raise parameter_error("block", self.block, f"a power of two from {LEAST_WIDTH} to {_LARGEST_BLOCK}")
+            raise parameter_error("block", self.block, f"a power of two from {MIN_BLOCK_WIDTH} to {_MAX_BLOCK}")
 
 
 class EdenParams(DriveParams, frozen=True, tag="eden"):
@@ -104,7 +104,7 @@ class Eden(Codec):
 
     def _stream(self, ctx: Context) -> int:
         """Return the Philox key of the rotation's random signs. It depends on the seed, rank, key and round."""
-        return stream_key(ctx.seed, Purpose.ROTATION, ctx.rank, ctx.key, ctx.earlier + ctx.round)
+        return stream_key(ctx.seed, StreamPurpose.ROTATION, ctx.rank, ctx.key, ctx.earlier + ctx.round)
 
     def open(self, payload: Payload, ctx: Context) -> Opened:
         """Validate a payload, and return `(scales, codes, stream, chunk, block, bits)` for the decoding kernel.
@@ -112,8 +112,8 @@ class Eden(Codec):
         Every bit pattern is a valid code, so only the meta, the size and the scales are checked.
         """
         stream = payload_integer(payload, "stream", 0, 2**64 - 1, ctx)
-        bits = payload_integer(payload, "bits", 1, _MOST_BITS, ctx)
-        block = payload_integer(payload, "block", LEAST_WIDTH, _LARGEST_BLOCK, ctx)
+        bits = payload_integer(payload, "bits", 1, _MAX_CODE_BITS, ctx)
+        block = payload_integer(payload, "block", MIN_BLOCK_WIDTH, _MAX_BLOCK, ctx)
         if block & (block - 1):
             raise payload_error(ctx, f"the payload is corrupt: invalid block size {block}")
 

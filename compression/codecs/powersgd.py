@@ -22,7 +22,7 @@ import numpy as np
 from kvstore.compression.codec import Array, Codec, Context, Opened, Params, Payload, State
 from kvstore.compression.conversions import moved_to, on_host
 from kvstore.compression.kernels.choose import kernels_for
-from kvstore.compression.kernels.philox import Purpose, stream_key, words
+from kvstore.compression.kernels.philox import StreamPurpose, stream_key, words
 from kvstore.compression.payloads import payload_bytes, payload_error, payload_integer, payload_number
 from kvstore.validation import FLOAT32_MAX
 
@@ -133,7 +133,7 @@ class PowerSgd(Codec):
 
     def _start(self, size: int, ctx: Context) -> Array:
         """Return the initial Q as `size` float32 values, uniform in [-1, 1) and identical on all workers."""
-        key = stream_key(self.params.seed, Purpose.START, 0, ctx.key, 0)
+        key = stream_key(self.params.seed, StreamPurpose.START, 0, ctx.key, 0)
         drawn = words(key, 0, size).astype(np.float64) / 2**31 - 1
         return drawn.astype(np.float32)
 

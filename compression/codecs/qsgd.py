@@ -27,12 +27,20 @@ from kvstore.compression.codec import Array, Codec, Context, Opened, Params, Pay
 from kvstore.compression.conversions import on_host
 from kvstore.compression.kernels import codings
 from kvstore.compression.kernels.choose import kernels_for
-from kvstore.compression.kernels.codings import MOST_LEVELS, MOST_UNARY, Coding, decode, encode, fixed_bits, most_bits
+from kvstore.compression.kernels.codings import (
+    MAX_LEVEL,
+    MAX_UNARY_LEVEL,
+    Coding,
+    decode,
+    encode,
+    fixed_bits,
+    max_stream_bits,
+)
 from kvstore.compression.kernels.huffman import BrokenCodeError
 from kvstore.compression.kernels.philox import dither_key
 from kvstore.compression.kernels.reference.dense import blocks_of
 from kvstore.compression.payloads import (
-    MOST_SHARE,
+    MAX_SENT_SHARE,
     add_into,
     payload_bytes,
     payload_choice,
@@ -43,9 +51,9 @@ from kvstore.compression.payloads import (
 )
 from kvstore.validation import FLOAT32_MAX
 
-_MOST_BUCKET = 2**31
+_MAX_BUCKET_SIZE = 2**31
 """The maximum `bucket_size`, in elements."""
-_MOST_BITS = 2**34
+_MAX_PAYLOAD_BITS = 2**34
 """The maximum length of the codes that a payload may declare, in bits."""
 _CODINGS = {coding.value: coding for coding in Coding if coding is not Coding.AUTO}
 """The codings that a payload may name, by their names."""
@@ -65,21 +73,21 @@ class QsgdParams(Params, frozen=True, tag="qsgd"):
         scaled: Divide by one plus the variance bound. That is biased, but suits error feedback.
     """
 
-    levels: Annotated[int, msgspec.Meta(ge=1, le=MOST_LEVELS)] | None = None
+    levels: Annotated[int, msgspec.Meta(ge=1, le=MAX_LEVEL)] | None = None
     bits: Annotated[int, msgspec.Meta(ge=2, le=16)] | None = None
-    bucket_size: Annotated[int, msgspec.Meta(ge=1, le=_MOST_BUCKET)] = 512
+    bucket_size: Annotated[int, msgspec.Meta(ge=1, le=_MAX_BUCKET_SIZE)] = 512
     norm: Literal["l2", "max"] = "max"
     coding: Coding = Coding.AUTO
     scaled: bool = False
 
     def __post_init__(self) -> None:
-        """Refuse `levels` together with `bits`, and the unary coding with more than `MOST_UNARY` levels."""
+        """Refuse `levels` together with `bits`, and the unary coding with more than `MAX_UNARY_LEVEL` levels."""
         super().__post_init__()
         if self.levels is not None and self.bits is not None:
             raise parameter_error("bits", self.bits, f"either levels or bits, not both (levels is {self.levels})")
-        if self.coding is Coding.UNARY and self.s > MOST_UNARY:
+        if self.coding is Coding.UNARY and self.s > MAX_UNARY_LEVEL:
             raise parameter_error(
-                "coding", "unary", f"a different coding, because unary supports at most {MOST_UNARY} levels"
+                "coding", "unary", f"a different coding, because unary supports at most {MAX_UNARY_LEVEL} levels"
             )
 
     @property
@@ -90,7 +98,7 @@ class QsgdParams(Params, frozen=True, tag="qsgd"):
         return 7 if self.levels is None else self.levels
 
 
-class Levels(NamedTuple):
+class OpenedLevels(NamedTuple):
     """An opened `qsgd` payload: a norm for each bucket of `d` elements, and a level from -s to s for each element.
 
     Buckets whose norm is 0 have no levels.
@@ -110,17 +118,17 @@ class LevelCodec(Codec):
     contraction = False
 
     def open(self, payload: Payload, ctx: Context) -> Opened:
-        """Validate a payload, and return its norms and levels as `Levels`, in host memory.
+        """Validate a payload, and return its norms and levels as `OpenedLevels`, in host memory.
 
         Every number in the meta is checked before memory of that size is allocated. The fixed coding of 4 or 8 bits
         stays packed if all its bit patterns are valid.
         """
-        s = payload_integer(payload, "levels", 1, MOST_LEVELS, ctx)
+        s = payload_integer(payload, "levels", 1, MAX_LEVEL, ctx)
         d = payload_integer(payload, "bucket_size", 1, 2**53, ctx)
         coding = Coding(payload_choice(payload, "coding", _CODINGS, ctx))
-        bits = payload_integer(payload, "bits", 0, _MOST_BITS, ctx)
-        if coding == Coding.UNARY and s > MOST_UNARY:
-            raise payload_error(ctx, f"unary coding supports at most {MOST_UNARY} levels, got {s}")
+        bits = payload_integer(payload, "bits", 0, _MAX_PAYLOAD_BITS, ctx)
+        if coding == Coding.UNARY and s > MAX_UNARY_LEVEL:
+            raise payload_error(ctx, f"unary coding supports at most {MAX_UNARY_LEVEL} levels, got {s}")
 
         count = -(-ctx.n // d)
         data = payload_bytes(payload, 4 * count + -(-bits // 8), ctx)
@@ -139,13 +147,13 @@ class LevelCodec(Codec):
             raise payload_error(ctx, f"{m} levels require {m * fixed_bits(s)} bits, got {bits}")
 
         codes = data[4 * count :]
-        if coding == Coding.FIXED and _all_are_levels(s, d):
-            return Levels(norms, codes, True, d, s)
+        if coding == Coding.FIXED and _can_stay_packed(s, d):
+            return OpenedLevels(norms, codes, True, d, s)
         try:
             levels = decode(coding, codes, bits, m, s)
         except BrokenCodeError as error:
             raise payload_error(ctx, str(error)) from None
-        return Levels(norms, levels, False, d, s)
+        return OpenedLevels(norms, levels, False, d, s)
 
     def add(self, opened: Opened, out: Array) -> None:
         add_into(out, lambda target: _decode(opened, target, add=True))
@@ -154,7 +162,7 @@ class LevelCodec(Codec):
         write_into(out, lambda target: _decode(opened, target, add=False))
 
 
-def _all_are_levels(s: int, d: int) -> bool:
+def _can_stay_packed(s: int, d: int) -> bool:
     """Return whether the fixed coding for `s` levels and buckets of `d` elements can be decoded without checks.
 
     That needs codes of 4 or 8 bits in which every bit pattern is a level, and buckets that fill whole bytes.
@@ -163,7 +171,7 @@ def _all_are_levels(s: int, d: int) -> bool:
     return s == (1 << (width - 1)) - 1 and (width == 8 or (width == 4 and d % 2 == 0))
 
 
-def _decode(opened: Levels, out: Array, *, add: bool) -> None:
+def _decode(opened: OpenedLevels, out: Array, *, add: bool) -> None:
     """Dequantise an opened payload into the float32 array `out`: add to it with `add`, or else overwrite it."""
     norms, levels, packed, d, s = opened
     kernels = kernels_for("qsgd", out)
@@ -210,7 +218,7 @@ class Qsgd(LevelCodec):
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
         """Return four bytes per bucket plus the longest codewords. `auto` never exceeds the fixed coding."""
         coding = Coding.FIXED if self.params.coding is Coding.AUTO else self.params.coding
-        return 4 * -(-n // self.d) + -(-most_bits(coding, n, self.s) // 8)
+        return 4 * -(-n // self.d) + -(-max_stream_bits(coding, n, self.s) // 8)
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
         """Round each element at random to a level of its bucket's norm, and encode the norms and levels.
@@ -255,7 +263,7 @@ class TernGrad(LevelCodec, Scaled):
 
     params_type = TernGradParams
     params: TernGradParams
-    usual_shares = 0.0, MOST_SHARE
+    usual_shares = 0.0, MAX_SENT_SHARE
 
     def __init__(self, params: Params | None = None) -> None:
         super().__init__(params)
@@ -326,7 +334,7 @@ class Topsum(LevelCodec):
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
         """Return a bound for the norm, the header, and ceil(sqrt n) signs and gaps. Equal gaps take the most bits."""
-        most = most_held(n)
+        most = max_selected(n)
         return 14 + most * (len(codings.omega(2 * -(-n // max(most, 1)) + 1)) + 3) // 8 + n // 10_000
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
@@ -342,7 +350,7 @@ class Topsum(LevelCodec):
         return level_payload(norms, levels, 1, max(ctx.n, 1), Coding.ELIAS_SPARSE), state
 
 
-def most_held(n: int) -> int:
+def max_selected(n: int) -> int:
     """Return ceil(sqrt n), the maximum number of elements that `topsum` sends of a key with `n` elements."""
     return math.isqrt(n - 1) + 1 if n else 0
 
@@ -358,7 +366,7 @@ def select(v: NDArray[np.float32]) -> tuple[NDArray[np.int64], float]:
         return np.zeros(0, np.int64), 0.0
 
     # At most ceil(sqrt n) elements are needed, so only that many are sorted.
-    most = most_held(v.size)
+    most = max_selected(v.size)
     least = np.partition(size, v.size - most)[v.size - most]
     candidates = np.flatnonzero(size >= least)
     order = candidates[np.argsort(-size[candidates], kind="stable")][:most]

@@ -23,9 +23,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvstore.compression.codec import Array, Context, Opened, Params, Payload
-from kvstore.compression.codecs.sparse import VALUE_DTYPES, FusedSparse, Sent, SparseParams, count_of, open_values
+from kvstore.compression.codecs.sparse import (
+    VALUE_DTYPES,
+    FusedSparse,
+    SparseElements,
+    SparseParams,
+    count_of,
+    open_values,
+)
 from kvstore.compression.conversions import moved_to
-from kvstore.compression.kernels.philox import Purpose, stream_key, words
+from kvstore.compression.kernels.philox import StreamPurpose, stream_key, words
 from kvstore.compression.payloads import payload_error, payload_integer
 from kvstore.validation import FLOAT32_MAX
 
@@ -57,7 +64,7 @@ class RandomK(FusedSparse):
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
         return count_of(n, self.params.ratio) * VALUE_DTYPES[self.params.value_dtype].itemsize
 
-    def send(self, x: Array, ctx: Context) -> tuple[Payload, Sent]:
+    def send(self, x: Array, ctx: Context) -> tuple[Payload, SparseElements]:
         """Encode the values at this round's random indices, and return the payload and its decoded elements.
 
         If the codec is unbiased, each value is multiplied by the length of the run from which it was drawn.
@@ -71,7 +78,7 @@ class RandomK(FusedSparse):
                 values = (values * lengths.astype(np.float32)).clip(-FLOAT32_MAX, FLOAT32_MAX)
 
         payload, sent = self.payload_of(values, {"count": count, "seed": ctx.seed, "round": round})
-        return payload, Sent(sent, indices)
+        return payload, SparseElements(sent, indices)
 
     def open(self, payload: Payload, ctx: Context) -> Opened:
         """Validate a payload, and return its values with the indices that its seed and round determine."""
@@ -79,7 +86,7 @@ class RandomK(FusedSparse):
         if rest.size:
             raise payload_error(ctx, f"the payload has {rest.size} extra bytes after its {values.size} values")
         seed, round = (payload_integer(payload, name, 0, 2**63 - 1, ctx) for name in ("seed", "round"))
-        return Sent(values, _drawn(seed, round, values.size, ctx)[0])
+        return SparseElements(values, _drawn(seed, round, values.size, ctx)[0])
 
     def add_all(self, opened: Sequence[Opened], out: Array) -> None:
         """Sum the payloads' values first, then add the sums to `out` at their common indices.
@@ -90,13 +97,13 @@ class RandomK(FusedSparse):
             with np.errstate(over="ignore"):
                 total = reduce(np.add, (sent.values for sent in opened))
             if bool(np.isfinite(total).all()):
-                opened = [Sent(total, opened[0].indices)]
+                opened = [SparseElements(total, opened[0].indices)]
         super().add_all(opened, out)
 
 
 def _drawn(seed: int, round: int, count: int, ctx: Context) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
     """Return the `count` indices that are sent in a round, and the lengths of their runs. All ranks get the same."""
-    return strata(ctx.n, count, stream_key(seed, Purpose.MASK, 0, ctx.key, round), ctx.chunk)
+    return strata(ctx.n, count, stream_key(seed, StreamPurpose.MASK, 0, ctx.key, round), ctx.chunk)
 
 
 @lru_cache(maxsize=8)  # A server needs the same indices for each worker.

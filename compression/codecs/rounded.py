@@ -29,9 +29,9 @@ from kvstore.compression.codec import Array, Codec, Context, Opened, Params, Pay
 from kvstore.compression.conversions import empty_bytes, moved_to
 from kvstore.compression.kernels.choose import kernels_for
 from kvstore.compression.kernels.philox import dither_key
-from kvstore.compression.kernels.reference.dense import BF16, E4M3, E5M2, FP16, Format, blocks_of
+from kvstore.compression.kernels.reference.dense import BF16, E4M3, E5M2, FP16, FloatFormat, blocks_of
 from kvstore.compression.payloads import (
-    LEAST_SHARE,
+    MIN_SENT_SHARE,
     add_into,
     check_codes,
     payload_bytes,
@@ -60,7 +60,7 @@ class Bf16Params(Params, frozen=True, tag="bf16"):
 class FloatCodec(Codec):
     """The base class of the codecs that send small floats. It implements `add`.
 
-    A subclass's `open` must return the kernel's arguments: the codes, the scales, the block size and the `Format`.
+    A subclass's `open` must return the kernel's arguments: the codes, the scales, the block size and the `FloatFormat`.
     """
 
     def add(self, opened: Opened, out: Array) -> None:
@@ -71,9 +71,9 @@ class Fp16(FloatCodec, Scaled):
     """Values rounded to IEEE half precision: 11 bits of precision, largest 65504."""
 
     params_type: ClassVar[type[Params]] = Fp16Params
-    kind: ClassVar[Format] = FP16
+    kind: ClassVar[FloatFormat] = FP16
     largest = FP16.largest
-    usual_shares = LEAST_SHARE, 1.0
+    usual_shares = MIN_SENT_SHARE, 1.0
     suits_pulls = True
     fixed_payload_size = True
 
@@ -106,7 +106,7 @@ class Bf16(Fp16):
     """Values rounded to the upper half of float32: 8 bits of precision, the range of float32."""
 
     params_type = Bf16Params
-    kind: ClassVar[Format] = BF16
+    kind: ClassVar[FloatFormat] = BF16
     largest = BF16.largest
     usual_shares = Scaled.usual_shares  # Nothing underflows, so zeros are no reason to warn.
     fixed_payload_size = True

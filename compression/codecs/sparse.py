@@ -60,7 +60,7 @@ _STAGE = 0.25
 """The factor by which each stage of dgc's warm-up reduces the share sent (75 %, 93.75 %, 98.4 %, 99.6 % omitted)."""
 
 
-class Sent(NamedTuple):
+class SparseElements(NamedTuple):
     """The elements that a sparse payload carries: their decoded float32 values and their indices."""
 
     values: Array
@@ -93,7 +93,7 @@ class SparseCodec(Codec):
         count = count_of(n, self.most_sent)
         return count * VALUE_DTYPES[self.params.value_dtype].itemsize + max_gap_bytes(count, n)
 
-    def send_largest(self, x: Array, ratio: float) -> tuple[Payload, Sent]:
+    def send_largest(self, x: Array, ratio: float) -> tuple[Payload, SparseElements]:
         """Encode the fraction `ratio` of `x` with the largest magnitudes, as values followed by index gaps.
 
         Return the payload, in host memory, and the elements that it decodes to.
@@ -101,7 +101,7 @@ class SparseCodec(Codec):
         indices = kernels_for("sparse", x).select_largest(x, count_of(x.size, ratio))
         payload, sent = self.payload_of(x[indices], {"count": int(indices.size)})
         gaps = pack_gaps(on_host(indices), x.size)
-        return Payload(np.concatenate([payload.data, gaps]), payload.meta), Sent(sent, indices)
+        return Payload(np.concatenate([payload.data, gaps]), payload.meta), SparseElements(sent, indices)
 
     def payload_of(self, values: Array, meta: dict[str, int | float | str]) -> tuple[Payload, Array]:
         """Round `values` to `value_dtype`, and return their payload and the rounded values as float32.
@@ -115,9 +115,9 @@ class SparseCodec(Codec):
         return payload, moved_to(values, sent.astype(np.float32))
 
     def open(self, payload: Payload, ctx: Context) -> Opened:
-        """Validate a payload, and return its finite values and ascending indices as `Sent`, in host memory."""
+        """Validate a payload, and return its finite values and ascending indices, in host memory."""
         values, gaps = open_values(payload, ctx)
-        return Sent(values, open_indices(gaps, values.size, ctx))
+        return SparseElements(values, open_indices(gaps, values.size, ctx))
 
     def add(self, opened: Opened, out: Array) -> None:
         add_into(out, scatter_add, *opened)
@@ -198,7 +198,7 @@ class FusedSparse(SparseCodec, FusedFeedback):
     """A sparse codec that subtracts the sent elements from the residual itself, without decoding its payload."""
 
     @abstractmethod
-    def send(self, x: Array, ctx: Context) -> tuple[Payload, Sent]:
+    def send(self, x: Array, ctx: Context) -> tuple[Payload, SparseElements]:
         """Select elements of `x`, and return their payload and the values and indices that it decodes to."""
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
@@ -226,7 +226,7 @@ class TopK(FusedSparse):
     params_type = TopKParams
     feedback = True
 
-    def send(self, x: Array, ctx: Context) -> tuple[Payload, Sent]:
+    def send(self, x: Array, ctx: Context) -> tuple[Payload, SparseElements]:
         """Encode the fraction `ratio` of the elements with the largest magnitudes."""
         return self.send_largest(x, self.params.ratio)
 

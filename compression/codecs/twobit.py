@@ -30,10 +30,10 @@ from kvstore.compression.codec import (
 )
 from kvstore.compression.conversions import empty_bytes, moved_to
 from kvstore.compression.kernels.choose import kernels_for
-from kvstore.compression.kernels.reference.twobit import LINE, MOST_SUMMED, packed_size
+from kvstore.compression.kernels.reference.twobit import LINE, MAX_SUMMED_PAYLOADS, packed_size
 from kvstore.compression.payloads import (
-    LEAST_SHARE,
-    MOST_SHARE,
+    MAX_SENT_SHARE,
+    MIN_SENT_SHARE,
     add_into,
     payload_bytes,
     payload_error,
@@ -94,7 +94,7 @@ class TwoBit(FusedFeedback, Scaled):
     def __init__(self, params: Params | None = None) -> None:
         super().__init__(params)
         if self.params.threshold != "auto":
-            self.usual_shares = LEAST_SHARE, MOST_SHARE
+            self.usual_shares = MIN_SENT_SHARE, MAX_SENT_SHARE
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
         return packed_size(n)
@@ -171,8 +171,8 @@ def _sum(opened: Sequence[Quanta], add: bool, out: Array) -> None:
 
     decode2 = kernels_for("twobit", out).decode2
     for threshold in sorted(by_threshold):
-        for start in range(0, len(by_threshold[threshold]), MOST_SUMMED):
-            decode2(by_threshold[threshold][start : start + MOST_SUMMED], threshold, out, add)
+        for start in range(0, len(by_threshold[threshold]), MAX_SUMMED_PAYLOADS):
+            decode2(by_threshold[threshold][start : start + MAX_SUMMED_PAYLOADS], threshold, out, add)
             add = True
 
 

@@ -43,7 +43,7 @@ def kernels_for(family: str, array: Array) -> ModuleType:
     array.
     """
     if isinstance(array, np.ndarray):
-        kernels: ModuleType = yielding(load(host_folder(), family))
+        kernels: ModuleType = yielding(load(host_backend(), family))
         return kernels
     if type(array).__module__.partition(".")[0] == "cupy":
         return load("cuda", family)
@@ -63,12 +63,12 @@ def prefers_devices() -> bool:
 
 
 @cache
-def host_folder() -> str:
+def host_backend() -> str:
     """Return the backend for host arrays, "cpu" or "reference". `KVSTORE_KERNELS` is read only once for this."""
-    return folder_of(_chosen())
+    return backend_for(_chosen())
 
 
-def folder_of(choice: str) -> str:
+def backend_for(choice: str) -> str:
     """Return the host backend, "cpu" or "reference", that a value of `KVSTORE_KERNELS` selects.
 
     If numba cannot be imported, `auto` logs a warning and falls back to "reference". Raises ConfigError for an unknown

@@ -38,11 +38,11 @@ Bytes = NDArray[np.uint8]
 Words = NDArray[np.uint64]
 """A prefix code, indexed by symbol. Each entry is codeword << 8 | its length in bits, or 0 if there is no codeword."""
 
-MOST_LEVELS = 32767
+MAX_LEVEL = 32767
 """The maximum of s, so that a level fits an int16."""
-MOST_UNARY = 30
+MAX_UNARY_LEVEL = 30
 """The maximum of s for the unary coding, so that a codeword fits 32 bits."""
-_LONGEST_GAP = 32767
+_GAP_ESCAPE = 32767
 """The escape code for longer gaps in `elias_sparse`; see `gaps_of`."""
 _HEADER = 64
 """The size of the header of an `elias_sparse` stream, in bits."""
@@ -113,10 +113,10 @@ def lengths_of(coding: Coding, s: int) -> Counts:
     return (words_of(coding, s) & np.uint64(255)).astype(np.int64)
 
 
-def most_bits(coding: Coding, m: int, s: int) -> int:
+def max_stream_bits(coding: Coding, m: int, s: int) -> int:
     """Return an upper bound on the bits of a stream of `m` levels with magnitudes up to `s`."""
     if coding == Coding.HUFFMAN:
-        return 8 * huffman.most_bytes(m) + m * fixed_bits(s)
+        return 8 * huffman.max_huffman_bytes(m) + m * fixed_bits(s)
     most = m * int(lengths_of(coding, s).max())
 
     # A sparse stream adds its header, up to 7 bits of padding, and at worst one bit of gaps for each level.
@@ -148,7 +148,7 @@ def encode(coding: Coding, levels: Levels, s: int) -> tuple[Coding, Bytes, int]:
     # one bit per gap, and is written out for its exact length only if it might win.
     if pairs and coding == Coding.AUTO:
         counts = kernels.count(symbols, 2 * s + 1)
-        possible = [choice for choice in BY_LEVEL if choice != Coding.UNARY or s <= MOST_UNARY]
+        possible = [choice for choice in BY_LEVEL if choice != Coding.UNARY or s <= MAX_UNARY_LEVEL]
         bits: dict[Coding, int] = {choice: int(counts @ lengths_of(choice, s)) for choice in possible}
         bits[Coding.HUFFMAN] = 8 * (pairs.nbytes + -(-pairs.large * fixed_bits(s) // 8))
         bits[Coding.ELIAS_SPARSE] += _HEADER + levels.size - int(counts[s])
@@ -160,7 +160,7 @@ def encode(coding: Coding, levels: Levels, s: int) -> tuple[Coding, Bytes, int]:
     if sparse and coding == Coding.ELIAS_SPARSE:
         return coding, *sparse
     if pairs and coding == Coding.HUFFMAN:
-        large = symbols[np.abs(levels) > huffman.MOST_SIZE] if pairs.large else symbols[:0]
+        large = symbols[np.abs(levels) > huffman.MAX_NIBBLE_LEVEL] if pairs.large else symbols[:0]
         data = np.concatenate([*huffman.write(kernels, pairs), kernels.write(large, words_of(Coding.FIXED, s))[0]])
         return coding, data, 8 * data.size
     return coding, *kernels.write(symbols, words_of(coding, s))
@@ -181,7 +181,9 @@ def decode(coding: Coding, data: Bytes, bits: int, m: int, s: int) -> Levels:
     else:
         # Levels that do not fit a nibble follow the Huffman codewords, in the fixed coding.
         levels, rest = huffman.read(kernels, data, m, s)
-        large = np.flatnonzero(levels > huffman.MOST_SIZE) if s > huffman.MOST_SIZE else np.zeros(0, np.int64)
+        large = (
+            np.flatnonzero(levels > huffman.MAX_NIBBLE_LEVEL) if s > huffman.MAX_NIBBLE_LEVEL else np.zeros(0, np.int64)
+        )
         if rest.size != -(-large.size * fixed_bits(s) // 8):
             raise BrokenCodeError(f"invalid length for {large.size} large levels: {rest.size} bytes")
         levels[large] = decode(Coding.FIXED, rest, large.size * fixed_bits(s), large.size, s)
@@ -209,11 +211,11 @@ def _write_sparse(kernels: ModuleType, symbols: NDArray[np.uint16], s: int) -> t
 
     The stream has the header, the gaps between the non-zero levels, and then these levels.
     """
-    gaps, sent = kernels.sparse(symbols, s, _LONGEST_GAP)
+    gaps, sent = kernels.sparse(symbols, s, _GAP_ESCAPE)
 
     # Cut the table off after the largest gap that occurs: `write` is faster if all its codewords are short.
-    words = words_of("gap", _LONGEST_GAP)[: _LONGEST_GAP + int(gaps.max(initial=0)) + 1]
-    head, gap_bits = kernels.write(gaps + np.uint16(_LONGEST_GAP), words)
+    words = words_of("gap", _GAP_ESCAPE)[: _GAP_ESCAPE + int(gaps.max(initial=0)) + 1]
+    head, gap_bits = kernels.write(gaps + np.uint16(_GAP_ESCAPE), words)
 
     tail, bits = kernels.write(sent, words_of(Coding.ELIAS_SPARSE, s))
     data = np.concatenate([np.array([gaps.size, gap_bits], "<u4").view(np.uint8), head, tail])
@@ -231,8 +233,8 @@ def _read_sparse(kernels: ModuleType, data: Bytes, bits: int, s: int, levels: Le
         raise BrokenCodeError(f"the {bits} bits do not start with {count} gaps encoded in {gap_bits} bits")
 
     gaps = np.zeros(count, np.int16)
-    kernels.read("gap", data[8:start], gap_bits, _LONGEST_GAP, gaps)
-    places = indices_of(gaps, _LONGEST_GAP)
+    kernels.read("gap", data[8:start], gap_bits, _GAP_ESCAPE, gaps)
+    places = indices_of(gaps, _GAP_ESCAPE)
     if places is None or (places[-1:] >= levels.size).any():
         raise BrokenCodeError(f"the gaps point to positions outside the {levels.size} levels")
 

@@ -19,9 +19,9 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-MOST_LENGTH = 12
+MAX_CODEWORD_BITS = 12
 """The maximum length of a codeword, in bits."""
-MOST_SIZE = 7
+MAX_NIBBLE_LEVEL = 7
 """The largest magnitude of a level that a nibble holds."""
 HEADER = 128 + 16
 """The size of parts 1 and 2 of the stream, in bytes."""
@@ -30,9 +30,9 @@ _SHIFTS = np.tile(np.array([4, 0], np.uint8), 128)
 
 # By codeword length, the number of 12-bit patterns that begin with one codeword. In a complete code they add up to
 # 2^12.
-_SHARES = np.array([0, *(1 << MOST_LENGTH - length for length in range(1, MOST_LENGTH + 1))])
+_SHARES = np.array([0, *(1 << MAX_CODEWORD_BITS - length for length in range(1, MAX_CODEWORD_BITS + 1))])
 _ZEROS = 0x77  # The byte of two levels that are 0.
-_SIZES = np.abs(np.arange(16) - MOST_SIZE)
+_SIZES = np.abs(np.arange(16) - MAX_NIBBLE_LEVEL)
 _LARGEST = np.maximum(_SIZES[:, None], _SIZES).reshape(-1)  # Each byte's larger magnitude. Nibble 15 counts as 8.
 
 
@@ -80,7 +80,7 @@ def code_lengths(counts: NDArray[np.int64]) -> NDArray[np.int64]:
         depth = np.zeros(2 * used - 1, np.int64)
         for child in range(2 * used - 3, -1, -1):
             depth[child] = depth[parent[child]] + 1
-        if depth.max() <= MOST_LENGTH:
+        if depth.max() <= MAX_CODEWORD_BITS:
             lengths = np.zeros(256, np.int64)
             for leaf in range(used):
                 lengths[order[leaf]] = depth[leaf]
@@ -95,14 +95,14 @@ def canonical(lengths: NDArray[np.int64]) -> tuple[NDArray[np.uint64], NDArray[n
     `byte << 8 | length`. numba compiles this function too.
     """
     words = np.zeros(256, np.uint64)
-    heads = np.zeros(1 << MOST_LENGTH, np.uint32)
+    heads = np.zeros(1 << MAX_CODEWORD_BITS, np.uint32)
 
     # `at` is the first unassigned 12-bit pattern. A codeword owns all patterns that begin with it.
     at = 0
-    for length in range(1, MOST_LENGTH + 1):
+    for length in range(1, MAX_CODEWORD_BITS + 1):
         for byte in range(256):
             if lengths[byte] == length:
-                free = MOST_LENGTH - length
+                free = MAX_CODEWORD_BITS - length
                 words[byte] = at >> free << 8 | length
                 heads[at : at + (1 << free)] = byte << 8 | length
                 at += 1 << free
@@ -130,10 +130,10 @@ class Pairs(NamedTuple):
         return HEADER + int(self.sizes.sum())
 
 
-def most_bytes(m: int) -> int:
+def max_huffman_bytes(m: int) -> int:
     """Return the maximum size in bytes of parts 1 to 3 of the stream for `m` levels."""
     # Each 32 levels take 16 codewords, and each of the 4 quarters may have a byte of padding.
-    return HEADER + 4 + MOST_LENGTH * 2 * -(-m // 32) if m else 0
+    return HEADER + 4 + MAX_CODEWORD_BITS * 2 * -(-m // 32) if m else 0
 
 
 def pairs_of(kernels: ModuleType, levels: NDArray[np.int16]) -> Pairs:
@@ -172,7 +172,7 @@ def read(kernels: ModuleType, data: NDArray[np.uint8], m: int, s: int) -> tuple[
         raise BrokenCodeError(f"a Huffman header must have {HEADER} bytes, got {data.size}")
 
     lengths = (np.repeat(data[:128], 2) >> _SHIFTS & 15).astype(np.int64)
-    if lengths.max() > MOST_LENGTH or _SHARES[lengths].sum() != 1 << MOST_LENGTH:
+    if lengths.max() > MAX_CODEWORD_BITS or _SHARES[lengths].sum() != 1 << MAX_CODEWORD_BITS:
         raise BrokenCodeError("the codeword lengths do not form a complete code")
     if _LARGEST[lengths > 0].max() > s:
         raise BrokenCodeError(f"a level is above {s}")

@@ -22,7 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvstore.compression.codec import Context
-from kvstore.compression.kernels.choose import host_folder, load
+from kvstore.compression.kernels.choose import host_backend, load
 
 # The constants of Philox4x32-10, from the paper.
 MULTIPLIER_0 = 0xD2511F53
@@ -35,7 +35,7 @@ _WORD = 2**32 - 1
 _LONG = 2**64 - 1
 
 
-class Purpose(IntEnum):
+class StreamPurpose(IntEnum):
     """The use of a random stream. It is part of the stream key, so different uses get independent numbers."""
 
     DITHER = 1  # Stochastic rounding, which differs between workers.
@@ -62,7 +62,7 @@ def key_hash(key: str | int) -> int:
     return int.from_bytes(hashlib.blake2b(text, digest_size=8).digest(), "little")
 
 
-def stream_key(seed: int, purpose: Purpose, rank: int, key: str | int, round: int) -> int:
+def stream_key(seed: int, purpose: StreamPurpose, rank: int, key: str | int, round: int) -> int:
     """Return the 64-bit Philox key for one seed, purpose, rank, store key and round.
 
     It is `h = splitmix64(h ^ word)` over these five words, starting from h = 0.
@@ -71,7 +71,7 @@ def stream_key(seed: int, purpose: Purpose, rank: int, key: str | int, round: in
 
 
 @lru_cache(maxsize=65536, typed=True)
-def _hash_before_round(seed: int, purpose: Purpose, rank: int, key: str | int) -> int:
+def _hash_before_round(seed: int, purpose: StreamPurpose, rank: int, key: str | int) -> int:
     """Return the hash of a stream key's first four words, which are the same in every round."""
     h = 0
     for word in (seed, int(purpose), rank, key_hash(key)):
@@ -81,7 +81,7 @@ def _hash_before_round(seed: int, purpose: Purpose, rank: int, key: str | int) -
 
 def dither_key(ctx: Context) -> int:
     """Return the stream key for one worker's stochastic rounding in one push."""
-    return stream_key(ctx.seed, Purpose.DITHER, ctx.rank, ctx.key, ctx.earlier + ctx.round)
+    return stream_key(ctx.seed, StreamPurpose.DITHER, ctx.rank, ctx.key, ctx.earlier + ctx.round)
 
 
 def philox4x32(key: int, counter: NDArray[np.uint32]) -> NDArray[np.uint32]:
@@ -116,7 +116,7 @@ def words_numpy(key: int, chunk: int, n: int) -> NDArray[np.uint32]:
 
 def words(key: int, chunk: int, n: int) -> NDArray[np.uint32]:
     """Return the first `n` random uint32 words of a chunk in the stream `key`, using numba if that is the backend."""
-    if host_folder() != "cpu":
+    if host_backend() != "cpu":
         return words_numpy(key, chunk, n)
     return cast("NDArray[np.uint32]", load("cpu", "philox").words(np.uint64(key), chunk, n))
 

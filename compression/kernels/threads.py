@@ -30,7 +30,7 @@ T = TypeVar("T")
 RunTasks: TypeAlias = Callable[[Sequence[Callable[[], Any]]], list[Any]]
 
 SETTING = "KVSTORE_THREADS"
-MOST = 4
+MAX_DEFAULT_THREADS = 4
 """The maximum number of threads by default. About a quarter of a chunk's time is Python, so more would only wait."""
 _TURN: contextvars.ContextVar[threading.Lock | None] = contextvars.ContextVar("turn", default=None)
 """The lock that the running task holds while it executes Python code, or None outside of parallel tasks."""
@@ -135,14 +135,14 @@ def thread_count() -> int:
 def threads_for(host_cores: int, usable_cores: int, runnable: float) -> int:
     """Return a thread count: one for the caller, plus the cores that are idle at least three quarters of the time.
 
-    `runnable` is the average number of runnable threads on the host. The result is at least 1, and at most `MOST` and
-    `usable_cores`.
+    `runnable` is the average number of runnable threads on the host. The result is at least 1, and at most
+    `MAX_DEFAULT_THREADS` and `usable_cores`.
     """
-    return max(min(MOST, usable_cores, 1 + math.floor(host_cores - max(runnable, 1) + 0.25)), 1)
+    return max(min(MAX_DEFAULT_THREADS, usable_cores, 1 + math.floor(host_cores - max(runnable, 1) + 0.25)), 1)
 
 
 @dataclass
-class Load:
+class HostLoad:
     """A moving average of the number of runnable threads on the host, including the caller.
 
     A busy host has idle moments too. A thread that was started for such a moment would only cost CPU time.
@@ -158,7 +158,7 @@ class Load:
         self.next_sample = now + 0.02
 
 
-_LOAD = Load()
+_LOAD = HostLoad()
 _LOAD_FILE = Path("/proc/loadavg")
 
 

@@ -13,7 +13,7 @@ from typing import Literal
 
 import msgspec
 
-from kvstore.checkpoint.format import replaced
+from kvstore.checkpoint.format import atomic_write
 
 NAME = "lineage"
 """The name of the file that records a lineage."""
@@ -37,7 +37,7 @@ def are_rivals(own: Sequence[str], recorded: Sequence[str]) -> bool:
 
 def record(folder: Path, jobs: Sequence[str]) -> None:
     """Write the lineage `jobs` to the `lineage` file in `folder`. Raise `CheckpointError` if that fails."""
-    with replaced(folder / NAME) as file:
+    with atomic_write(folder / NAME) as file:
         file.write(msgspec.json.encode(_Lineage(1, list(jobs))))
 
 

@@ -26,7 +26,7 @@ from kvstore.checkpoint.mounts import mount_of
 
 DRAFT = ".gradkv-*.tmp"
 """The glob pattern of drafts' names."""
-ABANDONED_AFTER = 3600.0
+ABANDONED_AFTER_SECONDS = 3600.0
 """How many seconds without a write make another host's draft count as abandoned, so that it is removed."""
 UNSUPPORTED = (errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP)
 """The error numbers by which a file system says that it cannot rename files."""
@@ -155,7 +155,7 @@ def _remove_abandoned(folder: Path) -> None:
     for draft in folder.glob(_ANY_WRITER):
         with suppress(OSError):
             if mount_of(folder).is_remote_fuse:  # Opening a draft a second time would make its writer fail.
-                if time.time() - draft.stat().st_mtime > ABANDONED_AFTER:
+                if time.time() - draft.stat().st_mtime > ABANDONED_AFTER_SECONDS:
                     draft.unlink()
             else:
                 _remove_unless_held(draft)
@@ -164,7 +164,7 @@ def _remove_abandoned(folder: Path) -> None:
 def _remove_unless_held(draft: Path) -> None:
     """Remove `draft` if it is old or from this host, and is not locked. Without locks, only if it is old."""
     with draft.open("r+b") as file:
-        is_old = time.time() - os.fstat(file.fileno()).st_mtime > ABANDONED_AFTER
+        is_old = time.time() - os.fstat(file.fileno()).st_mtime > ABANDONED_AFTER_SECONDS
         is_of_this_host = draft.match(DRAFT.replace("*", f"{_host()}-*"))
         if not (is_old or is_of_this_host):
             return

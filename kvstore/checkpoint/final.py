@@ -31,8 +31,8 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from kvstore.checkpoint.format import replaced, write_checkpoint
-from kvstore.checkpoint.periodic import HeldChunk, PeriodicCheckpoint, complete, part_of, parts_in
+from kvstore.checkpoint.format import atomic_write, write_checkpoint
+from kvstore.checkpoint.periodic import CapturedChunk, PeriodicCheckpoint, complete, part_of, parts_in
 from kvstore.errors import CheckpointError
 from kvstore.shared_types import Key
 
@@ -132,7 +132,7 @@ def pack_path(folder: Path, name: str) -> Path:
     return folder / f"pack-{name}"
 
 
-def write_values(final: PeriodicCheckpoint, part: int, chunks: Sequence[HeldChunk], job: str) -> None:
+def write_values(final: PeriodicCheckpoint, part: int, chunks: Sequence[CapturedChunk], job: str) -> None:
     """Write one server's `part` of the trained tensors, unless that file exists.
 
     Earlier models are removed if this completes the model. Raises `CheckpointError`.
@@ -145,7 +145,7 @@ def write_values(final: PeriodicCheckpoint, part: int, chunks: Sequence[HeldChun
 
 def write_pack(folder: Path, name: str, blocks: Iterable[bytes]) -> None:
     """Write `blocks` one after another into the pack `name` in `folder`. Raises `CheckpointError`."""
-    with _writing(folder), replaced(pack_path(folder, name)) as file:
+    with _writing(folder), atomic_write(pack_path(folder, name)) as file:
         file.writelines(blocks)
 
 
@@ -164,7 +164,7 @@ def write_manifest(final: PeriodicCheckpoint, manifest: Manifest) -> None:
 
         # Each manifest gets a new name, because a mounted bucket cannot replace a file in one step.
         number = earlier[0][0] + 1 if earlier else 1
-        with replaced(final.folder / f"round-{final.round}.{final.job}.manifest-{number}") as file:
+        with atomic_write(final.folder / f"round-{final.round}.{final.job}.manifest-{number}") as file:
             file.write(manifest.encode())
         _remove_replaced(final)
 

@@ -84,7 +84,7 @@ def files_on_disk(folder: Path, paths: Iterable[Path]) -> dict[str, list[Span]]:
     return {path.relative_to(folder).as_posix(): _spans_of_file(path) for path in paths}
 
 
-def as_they_are_now(files: Files) -> Files:
+def with_current_spans(files: Files) -> Files:
     """Return `files` with fresh spans for the files on disk, which may have been rewritten since.
 
     Files in memory are unchanged. Raises the same errors as `files_on_disk`.

@@ -11,7 +11,7 @@ from typing import Literal
 
 import msgspec
 
-from kvstore.checkpoint.format import replaced
+from kvstore.checkpoint.format import atomic_write
 from kvstore.checkpoint.periodic import PeriodicCheckpoint
 from kvstore.errors import CheckpointError
 
@@ -32,7 +32,7 @@ def mark_finished(folder: Path, jobs: list[str]) -> None:
     """
     with suppress(OSError, CheckpointError):
         (folder / _NAME).unlink(missing_ok=True)  # A mounted bucket cannot replace a file.
-        with replaced(folder / _NAME) as file:
+        with atomic_write(folder / _NAME) as file:
             file.write(msgspec.json.encode(_Finished(1, jobs)))
 
 

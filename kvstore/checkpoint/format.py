@@ -62,7 +62,7 @@ in_a_hurry = threading.Event()
 """An event that is set when this process is about to end. Writers then no longer pause."""
 PAUSE_PER_WORK = 19.0
 """The seconds of pause for each second of writing, so that a pausing writer works a twentieth of the time."""
-PIECE = 1 << 20
+WRITE_PIECE_BYTES = 1 << 20
 """The maximum number of bytes that are written between two pauses."""
 MAX_HEADER = 100_000_000
 """The maximum size of a header that is read, in bytes. It is the limit of safetensors itself."""
@@ -208,12 +208,12 @@ def write_checkpoint(path: str | os.PathLike[str], checkpoint: Checkpoint, pause
     )
 
     text = msgspec.json.encode(manifest).decode()
-    with replaced(Path(path)) as file:
+    with atomic_write(Path(path)) as file:
         _write(file, tensors, {"format": FORMAT, "version": str(version), "manifest": text}, pause_budget)
 
 
 @contextlib.contextmanager
-def replaced(path: Path) -> Iterator[BinaryIO]:
+def atomic_write(path: Path) -> Iterator[BinaryIO]:
     """Yield a new binary file that atomically replaces `path` at the end of the block, flushed to disk.
 
     On a file system without renaming, the file has its name from the start, and `path` must not exist. A writer that is
@@ -269,7 +269,7 @@ def rename(file: Path, path: Path) -> None:
         except OSError as error:
             if error.errno not in UNSUPPORTED:
                 raise
-            with file.open("rb") as source, replaced(path) as copy:
+            with file.open("rb") as source, atomic_write(path) as copy:
                 shutil.copyfileobj(source, copy)
             file.unlink()
         _flush_folder(path.parent)
@@ -316,10 +316,10 @@ def safetensors_layout(tensors: Mapping[str, Array], metadata: dict[str, str]) -
 
 
 def _pieces(array: Array | Streamed) -> Iterator[Frame]:
-    """Yield the bytes of `array` in pieces of at most `PIECE` bytes."""
+    """Yield the bytes of `array` in pieces of at most `WRITE_PIECE_BYTES`."""
     for flat in array.pieces() if isinstance(array, Streamed) else [array.reshape(-1)]:
         data = flat.view(np.uint8).data
-        yield from (data[start : start + PIECE] for start in range(0, len(data), PIECE))
+        yield from (data[start : start + WRITE_PIECE_BYTES] for start in range(0, len(data), WRITE_PIECE_BYTES))
 
 
 def _write(file: BinaryIO, tensors: dict[str, Array], metadata: dict[str, str], pause_budget: float = 0.0) -> None:
@@ -503,8 +503,8 @@ def _digest(file: BinaryIO, at: int) -> bytes:
     """Compute the BLAKE2b-256 of the whole file, with zeros in place of the digest that starts at byte `at`."""
     file.seek(0)
     digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
-    for start in range(0, at, PIECE):
-        digest.update(file.read(min(PIECE, at - start)))
+    for start in range(0, at, WRITE_PIECE_BYTES):
+        digest.update(file.read(min(WRITE_PIECE_BYTES, at - start)))
 
     digest.update(bytes(DIGEST_BYTES))
     file.seek(at + DIGEST_BYTES)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from kvstore.checkpoint.format import Checkpoint
-from kvstore.checkpoint.placement import Placement
+from kvstore.checkpoint.placement import MachinePlacement
 from kvstore.checkpoint.registry import Entry, Registry
 from kvstore.checkpoint.steps import StepCheckpoints
 from kvstore.compat.consensus import Exchange, agreement_exchange
@@ -68,9 +68,9 @@ class Checkpoints:
         """Whether the job replaces lost workers. A replacement takes no part in broadcasts, `save` or `load`."""
         return False
 
-    def placement(self) -> Placement:
-        """Return this worker's `Placement`. In a single-process store, it has the default values."""
-        return Placement()
+    def placement(self) -> MachinePlacement:
+        """Return this worker's `MachinePlacement`. In a single-process store, it has the default values."""
+        return MachinePlacement()
 
     def register(self, name: str, entry: Entry) -> NDArray | None:
         """Include an object in checkpoints under `name`, for as long as the caller holds `entry`.

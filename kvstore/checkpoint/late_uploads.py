@@ -20,9 +20,9 @@ ASSUMED_RATE = 5.0
 """The upload rate, in MB/s, that is assumed unless the user sets one."""
 START_DELAY = 10.0
 """The assumed delay, in seconds, before an upload begins. rclone waits for 5 by default."""
-MARGIN = 8
+UPLOAD_TIME_MARGIN = 8
 """A checkpoint counts as uploaded after this multiple of its assumed upload time."""
-SHORTEST_RETENTION = 120.0
+MIN_RETENTION_SECONDS = 120.0
 """The minimum age, in seconds, at which a checkpoint counts as uploaded."""
 
 
@@ -47,7 +47,7 @@ def spared(ages: Mapping[T, float], size: int, rate: float) -> set[T]:
 
     `ages` has each checkpoint's age in seconds, `size` is a checkpoint's size in bytes, and `rate` is in MB/s.
     """
-    retention = max(MARGIN * upload_seconds(size, rate), SHORTEST_RETENTION)
+    retention = max(UPLOAD_TIME_MARGIN * upload_seconds(size, rate), MIN_RETENTION_SECONDS)
     oldest_first = sorted(ages, key=lambda checkpoint: -ages[checkpoint])
     uploaded = sum(age >= retention for age in ages.values())
     return set(oldest_first[max(uploaded - 1, 0) : uploaded + 1])

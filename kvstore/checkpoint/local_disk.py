@@ -19,14 +19,14 @@ from pathlib import Path
 from kvstore.checkpoint import continuations
 from kvstore.checkpoint.format import DRAFT, Checkpoint, write_checkpoint
 from kvstore.checkpoint.periodic import (
-    KEPT,
+    KEPT_CHECKPOINTS,
     PAUSE_BUDGET,
     PeriodicCheckpoint,
     WorkerFile,
+    job_hash,
     jobs_resumed,
     parts_in,
     resumed,
-    short_name,
     worker_files_in,
 )
 from kvstore.config import STATE_DIR
@@ -36,14 +36,15 @@ from kvstore.wording import describe_size
 
 log = logging.getLogger("kvstore")
 
-KEPT_ROUNDS = KEPT + 1
+KEPT_ROUNDS = KEPT_CHECKPOINTS + 1
 """For how many rounds a machine keeps its workers' files.
 
-The job resumes from one of its `KEPT` complete checkpoints, and a worker may have written its file of the next.
+The job resumes from one of its `KEPT_CHECKPOINTS` complete checkpoints, and a worker may have written its file of the
+next.
 """
 KEPT_COPIES = 1
 """How many copies of the servers' part are kept. A copy replaces the last one only once it is completely on disk."""
-MOST_COPIES = KEPT_COPIES + 3
+MAX_COPIES_ON_DISK = KEPT_COPIES + 3
 """The most copies on disk at one time, for the estimate that users see.
 
 It includes the copy being written, and the temporary files of two rounds, which a large model has.
@@ -87,7 +88,7 @@ class LocalDisk:
 
         Args:
             directory: The job's checkpoint directory.
-            job: The job's `short_name`.
+            job: The job's `job_hash`.
             earlier_jobs: The result of `jobs_resumed`.
             resumed: The checkpoint with which the job began, if any.
         """
@@ -98,7 +99,7 @@ class LocalDisk:
 
         run = earlier_jobs[0] if earlier_jobs else job
         # Trainings that began with the same file of `save` have the same run, but not the same directory.
-        self._name = "training-" + short_name(ascii([run, directory]))
+        self._name = "training-" + job_hash(ascii([run, directory]))
         self._has_written = self._has_warned = False
 
     @property
@@ -148,7 +149,7 @@ class LocalDisk:
 
         if is_switching:
             with suppress(OSError, CheckpointError):
-                continuations.record(self.made_folder(), self._earlier_jobs)
+                continuations.record(self.ensure_folder(), self._earlier_jobs)
 
     def resumed_files(self) -> dict[int, WorkerFile]:
         """Return this machine's files of the checkpoint with which the job began, by the rank that wrote them."""
@@ -179,7 +180,7 @@ class LocalDisk:
         # `loss` says, for the warning, what is not kept if the current write fails.
         loss = "its own state, such as its optimizer's, on this machine, and would resume without it"
         try:
-            folder = self.made_folder()
+            folder = self.ensure_folder()
             if not self._has_written:
                 self._remove_other_trainings()
 
@@ -216,7 +217,7 @@ class LocalDisk:
         if self._root is not None:
             _remove_training(self._root / self._name)
 
-    def made_folder(self) -> Path:
+    def ensure_folder(self) -> Path:
         """Create this training's folder if needed, accessible only to this user, and return it.
 
         Raises `OSError`, or `CheckpointError` if the user has no home directory.
@@ -278,7 +279,7 @@ class LocalDisk:
 
 def disk_of(directory: str, job: str, resume: str) -> LocalDisk:
     """Create the `LocalDisk` of a job from its checkpoint directory, its id and its value of `KVSTORE_RESUME`."""
-    return LocalDisk(directory, short_name(job), jobs_resumed(resume), resumed(resume)[0] if resume else None)
+    return LocalDisk(directory, job_hash(job), jobs_resumed(resume), resumed(resume)[0] if resume else None)
 
 
 def match_files(visible: Mapping[int, Collection[int]]) -> dict[int, int]:
@@ -308,7 +309,7 @@ def _describe_copy(own: int, copy: int) -> str:
 
     `own` and `copy` are the sizes in bytes of the worker's file and of the copy.
     """
-    most = (KEPT_ROUNDS + 1) * own + MOST_COPIES * copy
+    most = (KEPT_ROUNDS + 1) * own + MAX_COPIES_ON_DISK * copy
     return (
         ", with a copy of the job's checkpoint from which this machine can take over. "
         f"The copy has {describe_size(copy)}, and all files take up to {describe_size(most)}. "

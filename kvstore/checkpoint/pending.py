@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import Enum, auto
 
 
-class State(Enum):
+class PendingCheckpointState(Enum):
     """The stage that a worker's pending periodic checkpoint has reached."""
 
     NONE = auto()
@@ -25,8 +25,8 @@ class State(Enum):
     """Training finished before the checkpoint was settled. It is written only if training continues."""
 
 
-class Event(Enum):
-    """An event that moves a pending checkpoint to its next `State`, as `TRANSITIONS` specifies."""
+class PendingCheckpointEvent(Enum):
+    """An event that moves a pending checkpoint to its next `PendingCheckpointState`, as `TRANSITIONS` specifies."""
 
     ANNOUNCE = auto()
     COPY = auto()
@@ -38,14 +38,32 @@ class Event(Enum):
     DISCARD = auto()
 
 
-_ENDS = {Event.WRITE: State.NONE, Event.DISCARD: State.NONE}
-TRANSITIONS: dict[State, dict[Event, State]] = {
-    State.NONE: {Event.ANNOUNCE: State.ANNOUNCED, Event.COPY: State.COPIED},
-    State.ANNOUNCED: {Event.COPY: State.COPIED, Event.FINISH: State.NONE, Event.DISCARD: State.NONE},
-    State.COPIED: {Event.RESULT: State.COMPLETE, Event.FINISH: State.UNSETTLED, **_ENDS},
-    State.COMPLETE: {Event.SETTLE: State.SETTLED, Event.FINISH: State.UNSETTLED, **_ENDS},
-    State.SETTLED: _ENDS,
-    State.UNSETTLED: _ENDS,
+_ENDS = {
+    PendingCheckpointEvent.WRITE: PendingCheckpointState.NONE,
+    PendingCheckpointEvent.DISCARD: PendingCheckpointState.NONE,
+}
+TRANSITIONS: dict[PendingCheckpointState, dict[PendingCheckpointEvent, PendingCheckpointState]] = {
+    PendingCheckpointState.NONE: {
+        PendingCheckpointEvent.ANNOUNCE: PendingCheckpointState.ANNOUNCED,
+        PendingCheckpointEvent.COPY: PendingCheckpointState.COPIED,
+    },
+    PendingCheckpointState.ANNOUNCED: {
+        PendingCheckpointEvent.COPY: PendingCheckpointState.COPIED,
+        PendingCheckpointEvent.FINISH: PendingCheckpointState.NONE,
+        PendingCheckpointEvent.DISCARD: PendingCheckpointState.NONE,
+    },
+    PendingCheckpointState.COPIED: {
+        PendingCheckpointEvent.RESULT: PendingCheckpointState.COMPLETE,
+        PendingCheckpointEvent.FINISH: PendingCheckpointState.UNSETTLED,
+        **_ENDS,
+    },
+    PendingCheckpointState.COMPLETE: {
+        PendingCheckpointEvent.SETTLE: PendingCheckpointState.SETTLED,
+        PendingCheckpointEvent.FINISH: PendingCheckpointState.UNSETTLED,
+        **_ENDS,
+    },
+    PendingCheckpointState.SETTLED: _ENDS,
+    PendingCheckpointState.UNSETTLED: _ENDS,
 }
 """The next state for each state and event. Other events change nothing.
 
@@ -53,24 +71,28 @@ So callers report what has happened, without knowing whether a checkpoint is pen
 """
 
 
-class Pending:
-    """Tracks the `State` of one worker's pending periodic checkpoint.
+class PendingCheckpointTracker:
+    """Tracks the `PendingCheckpointState` of one worker's pending periodic checkpoint.
 
     The training thread changes it. The thread that saves on SIGTERM reads `is_awaited`.
     """
 
     def __init__(self) -> None:
-        self.state = State.NONE
+        self.state = PendingCheckpointState.NONE
 
-    def allows(self, event: Event) -> bool:
+    def allows(self, event: PendingCheckpointEvent) -> bool:
         """Return whether `event` causes a transition from the current state."""
         return event in TRANSITIONS[self.state]
 
-    def advance(self, event: Event) -> None:
+    def advance(self, event: PendingCheckpointEvent) -> None:
         """Move to the state that follows `event`. An event that the current state does not allow is ignored."""
         self.state = TRANSITIONS[self.state].get(event, self.state)
 
     @property
     def is_awaited(self) -> bool:
         """Whether a checkpoint has begun but is not settled, so that a newer one will soon be in reserve."""
-        return self.state in (State.ANNOUNCED, State.COPIED, State.COMPLETE)
+        return self.state in (
+            PendingCheckpointState.ANNOUNCED,
+            PendingCheckpointState.COPIED,
+            PendingCheckpointState.COMPLETE,
+        )

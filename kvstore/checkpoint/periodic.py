@@ -37,7 +37,7 @@ from kvstore.values.streamed import interleaved
 
 log = logging.getLogger("kvstore")
 
-KEPT = 2
+KEPT_CHECKPOINTS = 2
 """How many complete checkpoints of a job are kept. Older ones are removed."""
 
 PAUSE_BUDGET = 60.0
@@ -55,7 +55,7 @@ _ABSENT = "absent"
 
 
 class WorkerFile(NamedTuple):
-    """The location of one worker's file of a periodic checkpoint. `job` is the job's `short_name`."""
+    """The location of one worker's file of a periodic checkpoint. `job` is the job's `job_hash`."""
 
     folder: Path
     round: int
@@ -77,7 +77,7 @@ class WorkerFile(NamedTuple):
 class PeriodicCheckpoint(NamedTuple):
     """The location of one periodic checkpoint's files, which need not exist yet.
 
-    `job` is the job's `short_name`, and `parts` is the number of the servers' files.
+    `job` is the job's `job_hash`, and `parts` is the number of the servers' files.
     """
 
     folder: Path
@@ -112,7 +112,7 @@ class PeriodicCheckpoint(NamedTuple):
         return f"the checkpoint of round {self.round} in {self.folder}"
 
 
-class HeldChunk(NamedTuple):
+class CapturedChunk(NamedTuple):
     """A chunk as captured from a server: the elements from `start` on of a key of `shape`, after `step` updates.
 
     A chunk of a row-sparse key has a `table`, and consists of the rows `start`, `start + table.parts`, and so on.
@@ -126,14 +126,14 @@ class HeldChunk(NamedTuple):
     table: SavedTable | None = None
 
 
-def short_name(job: str) -> str:
+def job_hash(job: str) -> str:
     """Return the 8 hex digits that identify a job in file names: a hash of its id."""
     return hashlib.blake2b(job.encode(), digest_size=4).hexdigest()
 
 
 def part_of(
     job: str,
-    chunks: Sequence[HeldChunk],
+    chunks: Sequence[CapturedChunk],
     optimizer: Mapping[str, Any],
     user_state: UserState,
     earlier_jobs: Sequence[str],
@@ -164,7 +164,7 @@ def part_of(
 def write_part(
     periodic: PeriodicCheckpoint,
     part: int,
-    chunks: Sequence[HeldChunk],
+    chunks: Sequence[CapturedChunk],
     optimizer: Mapping[str, Any],
     user_state: UserState,
     earlier_jobs: Sequence[str] = (),
@@ -173,8 +173,8 @@ def write_part(
 ) -> None:
     """Write one part of a periodic checkpoint, and prune old checkpoints.
 
-    Once this job has `KEPT` complete checkpoints, the older ones of its run are removed. So are old incomplete ones of
-    this job. Raises `CheckpointError`.
+    Once this job has `KEPT_CHECKPOINTS` complete checkpoints, the older ones of its run are removed. So are old
+    incomplete ones of this job. Raises `CheckpointError`.
 
     Args:
         periodic: The checkpoint to which the part belongs.
@@ -196,14 +196,16 @@ def write_part(
         rounds = [earlier.round for earlier in complete(found)]
 
         # Remove old incomplete checkpoints too. While one server cannot write, the others' files would fill the disk.
-        failed = sorted({other.round for other in found}.difference(rounds))[:-KEPT]
+        failed = sorted({other.round for other in found}.difference(rounds))[:-KEPT_CHECKPOINTS]
 
         for path in periodic.folder.iterdir():
             if not (name := _PART.fullmatch(path.name) or _OWN.fullmatch(path.name)):
                 continue
             number = int(name[1])
             is_own = name[2] == periodic.job
-            is_old = len(rounds) >= KEPT and (name[2] in earlier_jobs or (is_own and number < rounds[-KEPT]))
+            is_old = len(rounds) >= KEPT_CHECKPOINTS and (
+                name[2] in earlier_jobs or (is_own and number < rounds[-KEPT_CHECKPOINTS])
+            )
 
             # With background uploads, a job may not live long enough to write two checkpoints.
             is_old |= bool(upload_rate) and name[2] in earlier_jobs
@@ -236,7 +238,7 @@ def _needed_in_bucket(
 
     # The upload may be far slower than assumed. So keep the checkpoints that the job has resumed from, or else its
     # first one.
-    needed = set(earlier[-KEPT:] or own_whole[:1] or own[:1])
+    needed = set(earlier[-KEPT_CHECKPOINTS:] or own_whole[:1] or own[:1])
     for group in (earlier, own_whole, own):  # The parts of other machines may show up late.
         needed |= spared({one: written.get(latest, 0.0) - written[one] for one in group}, size, rate)
     return {(one.round, one.job) for one in needed}

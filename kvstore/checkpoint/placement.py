@@ -12,7 +12,7 @@ from kvstore.runtime.resources import free_disk
 
 
 @dataclass(frozen=True)
-class Placement:
+class MachinePlacement:
     """The processes and checkpoint files of a job that are on this machine, for estimates of memory and disk space.
 
     Attributes:

@@ -11,7 +11,7 @@ import os
 import shutil
 from pathlib import Path
 
-from kvstore.checkpoint.format import rename, replaced
+from kvstore.checkpoint.format import atomic_write, rename
 from kvstore.checkpoint.layouts import staged
 from kvstore.errors import CheckpointError
 
@@ -70,5 +70,5 @@ def _link(file: Path, link: Path) -> None:
     try:
         os.link(file, link)
     except OSError:  # Some file systems have no hard links.
-        with file.open("rb") as source, replaced(link) as copy:
+        with file.open("rb") as source, atomic_write(link) as copy:
             shutil.copyfileobj(source, copy)

@@ -38,7 +38,7 @@ UNEVEN = "uneven"
 
 It maps rounds, as text, to lists of keys.
 """
-NAMED = 5  # The maximum number of keys that a warning lists for each round.
+MAX_KEYS_LISTED = 5  # The maximum number of keys that a warning lists for each round.
 
 
 def save_state(
@@ -224,7 +224,8 @@ def _warn_of_rounds(path: str | os.PathLike[str], checkpoint: Checkpoint) -> Non
         return
 
     groups = [
-        f"round {number}: {', '.join(map(repr, keys[:NAMED]))}{f' and {len(keys) - NAMED} more' * (len(keys) > NAMED)}"
+        f"round {number}: {', '.join(map(repr, keys[:MAX_KEYS_LISTED]))}"
+        f"{f' and {len(keys) - MAX_KEYS_LISTED} more' * (len(keys) > MAX_KEYS_LISTED)}"
         for number, keys in uneven.items()
     ]
     log.warning(

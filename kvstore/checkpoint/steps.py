@@ -54,14 +54,14 @@ class StepCheckpoints:
     def amend(self, user_state: UserState) -> None:
         """Set these entries in the user state of the copy that has not been written yet."""
 
-    def has_result(self) -> None:
+    def note_result(self) -> None:
         """Record that the round's result has arrived, so that only `copy_again` may still change the copy.
 
         Without registered state, this calls `settle`.
         """
 
     def settle(self) -> None:
-        """Make the copy the checkpoint that is written on SIGTERM. This does nothing before `has_result`."""
+        """Make the copy the checkpoint that is written on SIGTERM. This does nothing before `note_result`."""
 
     def write(self) -> None:
         """Start to write the copy, if there is one."""

@@ -43,7 +43,7 @@ class Limits(msgspec.Struct, frozen=True):
     max_payload_bytes: int = 2**31
 
 
-class Adapter(Codec):
+class LegacyCodecAdapter(Codec):
     """A `Codec` that wraps a codec of the first interface, and uses its optional methods where it has them.
 
     `adapt_codec` creates a subclass for each wrapped class, with that class as `wrapped_type`.
@@ -103,8 +103,8 @@ class Adapter(Codec):
             super().add_all(opened, out)
 
 
-class FusedAdapter(Adapter, FusedFeedback):
-    """An `Adapter` for a codec of the first interface that also has `encode_feedback`."""
+class FusedAdapter(LegacyCodecAdapter, FusedFeedback):
+    """A `LegacyCodecAdapter` for a codec of the first interface that also has `encode_feedback`."""
 
     def encode_feedback(self, x: Array, residual: Array, state: State, ctx: Context) -> tuple[Payload, State]:
         payload, state = self.wrapped.encode_feedback(x, residual, state, ctx)
@@ -133,7 +133,7 @@ def adapt_codec(old: type[Any]) -> type[Codec]:
     members = {name: getattr(old, name) for name in _CLASS_ATTRIBUTES if hasattr(old, name)}
     members |= {"wrapped_type": wrapped, "masks_momentum": callable(getattr(old, "largest_norm", None))}
     members |= {"__doc__": old.__doc__, "__module__": old.__module__}
-    return type(old.__name__, (FusedAdapter if hasattr(old, "encode_feedback") else Adapter,), members)
+    return type(old.__name__, (FusedAdapter if hasattr(old, "encode_feedback") else LegacyCodecAdapter,), members)
 
 
 def _has(codec: type[Any], name: str) -> bool:

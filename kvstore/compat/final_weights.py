@@ -16,7 +16,7 @@ FOLDER = "final"
 DESCRIPTION = "kept state description"
 
 
-class Description(msgspec.Struct):
+class FinalModelV1Description(msgspec.Struct):
     """The description of a version 1 final model: how the store's keys make up a Hugging Face model.
 
     Attributes:
@@ -31,7 +31,7 @@ class Description(msgspec.Struct):
     missing: list[str]
 
     @classmethod
-    def decode(cls, data: bytes) -> Description:
+    def decode(cls, data: bytes) -> FinalModelV1Description:
         """Parse a description from zlib-compressed JSON. Raises CheckpointError if it is malformed."""
         try:
             return msgspec.json.decode(zlib.decompress(data), type=cls)

@@ -10,7 +10,7 @@ from typing import cast
 import msgspec
 
 from kvstore.network.messages.gossip import Result
-from kvstore.server.gossip.journal import Journal, Known
+from kvstore.server.gossip.journal import Journal, JournalWorker
 
 
 class FirstKnown(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -22,9 +22,9 @@ class FirstKnown(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     pid: int
     schema: str
 
-    def migrate(self) -> Known:
+    def migrate(self) -> JournalWorker:
         """Return this worker's record in the current format."""
-        return Known(rank=self.rank, endpoint=self.endpoint, host=self.host, pid=self.pid, schema=self.schema)
+        return JournalWorker(rank=self.rank, endpoint=self.endpoint, host=self.host, pid=self.pid, schema=self.schema)
 
 
 class Registration(msgspec.Struct, frozen=True):
@@ -46,9 +46,9 @@ class SecondKnown(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     register: Registration
     schema: str
 
-    def migrate(self) -> Known:
+    def migrate(self) -> JournalWorker:
         """Return this worker's record in the current format, with the fields of its registration."""
-        return Known(
+        return JournalWorker(
             rank=self.rank,
             wanted_rank=self.register.rank,
             endpoint=self.register.endpoint,

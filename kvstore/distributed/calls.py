@@ -17,21 +17,21 @@ from kvstore.distributed.operation import Answer, Operation, Part, Request, noth
 from kvstore.distributed.worker import WorkerThread
 from kvstore.errors import KVStoreError, OperationTimeoutError
 from kvstore.runtime.handle import Handle
-from kvstore.runtime.interrupts import held, interruptible, postpone
+from kvstore.runtime.interrupts import defer_interrupts, interruptible, postpone
 from kvstore.runtime.thread import AtExit
 from kvstore.runtime.transfer import Transfer
 
 log = logging.getLogger("kvstore")
 
-GRACE = 5.0
+DEADLINE_GRACE_SECONDS = 5.0
 """Seconds that a caller waits beyond an operation's deadline, which the background thread normally enforces."""
 MAX_LINGERING_BYTES = 1 << 20
 """The largest push that may wait to share a message with the next call. Larger ones gain nothing from that."""
-WAVE = 8
+REQUESTS_PER_WAVE = 8
 """Requests per wave, when keys are assigned, saved or loaded. A wave is sent together, and two are in flight."""
 
 
-class Budget:
+class PushQueueLimit:
     """Limits the bytes that pushes have queued and the servers have not acknowledged (`KVSTORE_QUEUE_BYTES`).
 
     The unused part of the limit is called "room". Pushing threads take room, and the background thread gives it back.
@@ -103,7 +103,7 @@ class CallLock:
         self.calls = threading.RLock()
 
     @contextlib.contextmanager
-    def let_pass(self) -> Iterator[None]:
+    def allow_pulls(self) -> Iterator[None]:
         """Release `calls` for the duration of the block, so that pulls can start while a push waits for room."""
         self.calls.release()
         try:
@@ -112,7 +112,7 @@ class CallLock:
             self.calls.acquire()
 
 
-def lending(start: Callable[[], Handle]) -> Handle:
+def start_uninterrupted(start: Callable[[], Handle]) -> Handle:
     """Call `start`, which begins an asynchronous call that may write to the caller's arrays, and return its handle.
 
     Ctrl-C is deferred until `start` returns. The caller then never gets the handle, so the call is abandoned and stops
@@ -120,7 +120,7 @@ def lending(start: Callable[[], Handle]) -> Handle:
     """
     handle = None
     try:
-        with held():
+        with defer_interrupts():
             handle = start()
     except BaseException:
         if handle is not None:
@@ -129,12 +129,12 @@ def lending(start: Callable[[], Handle]) -> Handle:
     return handle
 
 
-class Calls:
+class OperationRunner:
     """Creates operations, submits their parts to the background thread within the queue limit, and waits for them.
 
-    This is the third layer of a push: `Traffic` validates the call, `Rounds` numbers and encodes its round, `Calls`
-    submits the parts, and an `Operation` tracks them until all are answered. Other requests to the servers and the
-    scheduler start here.
+    This is the third layer of a push: `Traffic` validates the call, `Rounds` numbers and encodes its round,
+    `OperationRunner` submits the parts, and an `Operation` tracks them until all are answered. Other requests to the
+    servers and the scheduler start here.
 
     A plain `push` continues in the background, and `raise_deferred` raises its error later. Any thread may call these
     methods. An operation's `finish` and other callbacks run in the background thread, everything else in the caller's.
@@ -146,13 +146,13 @@ class Calls:
         thread: WorkerThread,
         waiting: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
     ) -> None:
-        """`waiting` returns the context that a push enters while it waits for room, such as `CallLock.let_pass`."""
+        """`waiting` returns the context that a push enters while it waits for room, such as `CallLock.allow_pulls`."""
         self._config = config
         self._thread = thread
         self.submit = thread.submit
         """Submits parts without regard to the queue limit, which suits all parts except pushes."""
         self._waiting = waiting
-        self._budget = Budget(config.queue_bytes)
+        self._budget = PushQueueLimit(config.queue_bytes)
         # These methods are bound once, and not again for each operation.
         self._give_room = self._budget.give
         self._on_settled = self._settle
@@ -245,9 +245,12 @@ class Calls:
         return late
 
     def give_up(self, operation: Operation, error: KVStoreError) -> None:
-        """Fail an operation with `error`, and wait up to `GRACE` seconds until it stops using the caller's arrays."""
+        """Fail an operation with `error`, and wait until it stops using the caller's arrays.
+
+        The wait lasts at most `DEADLINE_GRACE_SECONDS`.
+        """
         self._thread.give_up(operation, error)
-        operation.handle.join(GRACE)
+        operation.handle.join(DEADLINE_GRACE_SECONDS)
 
     def _interrupt(self, operation: Operation) -> None:
         """Abandon an operation whose caller was interrupted. Values that it has pushed are still delivered."""
@@ -285,10 +288,10 @@ class Calls:
         return self._thread.extended_at + self._config.timeout
 
     @contextlib.contextmanager
-    def showing(self, what: str, size: int) -> Iterator[None]:
+    def reporting_progress(self, what: str, size: int) -> Iterator[None]:
         """Log the progress of the block's pulls and requests if they take long. `size` is their total in bytes."""
         worker = self._thread.state_machine
-        before = worker.session.covered if worker.session else 0
+        before = worker.session.answered_bytes if worker.session else 0
         worker.announced = Transfer(f"{what} ({size / 1e6:,.0f} MB)", time.monotonic(), 0.0), before, size
         try:
             yield
@@ -304,11 +307,11 @@ class Calls:
         return [request.answer for request in requests if request.answer is not None]
 
     def run_in_waves(self, what: str, requests: Iterable[Request]) -> list[Answer]:
-        """Send `requests` in waves of `WAVE`, as `in_waves` does, and return the list of all answers."""
+        """Send `requests` in waves of `REQUESTS_PER_WAVE`, as `in_waves` does, and return the list of all answers."""
         return list(self.in_waves(what, requests))
 
     def in_waves(self, what: str, requests: Iterable[Request]) -> Generator[Answer]:
-        """Send `requests` in waves of `WAVE`, and yield the answers in order.
+        """Send `requests` in waves of `REQUESTS_PER_WAVE`, and yield the answers in order.
 
         The requests are consumed lazily, so that they are not all in memory at once. A wave is sent before the answers
         to the previous one are awaited, so a long link does not idle. If the generator ends early, the waves in flight
@@ -318,7 +321,7 @@ class Calls:
         waves: deque[tuple[list[Request], Handle]] = deque()
         try:
             while True:
-                while len(waves) < 2 and (wave := list(itertools.islice(source, WAVE))):
+                while len(waves) < 2 and (wave := list(itertools.islice(source, REQUESTS_PER_WAVE))):
                     waves.append((wave, self.start(what, wave)))
                 if not waves:
                     return
@@ -332,16 +335,16 @@ class Calls:
     def wait(self, handle: Handle, longer: float = 0.0) -> Any:
         """Wait for an operation, and return its result or raise its error.
 
-        The background thread fails the operation at its deadline. This method's own limit, `GRACE` seconds later, only
-        catches a background thread that hangs. `longer` is the operation's extra time in seconds.
+        The background thread fails the operation at its deadline. This method's own limit, `DEADLINE_GRACE_SECONDS`
+        seconds later, only catches a background thread that hangs. `longer` is the operation's extra time in seconds.
         """
-        limit = self._config.timeout + longer + GRACE
+        limit = self._config.timeout + longer + DEADLINE_GRACE_SECONDS
         while True:
             try:
                 return handle.wait(limit)
             except OperationTimeoutError:
                 # Progress may have extended the deadline, or this may be the operation's own error.
-                limit = self.extended_until() + GRACE - time.monotonic()
+                limit = self.extended_until() + DEADLINE_GRACE_SECONDS - time.monotonic()
                 if not handle.done() and limit <= 0:
                     text = f"{handle.what} did not complete: the store's thread hangs (KVSTORE_TIMEOUT sets the limit)"
                     raise OperationTimeoutError(text) from None
@@ -349,7 +352,7 @@ class Calls:
             if handle.done():
                 return handle.wait()
 
-    def leave_behind(self, handle: Handle, deferred: bool = True) -> None:
+    def track_push(self, handle: Handle, deferred: bool = True) -> None:
         """Track a push that is still in flight, so that `flush` waits for it.
 
         With `deferred`, nobody waits for the handle, so `raise_deferred` raises its error in a later call.
@@ -381,7 +384,10 @@ class Calls:
             waiting = list(self._background)
 
         for handle in waiting:
-            while not handle.join(self._config.timeout + GRACE) and time.monotonic() < self.extended_until():
+            while (
+                not handle.join(self._config.timeout + DEADLINE_GRACE_SECONDS)
+                and time.monotonic() < self.extended_until()
+            ):
                 pass
 
         for handle in waiting:

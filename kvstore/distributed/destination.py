@@ -1,4 +1,4 @@
-"""The buffers that receive pulled values, and the `Pull` parts that request those values."""
+"""The buffers that receive pulled values, and the `PullPart` parts that request those values."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import numpy as np
 from msgspec import structs
 
 from kvstore.distributed.key import DistKey
-from kvstore.distributed.operation import Pull, Push
+from kvstore.distributed.operation import PullPart, PushPart
 from kvstore.distributed.plan import Bucket
-from kvstore.distributed.receiver import Receiver, refused
+from kvstore.distributed.receiver import Receiver, invalid_answer_error
 from kvstore.network.messages.data import ChunkEntry, PullBucket, ValueEntry
 from kvstore.network.wire import frame_bytes
 from kvstore.shared_types import Frame
 from kvstore.values.arrays import describe, memory_of
-from kvstore.values.cupy_batches import Writes
+from kvstore.values.cupy_batches import WriteBatch
 from kvstore.values.dtypes import NDArray
 
 _SERIALS = itertools.count()
@@ -41,7 +41,7 @@ class Destination:
 
     @property
     def parts(self) -> int:
-        """The number of `Pull` parts that fill this buffer in a `pushpull`: one for each chunk."""
+        """The number of `PullPart` parts that fill this buffer in a `pushpull`: one for each chunk."""
         return len(self.key.chunks)
 
     @property
@@ -63,15 +63,15 @@ class Destination:
         """Return the message entry that requests one chunk."""
         return self.key.pull_entry(chunk)
 
-    def pulls(self, priority: int) -> Sequence[Pull]:
-        """Return a `Pull` for each chunk of the key."""
+    def pulls(self, priority: int) -> Sequence[PullPart]:
+        """Return a `PullPart` for each chunk of the key."""
         return [self.pull(chunk, priority) for chunk in self.key.chunks]
 
-    def pull(self, chunk: int, priority: int) -> Pull:
-        """Return the `Pull` that fetches one chunk from its server into this buffer."""
+    def pull(self, chunk: int, priority: int) -> PullPart:
+        """Return the `PullPart` that fetches one chunk from its server into this buffer."""
         key = self.key
         server = key.server(chunk)
-        return Pull(
+        return PullPart(
             server=server,
             entry=self.entry(chunk),
             target=self.chunk(chunk),
@@ -87,7 +87,7 @@ class Destination:
         size = self.key.dtype.itemsize
         return self._bytes[part.start * size : part.stop * size]
 
-    def finish(self, writes: Writes) -> Any:
+    def finish(self, writes: WriteBatch) -> Any:
         """Count the pull, copy the received value to `outs` if necessary, and return the call's result for this key.
 
         The result is the single out, or the sequence of outs. Without outs, it is a new array of the kind and shape
@@ -126,7 +126,7 @@ class NoDestination(Destination):
         """Return an entry that requests an empty answer for the chunk."""
         return structs.replace(self.key.pull_entry(chunk), empty=True)
 
-    def finish(self, writes: Writes) -> None:
+    def finish(self, writes: WriteBatch) -> None:
         pass
 
 
@@ -142,8 +142,8 @@ class BucketDestination:
         self.flats = flats
         self.parts = len(flats) if bucket.is_pulled_by_key() else 1
 
-    def pulls(self, priority: int) -> Sequence[Pull]:
-        """Return one `BucketPull` for the bucket, or a `Pull` for each key. Update the keys' `pulled_round`."""
+    def pulls(self, priority: int) -> Sequence[PullPart]:
+        """Return one `BucketPull` for the bucket, or a `PullPart` for each key. Update the keys' `pulled_round`."""
         bucket = self.key
         if self.parts == len(self.flats):
             pulls = self.single_pulls([key.pull_entry(0) for key in bucket.keys], priority)
@@ -170,14 +170,14 @@ class BucketDestination:
             key.pulled_round = key.round
         return pulls
 
-    def single_pulls(self, entries: Sequence[ChunkEntry], priority: int, is_split: bool = False) -> list[Pull]:
-        """Return a separate `Pull` for each key of the bucket, given the keys' `entries`.
+    def single_pulls(self, entries: Sequence[ChunkEntry], priority: int, is_split: bool = False) -> list[PullPart]:
+        """Return a separate `PullPart` for each key of the bucket, given the keys' `entries`.
 
         With `is_split`, these replace a `BucketPull`, and so ask for uncompressed values.
         """
         server = self.key.server
         return [
-            Pull(
+            PullPart(
                 server,
                 entry,
                 flat.view(np.uint8),
@@ -190,7 +190,7 @@ class BucketDestination:
         ]
 
 
-class BucketPull(Pull, kw_only=True):
+class BucketPull(PullPart, kw_only=True):
     """One pull that fetches the uncompressed values of all keys of a bucket in a single frame.
 
     Attributes:
@@ -201,7 +201,7 @@ class BucketPull(Pull, kw_only=True):
 
     asked: PullBucket
     destination: BucketDestination
-    blocked: list[Push] = []  # noqa: RUF012  # msgspec makes a new list for each instance.
+    blocked: list[PushPart] = []  # noqa: RUF012  # msgspec makes a new list for each instance.
 
     @property
     def size(self) -> int:
@@ -211,15 +211,17 @@ class BucketPull(Pull, kw_only=True):
         """Return the entry to send, which lists all keys of the bucket."""
         return structs.replace(self.entry, bucket=self.asked)
 
-    def split(self) -> list[Pull]:
-        """Replace this pull in its operation by a separate `Pull` for each key, and return these."""
+    def split(self) -> list[PullPart]:
+        """Replace this pull in its operation by a separate `PullPart` for each key, and return these."""
         pulls = self.destination.single_pulls(self.asked.split(), self.priority, is_split=True)
         return self.operation.split(self, pulls)
 
     def take(self, value: ValueEntry, frame: Frame) -> None:
         """Copy each key's slice of `frame` to its array. Raise ProtocolError first if the frame's size is wrong."""
         if frame_bytes(frame) != self.size:
-            raise refused(value, f"its bucket of {self.keys} keys has {frame_bytes(frame)} bytes, expected {self.size}")
+            raise invalid_answer_error(
+                value, f"its bucket of {self.keys} keys has {frame_bytes(frame)} bytes, expected {self.size}"
+            )
 
         values = np.frombuffer(frame, self.destination.flats[0].dtype)
         stop = 0
@@ -232,12 +234,12 @@ class BucketPull(Pull, kw_only=True):
 Target: TypeAlias = Destination | BucketDestination
 
 
-def pull_parts(destinations: Sequence[Target], priority: int) -> list[Pull]:
-    """Return the `Pull` parts that fill `destinations`, and update the keys' `pulled_round`.
+def pull_parts(destinations: Sequence[Target], priority: int) -> list[PullPart]:
+    """Return the `PullPart` parts that fill `destinations`, and update the keys' `pulled_round`.
 
     Each part requests the version of the value that contains all pushes of this worker.
     """
-    parts: list[Pull] = []
+    parts: list[PullPart] = []
     for destination in destinations:
         parts += destination.pulls(priority)
         if isinstance(destination, Destination):
@@ -247,7 +249,7 @@ def pull_parts(destinations: Sequence[Target], priority: int) -> list[Pull]:
 
 def finish_all(destinations: Sequence[Destination]) -> list[Any]:
     """Finish all `destinations` with one batch of writes, and return the result of each."""
-    writes = Writes()
+    writes = WriteBatch()
     results = [destination.finish(writes) for destination in destinations]
     writes.flush()
     return results

@@ -30,11 +30,11 @@ from typing import Any
 
 import msgspec
 
-from kvstore.distributed.calls import Calls
+from kvstore.distributed.calls import OperationRunner
 from kvstore.distributed.destination import Target
 from kvstore.distributed.key import DistKey, listed
 from kvstore.distributed.operation import Operation, Part
-from kvstore.distributed.pushes import KeyPush, push_parts, refusals
+from kvstore.distributed.pushes import KeyPush, abort_parts, push_parts
 from kvstore.errors import KVStoreError, NonFiniteError, OperationTimeoutError
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.trace import Trace
@@ -51,7 +51,7 @@ class _Call(msgspec.Struct, frozen=True, gc=False):
     the caller has been told.
     """
 
-    owner: Rounds
+    owner: RoundSubmitter
     keys: Sequence[DistKey]
     rounds: tuple[int, ...]
 
@@ -69,24 +69,24 @@ class _Call(msgspec.Struct, frozen=True, gc=False):
             key.counters.wait_seconds += seconds / len(self.keys)
 
 
-class Rounds:
+class RoundSubmitter:
     """Numbers the rounds of a worker's pushes, submits pushes and pulls, and aborts rounds that cannot be pushed.
 
     This is the second of the four layers of a push. `Traffic` has validated the gradients. This class encodes them and
-    passes the parts to `Calls`, which queues them for the background thread. An `Operation` then tracks them until all
-    are answered.
+    passes the parts to `OperationRunner`, which queues them for the background thread. An `Operation` then tracks them
+    until all are answered.
 
     Only one thread pushes at a time. An exception, such as KeyboardInterrupt, can occur anywhere in a push, and a
-    second one while the first is being handled. So a push first records its rounds in `_begun`, in one assignment.
-    `make_up` then aborts the missing chunks, and is safe to call again.
+    second one while the first is being handled. So a push first records its rounds in `_unfinished_push`, in one
+    assignment. `abort_unfinished_push` then aborts the missing chunks, and is safe to call again.
     """
 
-    def __init__(self, calls: Calls, trace: Trace | None) -> None:
+    def __init__(self, calls: OperationRunner, trace: Trace | None) -> None:
         self.aborts = 0
         """A counter that grows whenever this worker learns of an aborted round."""
         self._calls = calls
         self._trace = trace
-        self._begun: tuple[_Call, int, KVStoreError | None] | None = None
+        self._unfinished_push: tuple[_Call, int, KVStoreError | None] | None = None
         """The unfinished push: its keys and rounds, its priority, and the error that stopped it, if that is known."""
         self._encoder: threading.Thread | None = None
 
@@ -132,7 +132,7 @@ class Rounds:
         operation = self._begin("pushpull" if destinations else "push", call, parts, finish)
 
         # Record the push before the round numbers advance, so that an exception from here on can still abort it.
-        self._begun = call, priority, None
+        self._unfinished_push = call, priority, None
         for key in keys:
             key.round += 1
             key.counters.pushes += 1
@@ -149,7 +149,7 @@ class Rounds:
     @property
     def is_pushing(self) -> bool:
         """Whether a push has begun, and has been neither submitted nor aborted."""
-        return self._begun is not None
+        return self._unfinished_push is not None
 
     def join(self) -> None:
         """Wait until a background push has been encoded and submitted, so that calls reach the servers in order."""
@@ -166,7 +166,7 @@ class Rounds:
         """
         try:
             late = self._calls.feed(operation, batches, holds_lock, may_linger)
-            self._begun = None
+            self._unfinished_push = None
             if late is not None:
                 raise late
         except BaseException as error:
@@ -176,7 +176,7 @@ class Rounds:
                     operation, error if isinstance(error, OperationTimeoutError) else KVStoreError(text)
                 )
             finally:
-                self.make_up()
+                self.abort_unfinished_push()
             raise
 
     def _feed_or_abort(
@@ -191,8 +191,8 @@ class Rounds:
             except Exception:
                 log.exception("encoding the %s has failed", operation.what)
 
-                # `make_up` aborts the round on the other ranks. This rank must see it as aborted too.
-                error = _failed(keys)
+                # `abort_unfinished_push` aborts the round on the other ranks. This rank must see it as aborted too.
+                error = _failed_push_error(keys)
                 self._calls.give_up(operation, KVStoreError(str(error), **error.facts | {"round": keys[0].round}))
                 raise
 
@@ -227,7 +227,7 @@ class Rounds:
         text = f"{error}. Round {number} of {listed(keys)} is aborted on all ranks: continue with the next step"
         aborted = NonFiniteError(text, **{**error.facts, "round": number})
 
-        handle = self.leave_out(keys, priority, aborted)
+        handle = self.abort_next_round(keys, priority, aborted)
         if handle is not None:
             # The caller may exit on this error. Wait until the servers have it, so that the other ranks learn why.
             with contextlib.suppress(KVStoreError):
@@ -245,32 +245,32 @@ class Rounds:
         text = f"rank {rank} {reason}: round {number} of {listed(keys)} is aborted on all ranks"
         error = KVStoreError(f"{text}: continue with the next step", key=keys[0].key, rank=rank, round=number)
 
-        self.leave_out(keys, 0, error)
+        self.abort_next_round(keys, 0, error)
         return error
 
-    def leave_out(self, keys: Sequence[DistKey], priority: int, error: KVStoreError) -> Handle | None:
+    def abort_next_round(self, keys: Sequence[DistKey], priority: int, error: KVStoreError) -> Handle | None:
         """Abort the next round of `keys` with `error`, and return the handle of the notice without waiting for it."""
-        self._begun = self._next_rounds(keys), priority, error
-        return self.make_up()
+        self._unfinished_push = self._next_rounds(keys), priority, error
+        return self.abort_unfinished_push()
 
-    def make_up(self) -> Handle | None:
+    def abort_unfinished_push(self) -> Handle | None:
         """Abort the unfinished push, if there is one, by telling the servers that its remaining chunks will not come.
 
         Returns:
             The handle of that notice, or None if no push is unfinished.
         """
-        if self._begun is None or not self._begun[0].keys:
+        if self._unfinished_push is None or not self._unfinished_push[0].keys:
             return None
 
         # The aborted round keeps its number, so that this rank's next push matches the other ranks' next push.
-        call, priority, error = self._begun
+        call, priority, error = self._unfinished_push
         for key, number in zip(call.keys, call.rounds, strict=True):
             key.round = key.aborts_raised_until = number
         self.aborts += 1
 
-        parts = refusals(call.keys, priority, error or _failed(call.keys))
+        parts = abort_parts(call.keys, priority, error or _failed_push_error(call.keys))
         handle = self._calls.start("the rest of a push that failed", parts)
-        self._begun = None
+        self._unfinished_push = None
         return handle
 
 
@@ -282,7 +282,7 @@ def _may_linger(keys: Sequence[DistKey]) -> bool:
     return len(keys) == 1 and (keys[0].is_small or keys[0].template.row_sparse)
 
 
-def _failed(keys: Sequence[DistKey]) -> KVStoreError:
+def _failed_push_error(keys: Sequence[DistKey]) -> KVStoreError:
     """Return the error that tells all ranks that this worker failed in the middle of pushing `keys`."""
     text = (
         f"rank {keys[0].rank} failed while pushing {listed(keys)}: round {keys[0].round} is aborted on all ranks for "

@@ -35,7 +35,7 @@ class GpuEncoding:
 
     def __init__(self, on_device: bool) -> None:
         self._on_device = on_device
-        self._has_left = False
+        self._has_fallen_back = False
         self._room = _ResidualRoom()
 
     def batch(self, gradients: Sequence[tuple[DistKey, Sequence[Any], Params]]) -> TwoBitBatch | None:
@@ -46,16 +46,16 @@ class GpuEncoding:
         one.
         """
         suitable = [one for one in gradients if type(one[2]) is TwoBitParams and on_one_or_more_gpus(one[1])]
-        if not suitable or self._has_left or not (self._on_device or prefers_devices()):
+        if not suitable or self._has_fallen_back or not (self._on_device or prefers_devices()):
             return None
 
         try:
-            return self._checked(suitable)
+            return self._build_batch(suitable)
         except Exception as error:  # CuPy has many exception types for missing memory or a missing part of CUDA.
             # The caller then tries the keys one by one, which raises the error if it persists.
             if self._on_device:
                 return None
-            self._has_left = True
+            self._has_fallen_back = True
             log.warning(
                 "rank %d cannot compress its CuPy gradients on the GPU. From now on it copies them to the host and "
                 "compresses them there, with the same results. %s=numba does so without this warning. Cause: %s: %s",
@@ -66,14 +66,14 @@ class GpuEncoding:
             )
             return None
 
-    def _checked(self, gradients: Sequence[tuple[DistKey, Sequence[Any], Params]]) -> TwoBitBatch:
+    def _build_batch(self, gradients: Sequence[tuple[DistKey, Sequence[Any], Params]]) -> TwoBitBatch:
         """Build the batch of the gradients that have a batch codec: sum each key's arrays, and convert them to float32.
 
         Raises:
             NotSupportedError: One of the GPUs cannot run the kernels.
             MemoryError: The residuals would take too much GPU memory. This is not checked with `on_device`.
         """
-        from kvstore.compression.batched.cupy_twobit import Gradient, TwoBitBatch, batch_codec
+        from kvstore.compression.batched.cupy_twobit import CupyGradient, TwoBitBatch, batch_codec
         from kvstore.compression.kernels.cuda import device
 
         codecs = {key: batch_codec(key.encoder, params, key.round + 1) for key, _, params in gradients}
@@ -90,7 +90,7 @@ class GpuEncoding:
         sums = dict(zip(several, summed([lists[key] for key in several], [key.dtype for key in several]), strict=True))
         flats = converted([sums.get(key, own[0]) for key, own in lists.items()], [_FLOAT32] * len(lists))
         pushes = zip(chosen, flats, strict=True)
-        return TwoBitBatch([Gradient(k.encoder, flat, codec, k.round + 1) for (k, _, codec), flat in pushes], True)
+        return TwoBitBatch([CupyGradient(k.encoder, flat, codec, k.round + 1) for (k, _, codec), flat in pushes], True)
 
 
 class _ResidualRoom:

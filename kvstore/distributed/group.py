@@ -19,7 +19,7 @@ import msgspec
 import numpy as np
 
 from kvstore.config import Config
-from kvstore.distributed.calls import Calls
+from kvstore.distributed.calls import OperationRunner
 from kvstore.distributed.operation import UNTIL_DEADLINE, Request
 from kvstore.distributed.settings import to_all_servers
 from kvstore.errors import PeerLostError, ServerError
@@ -31,11 +31,11 @@ from kvstore.values.dtypes import NDArray
 
 PIECE_BYTES = 2**20
 """The size of the pieces into which a parcel is cut."""
-POSTED_PIECES = 16
+PIECES_PER_REPORT = 16
 """The number of pieces that `post` uploads between two progress reports."""
 POLL_SECONDS = 0.05
 """The interval at which `fetch` polls for the sender's progress report."""
-FETCH_PATIENCE = 60.0
+FETCH_TIMEOUT_SECONDS = 60.0
 """Seconds that `fetch` waits for the sender's next report. It is capped at half of the store's timeout."""
 
 
@@ -49,7 +49,7 @@ class StoreGroup(Group):
 
     def __init__(
         self,
-        calls: Calls,
+        calls: OperationRunner,
         config: Config,
         rank: int,
         locked: Callable[[], contextlib.AbstractContextManager[None]],
@@ -60,7 +60,7 @@ class StoreGroup(Group):
         self.size = config.num_workers
         self._calls = calls
         self._num_servers = config.num_servers
-        self._patience = min(FETCH_PATIENCE, config.timeout / 2)
+        self._patience = min(FETCH_TIMEOUT_SECONDS, config.timeout / 2)
         self._locked = locked
         self._admits_joiners = admits_joiners
         self._round: int | None = None
@@ -118,7 +118,7 @@ class StoreGroup(Group):
                 parcel = f"{topic} (from worker {sender}, round {self._round}, call {turn})"
                 is_sender = data is not None and sender == self.rank
                 if data is not None and is_sender:
-                    with self._calls.showing(f"sending {topic}", size):
+                    with self._calls.reporting_progress(f"sending {topic}", size):
                         self._calls.run_in_waves(f"sending {topic}", self._put_requests(parcel, data))
 
                 # The receivers wait here until the upload is complete.
@@ -145,10 +145,10 @@ class StoreGroup(Group):
         data = content()
 
         requests = self._put_requests(parcel, data)
-        with self._locked(), self._calls.showing(f"sending {parcel}", len(data)):
-            for start in range(0, len(data), POSTED_PIECES * PIECE_BYTES):
-                self._calls.run_in_waves(f"sending {parcel}", islice(requests, POSTED_PIECES))
-                self._report(parcel, len(data), min(len(data), start + POSTED_PIECES * PIECE_BYTES))
+        with self._locked(), self._calls.reporting_progress(f"sending {parcel}", len(data)):
+            for start in range(0, len(data), PIECES_PER_REPORT * PIECE_BYTES):
+                self._calls.run_in_waves(f"sending {parcel}", islice(requests, PIECES_PER_REPORT))
+                self._report(parcel, len(data), min(len(data), start + PIECES_PER_REPORT * PIECE_BYTES))
 
     def fetch(self, parcel: str, is_sender_present: Callable[[], bool]) -> NDArray | None:
         """Wait until another worker has posted `parcel`, then download and return its bytes.
@@ -211,7 +211,7 @@ class StoreGroup(Group):
         )
 
         data = np.empty(size, np.uint8)
-        with self._calls.showing(f"receiving {topic}", size):
+        with self._calls.reporting_progress(f"receiving {topic}", size):
             answers = self._calls.in_waves(f"receiving {topic}", requests)
             for (_, _, part), (_, frames) in zip(pieces, answers, strict=True):
                 data[part] = np.frombuffer(frames[0], np.uint8)

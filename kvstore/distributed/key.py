@@ -12,13 +12,13 @@ import numpy as np
 
 from kvstore.compression.codec import Params
 from kvstore.compression.copies import LazyDifference
-from kvstore.compression.encoder import KeyEncoder, Prepared
+from kvstore.compression.encoder import KeyEncoder, PreparedGradient
 from kvstore.compression.policy import RAW, CompressionPolicy
 from kvstore.distributed.lossless import LosslessContext, LosslessReceiver, suits_lossless_pulls
 from kvstore.distributed.receiver import HeldCopy, Receiver
 from kvstore.network.messages import ChunkEntry, KeyEntry
 from kvstore.shared_types import Key, OnStale
-from kvstore.values.arrays import Template, current, flattened, sum_in_order
+from kvstore.values.arrays import Template, device_context, flattened, sum_in_order
 from kvstore.values.chunks import chunk_count, chunk_range
 from kvstore.values.contribution import Contribution
 from kvstore.values.counters import Counters, stats_of
@@ -121,7 +121,7 @@ class DistKey:
             raw_on_error=True,
         )
 
-    def succeed(self, old: DistKey) -> None:
+    def continue_from(self, old: DistKey) -> None:
         """Take over the round and statistics of `old`, the key that this one redefines, and advance the epoch."""
         # The epoch counts assignments. A replacement that has not entered the rounds yet assigns nothing.
         self.epoch = old.epoch + old.entered
@@ -135,7 +135,7 @@ class DistKey:
         self.first = first
         self.on_one_server = on_one_server
 
-    def follow(self, policy: CompressionPolicy | None) -> None:
+    def choose_receiver(self, policy: CompressionPolicy | None) -> None:
         """Set `receiver` to the kind that `policy` calls for: uncompressed, compressed or lossless pulls.
 
         A receiver that is already of the right kind is kept, along with its copy of the value.
@@ -155,7 +155,7 @@ class DistKey:
                 self.receiver = LosslessReceiver(
                     self.lossless, self.key, self.rank, self.elements, self.dtype, self.chunk_elements
                 )
-            self.receiver.follow(self.params(policy))
+            self.receiver.set_push_params(self.params(policy))
         else:
             self.receiver = Receiver()
 
@@ -187,7 +187,7 @@ class DistKey:
         return self.counters.pulls * self.nbytes
 
     @property
-    def held_together(self) -> list[int]:
+    def placement_sizes(self) -> list[int]:
         """The sizes in bytes of the units that are placed on servers: the entire key, or each chunk."""
         if self.on_one_server:
             return [self.nbytes]
@@ -246,12 +246,12 @@ class DistKey:
             return flats[0]
 
         # Half precision overflows here as it would on one device.
-        with current(flats[0]), np.errstate(over="ignore"):
+        with device_context(flats[0]), np.errstate(over="ignore"):
             return sum_in_order(flats, self.dtype).astype(self.dtype, copy=False)
 
-    def prepare(self, flat: Any, params: Params) -> Prepared:
+    def prepare(self, flat: Any, params: Params) -> PreparedGradient:
         """Validate the next round's gradient on its device, and return it ready to encode (`KeyEncoder.prepare`)."""
-        with current(flat):
+        with device_context(flat):
             return self.encoder.prepare(flat, params, self.round + 1)
 
 
@@ -263,7 +263,7 @@ def listed(keys: Sequence[DistKey]) -> str:
     return f"{len(keys)} keys ({names}{', ...' if len(keys) > 3 else ''})"
 
 
-def collect(keys: Sequence[DistKey], num_servers: int) -> dict[str, Any]:
+def collect_stats(keys: Sequence[DistKey], num_servers: int) -> dict[str, Any]:
     """Return the result of `KVStore.stats` for `keys`, with the pushed bytes of each server under "servers".
 
     A server's bytes are not measured, but follow from its share of each key's elements.

@@ -27,7 +27,7 @@ from kvstore.compression.plugins import is_built_in
 from kvstore.compression.sums import decode_sparse, read_pushes, rescaled
 from kvstore.config import Config
 from kvstore.distributed.pull_costs import Prices, PullCosts
-from kvstore.distributed.receiver import PullAgainError, Receiver, refused
+from kvstore.distributed.receiver import PullAgainError, Receiver, invalid_answer_error
 from kvstore.distributed.short_answers import repeat_update, sum_of_levels, sum_of_pushes
 from kvstore.network.addresses import is_on_another_host
 from kvstore.network.messages import ChunkEntry, PushEntry, ValueEntry
@@ -43,9 +43,9 @@ from kvstore.values.dtypes import DType, NDArray, accumulator, is_float
 
 log = logging.getLogger("kvstore")
 
-LEAST_ELEMENTS = 256
+MIN_LOSSLESS_ELEMENTS = 256
 """The smallest key with lossless pulls. Below that, a short form's header takes about as many bytes as it saves."""
-STATE_EVERY = 16
+STATE_FETCH_INTERVAL = 16
 """The minimum number of pulls from one fetch of a chunk's optimizer state to the next.
 
 A worker whose copy is often outdated, as by `set_value`, would otherwise receive several times the bytes of
@@ -101,7 +101,7 @@ class LosslessContext:
 
 def suits_lossless_pulls(params: Params, elements: int, dtype: DType) -> bool:
     """Return whether a dense, synchronous key whose pushes have these `params` can have lossless pulls."""
-    return params.type != "none" and is_float(dtype) and elements >= LEAST_ELEMENTS
+    return params.type != "none" and is_float(dtype) and elements >= MIN_LOSSLESS_ELEMENTS
 
 
 class _OwnPush(NamedTuple):
@@ -178,7 +178,7 @@ class LosslessReceiver(Receiver):
         self._plain_since: int | None = None
         self._rest_until = 0
 
-    def follow(self, params: Params) -> None:
+    def set_push_params(self, params: Params) -> None:
         """Adopt new codec parameters for the key's pushes, and forget whether lossless pulls have paid so far."""
         self._kind = repr(params), self._chunk_size.bit_length()
         self.codec_lock = None if is_built_in(params) else self._context.codec_lock
@@ -373,14 +373,14 @@ class LosslessReceiver(Receiver):
         start, stop = self._range(chunk)
         expected = (1 + len(names)) * (stop - start) * self._wide.itemsize
         if frame_bytes(frame) != expected:
-            raise refused(value, f"it has {frame_bytes(frame)} bytes, expected {expected}")
+            raise invalid_answer_error(value, f"it has {frame_bytes(frame)} bytes, expected {expected}")
         arrays = np.frombuffer(frame, self._wide).reshape(1 + len(names), stop - start)
 
         # A copy that is larger than the plain value starts a pause, which is twice as long the next time.
         if expected > (stop - start) * self._dtype.itemsize:
-            pause = self._next_pauses.get(chunk, STATE_EVERY)
+            pause = self._next_pauses.get(chunk, STATE_FETCH_INTERVAL)
             self._pulls_until_state[chunk] = pause - 1
-            self._next_pauses[chunk] = min(2 * pause, 64 * STATE_EVERY)
+            self._next_pauses[chunk] = min(2 * pause, 64 * STATE_FETCH_INTERVAL)
 
         self._copies.pop(chunk, None)
         if (reservation := self._context.memory.reserve(expected)) is not None:
@@ -416,7 +416,7 @@ class LosslessReceiver(Receiver):
 
         if accumulates:
             if increments is None:
-                raise refused(value, "it has increments, but this worker lacks their sum")
+                raise invalid_answer_error(value, "it has increments, but this worker lacks their sum")
             increments = np.add(increments, total)
             total[:] = increments
 
@@ -424,11 +424,11 @@ class LosslessReceiver(Receiver):
         if entry.update is None:
             state = {}
         elif copy is None or not value.base:
-            raise refused(value, "it is an update of no version")
+            raise invalid_answer_error(value, "it is an update of no version")
         else:
             weights, state = repeat_update(value, entry.update, copy.weights, weights, state)
         if checksum(weights) != entry.checksum:
-            raise refused(value, "this worker has computed another result than the server")
+            raise invalid_answer_error(value, "this worker has computed another result than the server")
 
         if copy is not None and value.base:
             if increments is not None and accumulates:
@@ -454,7 +454,7 @@ class LosslessReceiver(Receiver):
             return total, False
 
         if (forwarded := entry.forwarded) is None:
-            raise refused(value, "it does not say which pushes it has")
+            raise invalid_answer_error(value, "it does not say which pushes it has")
         if not forwarded.whole:
             return self._sum_pushes(value, entry, frame, own, stop - start)
 
@@ -480,7 +480,7 @@ class LosslessReceiver(Receiver):
             data = np.frombuffer(own.frame, np.uint8).copy()  # aligned and writable, as the others are
             pushes.append((self._rank, own.entry.codec, Payload(data, own.entry.meta)))
         if not pushes or len(pushes) != entry.count:
-            raise refused(value, f"it has {len(pushes)} pushes, expected {entry.count}")
+            raise invalid_answer_error(value, f"it has {len(pushes)} pushes, expected {entry.count}")
 
         chunk = value.asked.chunk
         number = entry.forwarded.round

@@ -1,4 +1,4 @@
-"""`Operation`, which tracks one call in flight, and its parts: `Push`, `Pull` and `Request`.
+"""`Operation`, which tracks one call in flight, and its parts: `PushPart`, `PullPart` and `Request`.
 
 `session` describes how the background thread uses them.
 
@@ -20,7 +20,7 @@ import numpy.typing as npt
 
 from kvstore.distributed.receiver import Receiver
 from kvstore.errors import KVStoreError
-from kvstore.network.bandwidth import Departure
+from kvstore.network.bandwidth import SendRecord
 from kvstore.network.messages import ChunkEntry, Message, PushEntry, ValueEntry
 from kvstore.network.wire import frame_bytes
 from kvstore.runtime.handle import Handle
@@ -34,7 +34,7 @@ Answer: TypeAlias = tuple[Any, Sequence[Frame]]
 UNTIL_DEADLINE = math.inf
 """The `timeout` of a request whose recipient may wait for as long as the operation lasts."""
 _UNSUBMITTED: Any = None
-_P = TypeVar("_P", "Push", "Pull")
+_P = TypeVar("_P", "PushPart", "PullPart")
 
 
 def nothing(*_: object) -> None:
@@ -45,8 +45,8 @@ class Operation(msgspec.Struct, eq=False, gc=False):
     """One call in flight: it counts the unanswered parts, and resolves the caller's `handle` after the last one.
 
     This is the last of the four layers of a push: `Traffic` validates the call, `Rounds` numbers and encodes its round,
-    and `Calls` creates the operation and submits its parts. From the first submitted part until it is done, the
-    operation belongs to the background thread. So does the caller's memory that receives pulled values.
+    and `OperationRunner` creates the operation and submits its parts. From the first submitted part until it is done,
+    the operation belongs to the background thread. So does the caller's memory that receives pulled values.
 
     Attributes:
         what: Names the operation in errors, as in "pull of 'w'".
@@ -92,7 +92,7 @@ class Operation(msgspec.Struct, eq=False, gc=False):
         if self.extends and progressed_at + self.timeout > self.deadline:
             self.deadline = progressed_at + self.timeout
 
-    def split(self, bucket: Push | Pull, parts: list[_P]) -> list[_P]:
+    def split(self, bucket: PushPart | PullPart, parts: list[_P]) -> list[_P]:
         """Replace the part `bucket` by the `parts` of its single keys in this operation, and return `parts`."""
         self.parts += len(parts) - 1
         self.all_parts += len(parts) - 1
@@ -151,33 +151,33 @@ class Operation(msgspec.Struct, eq=False, gc=False):
         self.release(*parts)
 
 
-class Push(msgspec.Struct, eq=False, gc=False):
+class PushPart(msgspec.Struct, eq=False, gc=False):
     """The part of an operation that sends one encoded chunk, or one bucket of small keys, to a server."""
 
     server: int
     entry: PushEntry
     frame: Frame
     priority: int = 0
-    stands_for: int = 1
+    num_chunks: int = 1
     """The number of chunks that this push covers, starting at the entry's chunk."""
     operation: Operation = _UNSUBMITTED
     """The operation that waits for the acknowledgement. It is set when the push is submitted."""
     size: int = 0
     """The size of `frame` in bytes."""
-    departure: Departure = _UNSUBMITTED
+    departure: SendRecord = _UNSUBMITTED
     keys: int = 1
     """The number of keys that the entry names, which is above 1 for a bucket."""
 
     def __post_init__(self) -> None:
         self.size = frame_bytes(self.frame)
 
-    def split(self) -> list[Push]:
-        """Replace this bucket's push in its operation by a separate `Push` for each key, and return these."""
-        pushes = [Push(self.server, entry, frame, self.priority) for entry, frame in self.entry.split(self.frame)]
+    def split(self) -> list[PushPart]:
+        """Replace this bucket's push in its operation by a separate `PushPart` for each key, and return these."""
+        pushes = [PushPart(self.server, entry, frame, self.priority) for entry, frame in self.entry.split(self.frame)]
         return self.operation.split(self, pushes)
 
 
-class Pull(msgspec.Struct, eq=False, gc=False):
+class PullPart(msgspec.Struct, eq=False, gc=False):
     """The part of an operation that fetches one chunk from a server into `target`, a flat uint8 view.
 
     `receiver`, `counters` and `contribution` belong to the chunk's key.
@@ -194,7 +194,7 @@ class Pull(msgspec.Struct, eq=False, gc=False):
     """The frames that are sent with the entry: the row numbers of a `RowQuery`."""
     operation: Operation = _UNSUBMITTED
     """The operation that waits for the value. It is set when the pull is submitted."""
-    departure: Departure = _UNSUBMITTED
+    departure: SendRecord = _UNSUBMITTED
     keys: int = 1
 
     @property
@@ -253,7 +253,7 @@ class Request:
         return Send(self.to, msgspec.structs.replace(self.message, **changes), self.frames)
 
 
-Part: TypeAlias = Push | Pull | Request
+Part: TypeAlias = PushPart | PullPart | Request
 
 
 def receiver_timeout(left: float) -> float:
@@ -265,8 +265,8 @@ def receiver_timeout(left: float) -> float:
 
 
 def pushed_bytes(part: Part) -> int:
-    """Return the payload size in bytes of a `Push`, and 0 for other parts."""
-    return part.size if isinstance(part, Push) else 0
+    """Return the payload size in bytes of a `PushPart`, and 0 for other parts."""
+    return part.size if isinstance(part, PushPart) else 0
 
 
 def part_address(part: Part) -> str:

@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from kvstore.compression.codec import LEAST_CHUNK
+from kvstore.compression.codec import MIN_CHUNK_ELEMENTS
 from kvstore.compression.concatenated import BucketEncoder, is_compressed
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.config import Config
@@ -121,7 +121,7 @@ class Plan:
 
 def _fits_bucket(key: DistKey) -> bool:
     """Return whether a key is dense, has one chunk, and has few enough elements to gain from a bucket."""
-    return key.is_small and key.elements < LEAST_CHUNK
+    return key.is_small and key.elements < MIN_CHUNK_ELEMENTS
 
 
 def _kind(key: DistKey, policy: CompressionPolicy | None) -> tuple[object, ...]:

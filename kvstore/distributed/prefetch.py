@@ -25,9 +25,9 @@ from functools import partial
 
 import numpy as np
 
-from kvstore.distributed.calls import Calls
+from kvstore.distributed.calls import OperationRunner
 from kvstore.distributed.key import DistKey, listed
-from kvstore.distributed.operation import Pull
+from kvstore.distributed.operation import PullPart
 from kvstore.distributed.worker import WorkerThread
 from kvstore.errors import KVStoreError
 from kvstore.network.messages import ValueEntry
@@ -36,7 +36,7 @@ from kvstore.shared_types import Frame, Key
 
 log = logging.getLogger("kvstore")
 
-MANY_KEYS = 64
+ROUND_TRIP_WARNING_KEYS = 64
 """The number of different keys that a script may push and wait for one at a time before it gets a warning."""
 MAX_PREFETCH_BYTES = 1 << 20
 """The most bytes that are prefetched at once.
@@ -50,7 +50,7 @@ This bounds the waste at a hundredth, and yet one unusual step does not slow a j
 """
 
 
-class Prefetch(Pull, kw_only=True):
+class Prefetch(PullPart, kw_only=True):
     """The pull of a key that the script has not asked for yet.
 
     Many prefetches share one operation, so each has a handle of its own, `arrival`.
@@ -60,10 +60,10 @@ class Prefetch(Pull, kw_only=True):
 
     def take(self, value: ValueEntry, frame: Frame) -> None:
         """Write the value to `target`, and resolve `arrival`."""
-        Pull.take(self, value, frame)
+        PullPart.take(self, value, frame)
         self.arrival.resolve(None)
 
-    def wait(self, calls: Calls) -> bool:
+    def wait(self, calls: OperationRunner) -> bool:
         """Block until the prefetch ends, and return whether the value arrived. Errors are not raised."""
         started = time.perf_counter()
         with contextlib.suppress(KVStoreError):
@@ -75,7 +75,9 @@ class Prefetch(Pull, kw_only=True):
 class Prefetcher:
     """Learns which keys a script pulls in a run, and starts their pulls early. Callers hold the store's lock."""
 
-    def __init__(self, calls: Calls, thread: WorkerThread, keys: Mapping[Key, DistKey], timeout: float) -> None:
+    def __init__(
+        self, calls: OperationRunner, thread: WorkerThread, keys: Mapping[Key, DistKey], timeout: float
+    ) -> None:
         self._calls = calls
         self._thread = thread
         self._keys = keys
@@ -163,7 +165,7 @@ def _fail(arrivals: Sequence[Handle], error: KVStoreError) -> None:
         arrival.fail(error)
 
 
-class InTurnAdvice:
+class RoundTripWarning:
     """Detects a script that waits for each of many keys right after its push, and suggests a faster way.
 
     The warning is logged once, on rank 0.
@@ -178,20 +180,20 @@ class InTurnAdvice:
         self._last_pushed = keys[0] if len(keys) == 1 and keys[0].rank == 0 else None
 
     def note_wait(self, key: DistKey | None) -> None:
-        """Record a blocking pull, and warn once `MANY_KEYS` different keys were awaited right after their push.
+        """Record a blocking pull, and warn once many different keys were awaited right after their push.
 
         `key` is None if the call has several keys.
         """
         is_in_turn = key is self._last_pushed
         self._last_pushed = None
-        if key is None or not is_in_turn or len(self._waited_for) >= MANY_KEYS:
+        if key is None or not is_in_turn or len(self._waited_for) >= ROUND_TRIP_WARNING_KEYS:
             return
 
         self._waited_for.add(key.key)
-        if len(self._waited_for) == MANY_KEYS:
+        if len(self._waited_for) == ROUND_TRIP_WARNING_KEYS:
             log.warning(
                 "this script has pushed and pulled %d keys in turn, and waited for a round trip each time. It is "
                 "several times faster to push all keys before the first pull, or to pass them as lists: "
                 "kv.pushpull(keys, gradients, out=weights)",
-                MANY_KEYS,
+                ROUND_TRIP_WARNING_KEYS,
             )

@@ -10,11 +10,11 @@ from weakref import WeakSet
 
 from msgspec import structs
 
-from kvstore.compression.buckets import whole_reason
+from kvstore.compression.buckets import explain_whole_encoding
 from kvstore.compression.codec import Codec, Params
 from kvstore.compression.codecs.sparse import DgcParams
 from kvstore.compression.codecs.twobit import TwoBitParams
-from kvstore.compression.encoder import KeyEncoder, Prepared
+from kvstore.compression.encoder import KeyEncoder, PreparedGradient
 from kvstore.compression.kernels.choose import encodes_on_device
 from kvstore.compression.policy import RAW, CompressionPolicy, with_bits
 from kvstore.compression.registry import make_codec
@@ -100,7 +100,7 @@ class Preparer:
 
         check_whole(zip([gradient.key for gradient in gradients], encoded, strict=True), self._limit)
         if policy is not None:
-            policy.watch.look(encoded)  # This warns of ill-suited settings.
+            policy.watch.check(encoded)  # This warns of ill-suited settings.
 
         # Encoding changes residuals, so it comes after all checks that may refuse the call.
         if batch is not None:
@@ -118,8 +118,8 @@ class Preparer:
         return pushes
 
     def _prepare_gradients(
-        self, gradients: Sequence[_Gradient], checked: Mapping[KeyEncoder, Prepared]
-    ) -> list[Prepared]:
+        self, gradients: Sequence[_Gradient], checked: Mapping[KeyEncoder, PreparedGradient]
+    ) -> list[PreparedGradient]:
         """Validate the next round's gradients, and return them in order, ready to encode. No encoder state changes.
 
         PyTorch tensors are already encoded on their device where possible, and are otherwise copied to the host. The
@@ -130,13 +130,13 @@ class Preparer:
             for key, arrays, params, _ in gradients
             if len(arrays) == 1 and encodes_on_device(arrays[0])
         ]
-        done: dict[Key, Prepared] = {encoder.key: prepared for encoder, prepared in checked.items()}
+        done: dict[Key, PreparedGradient] = {encoder.key: prepared for encoder, prepared in checked.items()}
         on_host: dict[Key, Sequence[Any]] = {}
         if tensors:
-            from kvstore.compression.batched.pushes import Gradient, prepare_on_device  # This imports PyTorch.
+            from kvstore.compression.batched.pushes import TensorGradient, prepare_on_device  # This imports PyTorch.
             from kvstore.compression.batched.transfers import to_host
 
-            done |= prepare_on_device([Gradient(*arguments) for arguments in tensors])
+            done |= prepare_on_device([TensorGradient(*arguments) for arguments in tensors])
             rest = {encoder.key: tensor for encoder, tensor, _, _ in tensors if encoder.key not in done}
             on_host = {name: [tensor] for name, tensor in zip(rest, to_host([*rest.values()]), strict=True)}
 
@@ -245,10 +245,10 @@ def check_placement(policy: CompressionPolicy, keys: Iterable[DistKey]) -> None:
     for key in (key for key in keys if key.trainable and not key.template.row_sparse and is_float(key.dtype)):
         codec = policy.whole_codec(key.key, key.elements, key.dtype, key.chunk_elements)
         if codec is not None and len(key.servers) > 1:
-            raise _spread(key, codec)
+            raise _sharded_key_error(key, codec)
 
 
-def check_whole(pushes: Iterable[tuple[DistKey, Prepared]], limit: int) -> None:
+def check_whole(pushes: Iterable[tuple[DistKey, PreparedGradient]], limit: int) -> None:
     """Raise ConfigError if a key is to be encoded whole, but is sharded across servers or too large for a message.
 
     Args:
@@ -260,23 +260,23 @@ def check_whole(pushes: Iterable[tuple[DistKey, Prepared]], limit: int) -> None:
         if codec is None or prepared.parts == len(key.chunks):
             continue
         if len(key.servers) > 1:
-            raise _spread(key, codec)
+            raise _sharded_key_error(key, codec)
         size = prepared.whole_bytes
         # A frame may have 8 bytes for each element of a chunk, and the setting has to be a multiple of 64.
         if size > limit:
             raise ConfigError(
                 f"key {key.key!r}: as a whole array, its {codec.params.type!r} payload may take {size} bytes, but the "
                 f"message size limit is {limit}: set KVSTORE_CHUNK_ELEMENTS to at least {-(-size // 512) * 64} for "
-                f"every process, or choose another codec for this key with per_key{whole_reason(codec)}",
+                f"every process, or choose another codec for this key with per_key{explain_whole_encoding(codec)}",
                 key=key.key,
             )
 
 
-def _spread(key: DistKey, codec: Codec) -> ConfigError:
+def _sharded_key_error(key: DistKey, codec: Codec) -> ConfigError:
     """Return the error for a key that is sharded across servers although `codec` encodes whole keys."""
     return ConfigError(
         f"compression {codec.params.type!r} encodes whole keys, but key {key.key!r} is already sharded across "
         f"{len(key.servers)} servers: call set_gradient_compression before init, or choose another codec for this key "
-        f"with per_key{whole_reason(codec)}",
+        f"with per_key{explain_whole_encoding(codec)}",
         key=key.key,
     )

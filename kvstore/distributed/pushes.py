@@ -14,13 +14,13 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from kvstore.compression.concatenated import PreparedBucket
-from kvstore.compression.encoder import EncodedChunk, Prepared
+from kvstore.compression.encoder import EncodedChunk, PreparedGradient
 from kvstore.distributed.destination import Destination, Target, pull_parts
 from kvstore.distributed.key import DistKey
-from kvstore.distributed.operation import Part, Push
+from kvstore.distributed.operation import Part, PushPart
 from kvstore.distributed.plan import Bucket
 from kvstore.errors import KVStoreError, NonFiniteError, to_wire
-from kvstore.network.joined import LARGEST_MEAN
+from kvstore.network.joined import MAX_MEAN_FRAME_BYTES
 from kvstore.network.messages.data import PushBucket, PushEntry
 from kvstore.runtime.trace import ENCODE, Trace
 from kvstore.shared_types import Failure, Frame
@@ -36,7 +36,7 @@ BATCH_BYTES = 4 << 20
 A batch is large enough to fuse small keys, and small enough to overlap encoding with sending. A compressed chunk counts
 with at least a third of its uncompressed size, which accounts for the time to encode it.
 """
-LONGEST_REASON = 500
+MAX_ABORT_REASON_CHARS = 500
 """The maximum length in characters of the reason for an aborted round, which is sent with each chunk."""
 
 Produced: TypeAlias = tuple[Sequence[Part], int]
@@ -49,7 +49,7 @@ class KeyPush(ABC):
 
     Attributes:
         key: The key, or the first key of the bucket.
-        parts: The number of `Push` parts that `produce` yields. Pulls are not counted.
+        parts: The number of `PushPart` parts that `produce` yields. Pulls are not counted.
         flat: The values that are read during encoding.
     """
 
@@ -78,7 +78,7 @@ class DensePush(KeyPush):
     def __init__(
         self,
         key: DistKey,
-        prepared: Prepared,
+        prepared: PreparedGradient,
         workers: int = 1,
         chunk_norms: Sequence[float] = (),
         work: Work | None = None,
@@ -98,7 +98,7 @@ class DensePush(KeyPush):
         self._bits = bits
 
     def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
-        """Encode the gradient chunk by chunk, and yield each chunk's `Push`, followed by its pulls in a `pushpull`.
+        """Encode the gradient chunk by chunk, and yield each chunk's `PushPart`, followed by its pulls in a `pushpull`.
 
         This also updates the key's statistics and the trace.
         """
@@ -131,15 +131,15 @@ class DensePush(KeyPush):
 
             # A chunk's result can arrive while later chunks are still being encoded.
             if destination is not None:
-                parts += [destination.pull(chunk.index + index, priority) for index in range(push.stands_for)]
+                parts += [destination.pull(chunk.index + index, priority) for index in range(push.num_chunks)]
             yield parts, max(size, chunk.raw_nbytes // 3)
             started = time.perf_counter()
 
         if destination is not None:
             key.pulled_round = self.round
 
-    def _part(self, chunk: EncodedChunk, priority: int) -> Push:
-        """Wrap an encoded chunk in a `Push` with its message entry, addressed to the chunk's server."""
+    def _part(self, chunk: EncodedChunk, priority: int) -> PushPart:
+        """Wrap an encoded chunk in a `PushPart` with its message entry, addressed to the chunk's server."""
         key = self.key
         norms = self._chunk_norms if chunk.whole else self._chunk_norms[chunk.index : chunk.index + 1]
         entry = PushEntry(  # Keyword arguments would take several times as long.
@@ -158,7 +158,7 @@ class DensePush(KeyPush):
             self._bits,
         )
         frame = frame_of(chunk.payload.data)
-        return Push(key.server(chunk.index), entry, frame, priority, len(key.chunks) if chunk.whole else 1)
+        return PushPart(key.server(chunk.index), entry, frame, priority, len(key.chunks) if chunk.whole else 1)
 
 
 class BucketPush(KeyPush):
@@ -189,7 +189,7 @@ class BucketPush(KeyPush):
         return None if prepared is None else cls(bucket, prepared)
 
     def produce(self, destination: Any, priority: int, trace: Trace | None) -> Iterator[Produced]:
-        """Encode the whole bucket, update its keys' statistics, and yield a single `Push`."""
+        """Encode the whole bucket, update its keys' statistics, and yield a single `PushPart`."""
         bucket = self._bucket
         started = time.perf_counter()
         payload = bucket.encoder.encode(self.prepared)
@@ -210,7 +210,7 @@ class BucketPush(KeyPush):
         else:
             pushed = PushBucket(bucket.names, list(self.prepared.rounds), payload.sizes, payload.thresholds)
             entry = PushEntry(self.key.key, 0, self.round, payload.codec, terms=self.key.terms, bucket=pushed)
-        push = Push(bucket.server, entry, frame_of(payload.data), priority, keys=len(bucket.keys))
+        push = PushPart(bucket.server, entry, frame_of(payload.data), priority, keys=len(bucket.keys))
 
         # A lossless pull of a single key may build on that key's part of the payload.
         if bucket.is_pulled_by_key():
@@ -231,11 +231,11 @@ class EmptyPush(KeyPush):
         self._momentum = momentum
 
     def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
-        """Hand the key's residual to the caller, and yield an empty `Push` with `workers=0` for each chunk."""
+        """Hand the key's residual to the caller, and yield an empty `PushPart` with `workers=0` for each chunk."""
         key = self.key
         self._hand_over_residual()
         entries = [PushEntry(key.key, chunk, self.round, "none", workers=0, terms=key.terms) for chunk in key.chunks]
-        yield [Push(key.server(entry.chunk), entry, b"", priority) for entry in entries], 0
+        yield [PushPart(key.server(entry.chunk), entry, b"", priority) for entry in entries], 0
 
     def _hand_over_residual(self) -> None:
         """Move the encoder's residual and momentum to the `MachineSum`, because this worker will not send them."""
@@ -257,7 +257,7 @@ class WithheldPush(KeyPush):
         self._error = error
 
     def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
-        yield refusals([self.key], priority, self._error, _magnitude_of(self.key)), 0
+        yield abort_parts([self.key], priority, self._error, _magnitude_of(self.key)), 0
 
 
 def _each_holding(lock: threading.Lock, chunks: Iterator[EncodedChunk]) -> Iterator[EncodedChunk]:
@@ -279,7 +279,7 @@ def frame_of(data: Any) -> Frame:
     Short payloads are copied because the garbage collector would track a view.
     """
     view = memoryview(data)
-    return view if view.nbytes > LARGEST_MEAN else view.tobytes()
+    return view if view.nbytes > MAX_MEAN_FRAME_BYTES else view.tobytes()
 
 
 def push_parts(
@@ -326,22 +326,22 @@ def push_parts(
     yield [*batch, *pull_parts([*unsent.values()], priority)] if unsent else batch
 
 
-def refusals(
+def abort_parts(
     keys: Iterable[DistKey], priority: int, error: KVStoreError, magnitude: Magnitude | None = None
-) -> list[Push]:
-    """Return an empty `Push` for each chunk of `keys`, which carries `error` as the reason for not pushing.
+) -> list[PushPart]:
+    """Return an empty `PushPart` for each chunk of `keys`, which carries `error` as the reason for not pushing.
 
     The parts belong to each key's last counted round. Servers ignore them for chunks that were already pushed. They
     abort the round, unless a non-finite `magnitude` lets it complete without this worker.
     """
     name, text, facts = to_wire(error)
-    failure = Failure(name, text[:LONGEST_REASON], facts)
+    failure = Failure(name, text[:MAX_ABORT_REASON_CHARS], facts)
 
     parts = []
     for key in keys:
         for chunk in key.chunks:
             entry = PushEntry(key.key, chunk, key.round, "none", failure=failure, magnitude=magnitude)
-            parts.append(Push(key.server(chunk), entry, b"", priority))
+            parts.append(PushPart(key.server(chunk), entry, b"", priority))
     return parts
 
 

@@ -10,7 +10,7 @@ import numpy.typing as npt
 from msgspec import structs
 
 from kvstore.compression.codec import Codec, Context, Payload
-from kvstore.compression.copies import Difference, add_difference
+from kvstore.compression.copies import EncodedDifference, add_difference
 from kvstore.compression.registry import codec_named
 from kvstore.errors import ProtocolError, UnknownNameError
 from kvstore.network.messages import ChunkEntry, PushEntry, ValueEntry
@@ -58,7 +58,7 @@ class Receiver:
         """Return the worker's copy of the value for read-only use, or None if this receiver keeps none."""
         return None
 
-    def take_differences(self) -> list[Difference] | None:
+    def take_differences(self) -> list[EncodedDifference] | None:
         """Return the differences that pulls have added to the lent copy since the last call.
 
         Return None if the copy has also changed in other ways, or if there is no copy.
@@ -73,7 +73,9 @@ class Receiver:
         """Return the frame of an uncompressed answer as a uint8 view. Raise ProtocolError for any other form."""
         if value.codec != "none" or value.lossless is not None:
             form = "a lossless pull" if value.codec == "none" else value.codec
-            raise refused(value, f"it has {frame_bytes(frame)} bytes of {form}, but was requested uncompressed")
+            raise invalid_answer_error(
+                value, f"it has {frame_bytes(frame)} bytes of {form}, but was requested uncompressed"
+            )
         return np.frombuffer(frame, np.uint8)
 
     def fill(self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8]) -> None:
@@ -113,7 +115,7 @@ class HeldCopy(Receiver):
         self._lent = False
         self._detached: dict[int, NDArray] = {}
         """The chunks that have moved out of `_values`, because it is lent and a pull had another target."""
-        self._added: dict[int, Difference] | None = None
+        self._added: dict[int, EncodedDifference] | None = None
         """The difference that each chunk has received since the last `take_differences`.
 
         It is None until that is first called, so that no payloads are kept for other borrowers. It is also None after
@@ -138,7 +140,7 @@ class HeldCopy(Receiver):
         self._lent = True
         return self._values
 
-    def take_differences(self) -> list[Difference] | None:
+    def take_differences(self) -> list[EncodedDifference] | None:
         """Return the differences that pulls have added to the lent copy since the last call, in chunk order.
 
         Return None in the first call, if the copy is not lent, or if these differences do not account for all changes.
@@ -173,7 +175,7 @@ class HeldCopy(Receiver):
             out[:] = self._array(context)
         elif value.codec == "none":
             if frame_bytes(frame) != out.nbytes:
-                raise refused(value, f"it has {frame_bytes(frame)} bytes, expected {out.nbytes}")
+                raise invalid_answer_error(value, f"it has {frame_bytes(frame)} bytes, expected {out.nbytes}")
             self._payloads.pop(chunk, None)
             copy = self._to_change(context, out)
             copy.view(np.uint8)[:] = np.frombuffer(frame, np.uint8)
@@ -195,7 +197,9 @@ class HeldCopy(Receiver):
                 add_difference(copy, _codec_of(value, value.codec), Payload(frame, value.meta), context)
             out[:] = copy
         else:
-            raise refused(value, f"it is a delta against version {value.base}, but this worker has version {held}")
+            raise invalid_answer_error(
+                value, f"it is a delta against version {value.base}, but this worker has version {held}"
+            )
         self._versions[chunk] = value.version
 
         # Keep the difference for `take_differences`. Any other change makes that record incomplete.
@@ -203,7 +207,7 @@ class HeldCopy(Receiver):
             return
         if is_difference and chunk not in self._added:
             payload = Payload(np.frombuffer(frame, np.uint8).copy(), value.meta)
-            self._added[chunk] = Difference(value.codec, payload, context)
+            self._added[chunk] = EncodedDifference(value.codec, payload, context)
         else:
             self._added = None
 
@@ -244,7 +248,9 @@ def _with_differences(held: NDArray, value: ValueEntry, frame: Frame, context: C
     result = held.copy()
     data = np.frombuffer(frame, np.uint8)
     if (rest := data.size - sum(missed.size for missed in value.missed)) < 0:
-        raise refused(value, f"its {data.size} bytes are fewer than its {len(value.missed)} missed updates have")
+        raise invalid_answer_error(
+            value, f"its {data.size} bytes are fewer than its {len(value.missed)} missed updates have"
+        )
 
     for codec, meta, size in [*map(structs.astuple, value.missed), (value.codec, value.meta, rest)]:
         add_difference(result, _codec_of(value, codec), Payload(data[:size].copy(), meta), context)
@@ -257,10 +263,10 @@ def _codec_of(value: ValueEntry, name: str) -> Codec:
     try:
         return codec_named(name)
     except UnknownNameError as error:
-        raise refused(value, str(error)) from None
+        raise invalid_answer_error(value, str(error)) from None
 
 
-def refused(value: ValueEntry, reason: str) -> ProtocolError:
+def invalid_answer_error(value: ValueEntry, reason: str) -> ProtocolError:
     """Return the ProtocolError for an invalid answer to a pull, which names its key, its chunk and `reason`."""
     text = f"the pulled value of key {value.asked.key!r}, chunk {value.asked.chunk}, is invalid: {reason}"
     return ProtocolError(text, key=value.asked.key)

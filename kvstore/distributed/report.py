@@ -15,9 +15,9 @@ from kvstore.values.dtypes import is_float
 from kvstore.values.keys import group_names
 from kvstore.values.magnitude import LeftOut
 from kvstore.values.participation import Participation
-from kvstore.values.progress import Logged
+from kvstore.values.progress import LoggedMetrics
 
-DEAREST = 0.002
+MAX_REPORTING_TIME_SHARE = 0.002
 """The largest share of time that building reports may take. With very many keys, reports become less frequent."""
 
 
@@ -27,7 +27,7 @@ class Reporter:
     def __init__(
         self,
         keys: Callable[[], Sequence[DistKey]],
-        logged: Logged,
+        logged: LoggedMetrics,
         state_machine: WorkerStateMachine,
         participation: Participation,
         is_remote: bool = False,
@@ -43,7 +43,7 @@ class Reporter:
         self._next = 0.0
 
     def __call__(self) -> Report | None:
-        """Return a current report, or None if building one now would exceed the time share `DEAREST`.
+        """Return a current report, or None if building one now would exceed the time share `MAX_REPORTING_TIME_SHARE`.
 
         A worker that is leaving or has aborted always gets a report, since it is the last one.
         """
@@ -52,12 +52,12 @@ class Reporter:
         if began < self._next and member.state is not LEAVING and not member.has_aborted:
             return None
 
-        report = self._made(began)
+        report = self._build_report(began)
         now = time.monotonic()
-        self._next = now + (now - began) / DEAREST
+        self._next = now + (now - began) / MAX_REPORTING_TIME_SHARE
         return report
 
-    def _made(self, now: float) -> Report:
+    def _build_report(self, now: float) -> Report:
         """Collect the counters of all keys, the session and the local steps into a new `Report`."""
         keys = self._keys()
         session = self._state_machine.session

@@ -7,7 +7,7 @@ import math
 from collections.abc import Mapping
 
 from kvstore.compression.policy import CompressionPolicy, policy_from_json, policy_to_json
-from kvstore.distributed.calls import Calls
+from kvstore.distributed.calls import OperationRunner
 from kvstore.distributed.operation import UNTIL_DEADLINE, Request
 from kvstore.errors import ConfigError
 from kvstore.group.group import Group
@@ -28,7 +28,7 @@ from kvstore.shared_types import Key, Role
 from kvstore.values.arrays import Template
 
 log = logging.getLogger("kvstore")
-COMPILING = 600.0
+COMPILE_TIMEOUT_SECONDS = 600.0
 """The extra seconds that servers get to compile a codec's kernels, which they do once.
 
 That takes up to a minute on an idle machine, and several beside workers that load their models. A lost server is
@@ -48,7 +48,7 @@ class JobSettings:
         with_own_optimizer: The row-sparse keys that have an optimizer of their own.
     """
 
-    def __init__(self, calls: Calls, group: Group, num_servers: int) -> None:
+    def __init__(self, calls: OperationRunner, group: Group, num_servers: int) -> None:
         self.group = group
         self.compression: CompressionPolicy | None = None
         self.needs_whole = False
@@ -69,7 +69,7 @@ class JobSettings:
         """
         self._offer(spec, self._next_turn("optimizer" if key is None else f"optimizer of {key!r}"), key)
         if key is None:
-            self._follow(spec)
+            self._cache_optimizer(spec)
         else:
             self.with_own_optimizer.add(key)
 
@@ -89,7 +89,7 @@ class JobSettings:
         codec = self.compression.whole_codec(key, math.prod(template.shape), template.dtype, chunk_elements)
         return self.needs_whole or codec is not None
 
-    def _follow(self, spec: OptimizerSpec | None) -> None:
+    def _cache_optimizer(self, spec: OptimizerSpec | None) -> None:
         """Cache the properties of the servers' optimizer: whether it exists, has a schedule, or needs whole keys."""
         self._has_optimizer = spec is not None
         self.has_schedule = spec is not None and spec.schedule is not None
@@ -123,7 +123,9 @@ class JobSettings:
         text = policy_to_json(policy)
         self.group.check_equal(text, "compression")
         message = SetCompression(sequence=0, rank=self._rank, params=text, flush=flush)
-        self._calls.run("set_gradient_compression", to_all_servers(self._num_servers, message), longer=COMPILING)
+        self._calls.run(
+            "set_gradient_compression", to_all_servers(self._num_servers, message), longer=COMPILE_TIMEOUT_SECONDS
+        )
         self.compression = policy
 
     def adopt_compression(self, wanted: CompressionPolicy | None) -> None:
@@ -163,7 +165,7 @@ class JobSettings:
 
     def learn_optimizer(self) -> None:
         """Fetch the servers' optimizer and cache its properties, after another process has installed it."""
-        self._follow(self.optimizer())
+        self._cache_optimizer(self.optimizer())
 
     def optimizer(self) -> OptimizerSpec | None:
         """Fetch the servers' optimizer with its current learning rate, or None if they have none."""

@@ -12,10 +12,10 @@ from collections.abc import Iterable
 import numpy as np
 
 from kvstore.compression.codec import Context, Payload
-from kvstore.compression.levels import MOST_LEVELS, are_valid, decode_levels, packed_bytes
+from kvstore.compression.levels import MAX_LEVELS, are_valid, decode_levels, packed_bytes
 from kvstore.compression.registry import codec_named
 from kvstore.compression.sums import add_decoded
-from kvstore.distributed.receiver import refused
+from kvstore.distributed.receiver import invalid_answer_error
 from kvstore.network.messages import ValueEntry
 from kvstore.network.messages.data import UpdateEntry
 from kvstore.network.wire import frame_bytes
@@ -31,14 +31,14 @@ def sum_of_levels(value: ValueEntry, levels: int, frame: Frame, elements: int) -
 
     The frame has a table of `levels` float32 values, followed by one packed code for each element.
     """
-    if not 3 <= levels <= MOST_LEVELS:
-        raise refused(value, f"it has {levels} levels, expected 3 to {MOST_LEVELS}")
+    if not 3 <= levels <= MAX_LEVELS:
+        raise invalid_answer_error(value, f"it has {levels} levels, expected 3 to {MAX_LEVELS}")
     expected = 4 * levels + packed_bytes(elements, levels)
     if frame_bytes(frame) != expected:
-        raise refused(value, f"it has {frame_bytes(frame)} bytes, expected {expected}")
+        raise invalid_answer_error(value, f"it has {frame_bytes(frame)} bytes, expected {expected}")
     packed = np.frombuffer(frame, np.uint8, offset=4 * levels)
     if not are_valid(packed, levels):
-        raise refused(value, f"it has a code beyond its {levels} levels")
+        raise invalid_answer_error(value, f"it has a code beyond its {levels} levels")
 
     total = np.empty(elements, np.float32)
     decode_levels(packed, np.frombuffer(frame, np.float32, levels), total)
@@ -75,7 +75,7 @@ def repeat_update(
     if not names:
         state = {}  # The previous optimizer may have had state.
     if names != state.keys():
-        raise refused(value, f"optimizer {rule.spec.name!r} does not have the state {sorted(state)}")
+        raise invalid_answer_error(value, f"optimizer {rule.spec.name!r} does not have the state {sorted(state)}")
 
     rates = Rates(update.lr, update.wd, update.step, update.powers)
     return rule.apply(weights, gradient, state, rates), state

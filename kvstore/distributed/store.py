@@ -5,9 +5,9 @@ optimizer and the compression, and `checkpoint/interface` saves and loads.
 
 A push passes through four layers, in this order:
 
-1. `Traffic` (`traffic.py`) takes the store's lock, finds the call's plan, and validates the gradients.
-2. `Rounds` (`exchange.py`) numbers the round and encodes the chunks, or aborts the round.
-3. `Calls` (`calls.py`) submits the encoded parts to the background thread, within the queue limit.
+1. `PushPullFrontend` (`traffic.py`) takes the store's lock, finds the call's plan, and validates the gradients.
+2. `RoundSubmitter` (`exchange.py`) numbers the round and encodes the chunks, or aborts the round.
+3. `OperationRunner` (`calls.py`) submits the encoded parts to the background thread, within the queue limit.
 4. An `Operation` (`operation.py`) counts the unanswered parts, and resolves the caller's handle.
 """
 
@@ -22,26 +22,26 @@ from typing import Any
 from kvstore.checkpoint.format import USER_STATE
 from kvstore.checkpoint.registry import Entry
 from kvstore.compression.codec import Params
-from kvstore.compression.copies import Difference
+from kvstore.compression.copies import EncodedDifference
 from kvstore.compression.policy import CompressionPolicy, warm_up
 from kvstore.config import Config
-from kvstore.distributed.calls import CallLock, Calls, lending
+from kvstore.distributed.calls import CallLock, OperationRunner, start_uninterrupted
 from kvstore.distributed.checkpoint.interface import DistCheckpoints
 from kvstore.distributed.checkpoint.resume import Resumption
 from kvstore.distributed.checkpoint.server_state import set_values
 from kvstore.distributed.destination import finish_all
-from kvstore.distributed.exchange import Rounds
+from kvstore.distributed.exchange import RoundSubmitter
 from kvstore.distributed.group import StoreGroup
-from kvstore.distributed.key import DistKey, collect
+from kvstore.distributed.key import DistKey, collect_stats
 from kvstore.distributed.lossless import LosslessContext, remote_servers
 from kvstore.distributed.prepare import check_placement
 from kvstore.distributed.report import Reporter
 from kvstore.distributed.settings import JobSettings
 from kvstore.distributed.startup.assign import Assigner
-from kvstore.distributed.startup.broadcast import Comparer
+from kvstore.distributed.startup.broadcast import Broadcaster
 from kvstore.distributed.startup.catch_up import DistParticipation
-from kvstore.distributed.startup.definitions import Definitions, KeySettings
-from kvstore.distributed.traffic import Traffic
+from kvstore.distributed.startup.definitions import KeyCreator, KeySettings
+from kvstore.distributed.traffic import PushPullFrontend
 from kvstore.distributed.update_counts import UpdateCounts
 from kvstore.distributed.worker import WorkerThread
 from kvstore.errors import ConfigError, KVStoreError, NotSupportedError
@@ -49,7 +49,7 @@ from kvstore.group.group import Group
 from kvstore.optimizer.spec import OptimizerSpec, check_rates
 from kvstore.optimizer.theory import make_bounded_spec, refuse_staleness
 from kvstore.runtime.handle import Handle
-from kvstore.runtime.interrupts import held
+from kvstore.runtime.interrupts import defer_interrupts
 from kvstore.runtime.member import Member
 from kvstore.runtime.roster import SlotState
 from kvstore.runtime.state_machine import SCHEDULER
@@ -98,12 +98,12 @@ class DistStore(KVStore):
         self._keys: KeyTable[DistKey] = KeyTable(self.rank)
 
         # Build the layers of a push, from the bottom up.
-        self._calls = Calls(config, self._thread, self._lock.let_pass)
-        self._rounds = Rounds(self._calls, self._thread.trace)
+        self._calls = OperationRunner(config, self._thread, self._lock.allow_pulls)
+        self._rounds = RoundSubmitter(self._calls, self._thread.trace)
         self._counts = UpdateCounts(self._calls, self._rounds, self._keys, config.num_workers, config.timeout)
         self._group = StoreGroup(self._calls, config, self.rank, self._opened, self._member.min_workers > 0)
         self._settings = JobSettings(self._calls, self._group, config.num_servers)
-        self._traffic = Traffic(
+        self._traffic = PushPullFrontend(
             name,
             config,
             self._thread,
@@ -118,7 +118,7 @@ class DistStore(KVStore):
 
         # Build the parts that define keys, write checkpoints, and let a worker join the rounds late.
         self._assigner = Assigner(self._calls, config, self.rank, self._member.incarnation)
-        self._comparer = Comparer(self._calls, self._group, config, self._member.servers)
+        self._comparer = Broadcaster(self._calls, self._group, config, self._member.servers)
         state_machine = self._thread.state_machine
         self._checkpoints: DistCheckpoints = DistCheckpoints(
             config, state_machine, self._calls, self._settings, self._keys, self._opened, self._sync
@@ -130,7 +130,7 @@ class DistStore(KVStore):
         state_machine.session.watch_links(remote, None if lossless is None else lossless.costs)
 
         common = KeySettings(self.rank, self._sync, average, lossless, lambda key: key in self._extrapolated)
-        self._definitions = Definitions(
+        self._definitions = KeyCreator(
             config, common, self._keys, self._settings, self._assigner, self._comparer, self._counts, self._checkpoints
         )
         self._participation = DistParticipation(
@@ -220,16 +220,16 @@ class DistStore(KVStore):
             self._definitions.init(self._keys.new_values(key, value), trainable)
 
     def push(self, key: Keys, value: Array = None, priority: int = 0) -> None:
-        with held():
+        with defer_interrupts():
             self._report_change_of_workers()
             self._traffic.push(key, value, priority, deferred=True)
 
     def pull(self, key: Keys, out: Array = None, priority: int = 0) -> Any:
-        with held():
+        with defer_interrupts():
             return self._traffic.pull_and_wait(key, out, priority)
 
     def pushpull(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Any:
-        with held():
+        with defer_interrupts():
             return self._traffic.wait_for_pushpull(key, self.pushpull_async(key, value, out, priority))
 
     def broadcast(
@@ -276,7 +276,7 @@ class DistStore(KVStore):
     def borrow_pulled_copy(self, key: Key) -> Any:
         return self._keys[key].receiver.lend()
 
-    def take_pulled_differences(self, key: Key) -> list[Difference] | None:
+    def take_pulled_differences(self, key: Key) -> list[EncodedDifference] | None:
         return self._keys[key].receiver.take_differences()
 
     def set_value(self, key: Keys, value: Array = None, *, reset_optimizer: bool = False) -> None:
@@ -291,21 +291,21 @@ class DistStore(KVStore):
 
     def push_async(self, key: Keys, value: Array = None, priority: int = 0) -> Handle:
         self._report_change_of_workers()
-        return lending(lambda: self._traffic.push(key, value, priority))
+        return start_uninterrupted(lambda: self._traffic.push(key, value, priority))
 
     def pull_async(self, key: Keys, out: Array = None, priority: int = 0) -> Handle:
-        return lending(lambda: self._traffic.pull(key, out, priority))
+        return start_uninterrupted(lambda: self._traffic.pull(key, out, priority))
 
     def pushpull_async(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Handle:
         self._report_change_of_workers()
-        return lending(lambda: self._traffic.push(key, value, priority, pull=True, out=out))
+        return start_uninterrupted(lambda: self._traffic.push(key, value, priority, pull=True, out=out))
 
     def row_sparse_pull(self, key: Keys, out: Array = None, row_ids: Array = None, priority: int = 0) -> Any:
-        with held():
+        with defer_interrupts():
             return self._calls.wait(self._traffic.pull(key, out, priority, row_ids))
 
     def row_sparse_pull_async(self, key: Keys, out: Array = None, row_ids: Array = None, priority: int = 0) -> Handle:
-        return lending(lambda: self._traffic.pull(key, out, priority, row_ids))
+        return start_uninterrupted(lambda: self._traffic.pull(key, out, priority, row_ids))
 
     def leave_out(self, names: Sequence[Key], reason: str) -> KVStoreError:
         """Abort the next round of these keys on all ranks, and return the error that their pulls will raise."""
@@ -437,7 +437,7 @@ class DistStore(KVStore):
             self._settings.set_compression(policy, flush)
 
         for key in self._keys.values():
-            key.follow(self._settings.compression)
+            key.choose_receiver(self._settings.compression)
 
     # --- the job --------------------------------------------------------------------------------------------------
 
@@ -473,7 +473,7 @@ class DistStore(KVStore):
 
     def stats(self) -> dict[str, Any]:
         self._check_open()
-        return collect([*self._keys.values()], self._config.num_servers)
+        return collect_stats([*self._keys.values()], self._config.num_servers)
 
     def save(self, path: str | PathLike[str]) -> None:
         with self._opened():
@@ -580,4 +580,4 @@ class DistStore(KVStore):
 
     def _opened(self) -> AbstractContextManager[None]:
         """Return a context in which a call other than a push or pull runs alone. It raises if the store is closed."""
-        return self._traffic.opened()
+        return self._traffic.exclusive_call()

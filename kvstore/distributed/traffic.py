@@ -17,23 +17,23 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from kvstore.compression.encoder import Prepared
+from kvstore.compression.encoder import PreparedGradient
 from kvstore.config import Config
-from kvstore.distributed.calls import CallLock, Calls
+from kvstore.distributed.calls import CallLock, OperationRunner
 from kvstore.distributed.destination import avoid_overlap, pull_parts
-from kvstore.distributed.exchange import Rounds
+from kvstore.distributed.exchange import RoundSubmitter
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import nothing
 from kvstore.distributed.outputs import Outputs, outputs_of_pull, outputs_of_rows
 from kvstore.distributed.plan import Bucket, PlanCache
-from kvstore.distributed.prefetch import InTurnAdvice, Prefetcher
+from kvstore.distributed.prefetch import Prefetcher, RoundTripWarning
 from kvstore.distributed.prepare import Preparer
 from kvstore.distributed.pushes import BucketPush, DensePush, KeyPush
 from kvstore.distributed.settings import JobSettings
 from kvstore.distributed.worker import WorkerThread
 from kvstore.errors import KVStoreError, NonFiniteError
-from kvstore.group.fingerprints import FirstPushes
-from kvstore.runtime.delivery import Deliveries
+from kvstore.group.fingerprints import PushFingerprinter
+from kvstore.runtime.delivery import PendingDeviceWrites
 from kvstore.runtime.handle import Handle
 from kvstore.store import Array, Keys
 from kvstore.values.arrays import is_out_of_memory
@@ -47,13 +47,14 @@ _ALL_ROWS: Any = object()
 """The default of `row_ids`, which marks an ordinary pull."""
 
 
-class Traffic:
+class PushPullFrontend:
     """Takes a store's pushes and pulls, validates their arguments under the store's lock, and starts them.
 
-    This is the first of the four layers of a push. It passes the validated gradients to `Rounds`, which numbers and
-    encodes the round. `Calls` then submits the encoded parts, and an `Operation` tracks them until all are answered.
+    This is the first of the four layers of a push. It passes the validated gradients to `RoundSubmitter`, which numbers
+    and encodes the round. `OperationRunner` then submits the encoded parts, and an `Operation` tracks them until all
+    are answered.
 
-    The store's other calls use `opened` to take turns with pushes and pulls.
+    The store's other calls use `exclusive_call` to take turns with pushes and pulls.
     """
 
     def __init__(
@@ -62,8 +63,8 @@ class Traffic:
         config: Config,
         thread: WorkerThread,
         lock: CallLock,
-        calls: Calls,
-        rounds: Rounds,
+        calls: OperationRunner,
+        rounds: RoundSubmitter,
         keys: KeyTable[DistKey],
         settings: JobSettings,
         check_open: Callable[[], None],
@@ -76,8 +77,8 @@ class Traffic:
             check_open: Raises if the store is closed.
             before_push: Called with the keys and the call's name, once the arguments of a push have been validated.
         """
-        self.first_pushes = FirstPushes(thread.state_machine.member.send_fingerprints)
-        self.deliveries = Deliveries()
+        self.first_pushes = PushFingerprinter(thread.state_machine.member.send_fingerprints)
+        self.deliveries = PendingDeviceWrites()
         self.plans = PlanCache(config, keys, settings.group.rank)
         self._lock = lock
         self._calls = calls
@@ -88,10 +89,10 @@ class Traffic:
         self._before_push = before_push
         self._preparer = Preparer("_device_" in name, config.limits.frame)
         self._prefetcher = Prefetcher(calls, thread, keys, config.timeout)
-        self._advice = InTurnAdvice()
+        self._advice = RoundTripWarning()
 
     @contextlib.contextmanager
-    def opened(self) -> Iterator[None]:
+    def exclusive_call(self) -> Iterator[None]:
         """Hold both of the store's locks, so that a call other than a push or a pull runs alone.
 
         An earlier push is first completed or aborted. Prefetched values are dropped, because the call may change
@@ -115,7 +116,7 @@ class Traffic:
         # If the lock is taken, the push has not failed: it is waiting for queue space, and lets pulls pass.
         if self._rounds.is_pushing and self._lock.pushes.acquire(blocking=False):
             try:
-                self._rounds.make_up()
+                self._rounds.abort_unfinished_push()
             finally:
                 self._lock.pushes.release()
 
@@ -185,7 +186,7 @@ class Traffic:
     def _start_pull(self, outputs: Outputs, priority: int) -> Handle:
         """Submit the pulls that fill `outputs`, and return their handle.
 
-        Writes to a device are left to a caller's thread (`Deliveries`).
+        Writes to a device are left to a caller's thread (`PendingDeviceWrites`).
         """
         parts = pull_parts(outputs.destinations, priority)
         if outputs.on_device:
@@ -249,7 +250,7 @@ class Traffic:
             handle = self._rounds.push(plan.keys, pushes, destinations, priority, finish, is_snapshot, is_local_steps)
 
         self.deliveries.write_arrived()
-        self._calls.leave_behind(handle, deferred)
+        self._calls.track_push(handle, deferred)
         return self.deliveries.add(handle, outputs.finish) if outputs and outputs.on_device else handle
 
     def _prepare(
@@ -272,7 +273,7 @@ class Traffic:
         policy = self._settings.compression
         single: list[KeyPush] = []
         concatenated: list[KeyPush] = []
-        watched: list[Prepared] = []
+        watched: list[PreparedGradient] = []
 
         # A bucket is encoded in one pass if possible, and otherwise key by key.
         try:
@@ -295,7 +296,7 @@ class Traffic:
         # This may encode on a GPU, so it comes after all checks that can refuse the call.
         general = self._preparer.prepare_round(gradients, policy) if gradients else []
         if policy is not None:
-            policy.watch.look(watched)  # This warns of ill-suited settings.
+            policy.watch.check(watched)  # This warns of ill-suited settings.
 
         # Feed the check for identical batches. For a `MachineSum`, `DistStore.fingerprint_gradients` does that.
         if self.first_pushes.is_active:
@@ -312,6 +313,6 @@ class Traffic:
         return general + single + concatenated
 
     def wait_for_pushpull(self, names: Keys, handle: Handle) -> Any:
-        """Wait for the `handle` of a blocking `pushpull`, and return its result. The wait counts for `InTurnAdvice`."""
+        """Wait for a blocking `pushpull`, and return its result. The wait counts for `RoundTripWarning`."""
         self._advice.note_wait(self._only_key(names))
         return self._calls.wait(handle)

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from kvstore.distributed.calls import Calls
-from kvstore.distributed.exchange import Rounds
+from kvstore.distributed.calls import OperationRunner
+from kvstore.distributed.exchange import RoundSubmitter
 from kvstore.distributed.key import DistKey, listed
 from kvstore.distributed.operation import Request
 from kvstore.network.messages import ReadState
@@ -26,7 +26,9 @@ class UpdateCounts:
     store's lock.
     """
 
-    def __init__(self, calls: Calls, rounds: Rounds, keys: Mapping[Key, DistKey], workers: int, timeout: float) -> None:
+    def __init__(
+        self, calls: OperationRunner, rounds: RoundSubmitter, keys: Mapping[Key, DistKey], workers: int, timeout: float
+    ) -> None:
         self.largest = 0
         self._calls = calls
         self._rounds = rounds

@@ -14,11 +14,11 @@ from functools import partial
 
 from kvstore.compression.kernels.threads import RunTasks, in_order, in_parallel
 from kvstore.config import Config
-from kvstore.distributed.operation import Operation, Part, Push
+from kvstore.distributed.operation import Operation, Part, PushPart
 from kvstore.distributed.session.session import Session
 from kvstore.errors import KVStoreError, PeerLostError
 from kvstore.network.addresses import scheduler_endpoint
-from kvstore.network.bandwidth import FAR
+from kvstore.network.bandwidth import FAR_ROUND_TRIP_SECONDS
 from kvstore.network.messages import (
     Ack,
     AnnounceSnapshot,
@@ -66,7 +66,7 @@ class WorkerStateMachine(MemberStateMachine):
         """Grows whenever another worker may have called `set_value`, so that prefetched values are outdated."""
         self._config = config
         self.announced: tuple[Transfer, int, int] | None = None
-        """A transfer of many operations that a caller is making, with `Session.covered` at its start, and its bytes."""
+        """A caller's transfer of many operations, with `Session.answered_bytes` at its start, and its bytes."""
 
     def transfer(self) -> Transfer | None:
         """Return the progress of the transfer that a caller has `announced`, or else that of the session, or None."""
@@ -75,7 +75,7 @@ class WorkerStateMachine(MemberStateMachine):
         if (announced := self.announced) is None:
             return self.session.transfer()
         transfer, before, size = announced
-        return transfer._replace(share=(self.session.covered - before) / max(size, 1))
+        return transfer._replace(share=(self.session.answered_bytes - before) / max(size, 1))
 
     def submit(self, operation: Operation, parts: Sequence[Part], now: float, lingers: bool = False) -> list[Action]:
         """Queue an operation's parts in the session, and return the messages to send now.
@@ -84,7 +84,7 @@ class WorkerStateMachine(MemberStateMachine):
         as training.
         """
         assert self.session is not None  # A store exists only after `Start`.
-        begins = not self.member.trains and any(isinstance(part, Push) for part in parts)
+        begins = not self.member.trains and any(isinstance(part, PushPart) for part in parts)
         actions = (self.member.begin_training() if begins else []) + self.session.queue(operation, parts, now)
         return actions if lingers else actions + self.session.send_queued(now)
 
@@ -105,7 +105,7 @@ class WorkerStateMachine(MemberStateMachine):
         if self.session is not None and sender != SCHEDULER and type(message) in (Ack, Values):
             return self.session.receive(sender, message, frames, now)
         if sender == SCHEDULER and self.member.concerns(message):
-            return [*self.member.receive(message, now), *self._follow()]
+            return [*self.member.receive(message, now), *self._handle_member_events()]
 
         if isinstance(message, AnnounceSnapshot):
             if message.round not in self.snapshot_rounds:  # Each server forwards the announcement.
@@ -122,7 +122,10 @@ class WorkerStateMachine(MemberStateMachine):
             self.member.peer_wait.receive(message, self.member.name, now)
         if isinstance(message, Failed):
             self._learn_from(message.failure)
-        return [*self._follow(), *(self.session.receive(sender, message, frames, now) if self.session else [])]
+        return [
+            *self._handle_member_events(),
+            *(self.session.receive(sender, message, frames, now) if self.session else []),
+        ]
 
     def unreachable(self, to: str, now: float) -> list[Action]:
         """Handle a broken connection to `to`: outdate prefetched values, and notify the session.
@@ -135,7 +138,7 @@ class WorkerStateMachine(MemberStateMachine):
     def tick(self, now: float) -> list[Action]:
         """Run the timers of the membership and the session, report progress, and return the messages to send."""
         self.member.peer_wait.stall = self.session.stall() if self.session else None
-        actions = [*self.member.tick(now), *self._follow()]
+        actions = [*self.member.tick(now), *self._handle_member_events()]
         if self.session is None:
             return actions
         return actions + self.member.report_progress(self.session.progressed_at, now) + self.session.tick(now)
@@ -146,7 +149,7 @@ class WorkerStateMachine(MemberStateMachine):
         if isinstance(error, PeerLostError) and error.role in tuple(Role) and isinstance(error.rank, int):
             self.member.learn_of(Gone(Role(error.role), error.rank, True, error.age or 0.0))
 
-    def _follow(self) -> list[Action]:
+    def _handle_member_events(self) -> list[Action]:
         """Apply the membership's new events to the session, and return the connections to open.
 
         The job's start creates the session. A lost server fails the operations that need it, and a fatal error fails
@@ -258,8 +261,8 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
             link = network.link(name)
             if name != SCHEDULER and link.connected:
                 round_trip = parse_timings(self._config.timings).round_trip_of(link.round_trip)
-                session.note_distance(name, is_far=round_trip >= FAR)
-                if round_trip >= FAR:
+                session.note_distance(name, is_far=round_trip >= FAR_ROUND_TRIP_SECONDS)
+                if round_trip >= FAR_ROUND_TRIP_SECONDS:
                     self._far_servers.add(name)
                 else:
                     self._far_servers.discard(name)

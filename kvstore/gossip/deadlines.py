@@ -14,15 +14,15 @@ from statistics import median
 
 from kvstore.config import Config
 
-SEGMENT = 32 * 1024
+SEGMENT_BYTES = 32 * 1024
 """The size in bytes of the segments in which payloads are sent, so that their progress can be seen."""
 MARGIN = 3.0
 """A round or a transfer may take this many times as long as expected."""
-REMEMBERED = 11
+MEDIAN_WINDOW_ROUNDS = 11
 """The number of recent rounds over which the median duration is taken."""
-ENOUGH = 3
+MIN_TIMED_ROUNDS = 3
 """How many rounds must have been timed before their median counts. Until then, a round may take `KVSTORE_TIMEOUT`."""
-SLOWEST = 10e3
+UNMEASURED_BYTES_PER_SECOND = 10e3
 """The speed, in bytes per second, at which an unmeasured link is given time for one segment."""
 
 
@@ -33,7 +33,7 @@ def round_timeout(config: Config, taken: Sequence[float], size: int = 0, speed: 
     `config.timeout`. Time for `size` bytes at `speed` is added, up to half of `config.timeout`. With too few rounds,
     the result is `config.timeout`.
     """
-    if len(taken) < ENOUGH:
+    if len(taken) < MIN_TIMED_ROUNDS:
         return config.timeout
     usual = min(max(config.heartbeat, MARGIN * median(taken)), config.timeout)
     return max(usual, min(usual + _transfer_time(size, speed), _longest(config)))
@@ -72,7 +72,7 @@ def predict(config: Config, taken: Sequence[float], size: int, speed: float) -> 
     limit = stall_limit(config, size, speed)
 
     total = size / speed
-    between_segments = SEGMENT / speed
+    between_segments = SEGMENT_BYTES / speed
     fails_at = transfer_deadline(timeout, timeout // between_segments * between_segments, limit)
     return (total, True) if between_segments <= limit or total <= fails_at else (fails_at, False)
 
@@ -80,9 +80,9 @@ def predict(config: Config, taken: Sequence[float], size: int, speed: float) -> 
 def _transfer_time(size: int, speed: float | None) -> float:
     """Return the seconds allowed for `size` bytes: `MARGIN` times their time at `speed`.
 
-    An unmeasured link is allowed the time for at most one segment at the `SLOWEST` speed.
+    An unmeasured link is allowed the time for at most one segment at the `UNMEASURED_BYTES_PER_SECOND` speed.
     """
-    return MARGIN * (size / speed if speed else min(size, SEGMENT) / SLOWEST)
+    return MARGIN * (size / speed if speed else min(size, SEGMENT_BYTES) / UNMEASURED_BYTES_PER_SECOND)
 
 
 def _longest(config: Config) -> float:

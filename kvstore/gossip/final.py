@@ -21,8 +21,8 @@ import numpy as np
 
 from kvstore.config import Config
 from kvstore.errors import ProtocolError
-from kvstore.gossip.model import Call, LocalModel, Values, is_finite, model_from
-from kvstore.gossip.peers import Peers
+from kvstore.gossip.model import GossipCall, LocalModel, Values, is_finite, model_from
+from kvstore.gossip.peers import PeerConnections
 from kvstore.network.messages.gossip import Agreed, Fetch, Finish, Gather, Model, Peer, Result
 from kvstore.runtime.state_machine import SCHEDULER, Action, Send
 from kvstore.shared_types import Frame, Key
@@ -53,15 +53,15 @@ class _Tree:
         return [self.gather.parent] if self.gather.parent and not self.has_model else []
 
 
-class FinalModel:
+class FinalModelExchange:
     """A gossip worker's handler for `final_model`: takes part in the attempts, and resolves the user's call."""
 
-    def __init__(self, config: Config, model: LocalModel, peers: Peers) -> None:
+    def __init__(self, config: Config, model: LocalModel, peers: PeerConnections) -> None:
         self._config = config
         self._model = model
         self._peers = peers
 
-        self._call: Call | None = None
+        self._call: GossipCall | None = None
         self._sequence = 0  # The number of the user's call, which the coordinator's answer repeats.
         self._again = math.inf
         """The time at which to repeat the `Finish` message, if the coordinator has not answered it."""
@@ -72,7 +72,7 @@ class FinalModel:
         self._result: Result | None = None  # Identifies the final model that this worker holds.
         self._values: dict[Key, NDArray] = {}  # The arrays of that model.
 
-    def begin(self, call: Call, sequence: int, now: float) -> list[Action]:
+    def begin(self, call: GossipCall, sequence: int, now: float) -> list[Action]:
         """Start waiting for the final model for the user's `call`, and return the `Finish` for the coordinator."""
         self._call = call
         self._sequence = sequence
@@ -136,7 +136,7 @@ class FinalModel:
             if not is_finite(tree.sums):  # A non-finite model would corrupt the mean of all.
                 tree.models = 0
                 tree.sums = {key: np.zeros_like(value) for key, value in tree.sums.items()}
-            return self._ask(tree) if tree.missing else self._go_on(tree, now)
+            return self._ask(tree) if tree.missing else self._finish_summing(tree, now)
 
         if message.parent is not None:
             return self._ask(tree)
@@ -175,7 +175,7 @@ class FinalModel:
             tree.sums[key] += value
         tree.models += message.models
         tree.missing.discard(message.rank)
-        return [] if tree.missing else self._go_on(tree, now)
+        return [] if tree.missing else self._finish_summing(tree, now)
 
     def receive_agreed(self, message: Agreed) -> list[Action]:
         """Adopt the final model and resolve the user's call with it, since all waiting workers have the same one.
@@ -230,7 +230,7 @@ class FinalModel:
         values, models = (tree.sums, tree.models) if fetch.sums else (self._values, None)
         return self._model.answer(values, attempt=self._attempt, round=tree.gather.round, models=models)
 
-    def _go_on(self, tree: _Tree, now: float) -> list[Action]:
+    def _finish_summing(self, tree: _Tree, now: float) -> list[Action]:
         """Continue once all children's sums have arrived: ask the parent, or as the root compute the final model."""
         if tree.gather.parent is not None:
             tree.asked_at = now

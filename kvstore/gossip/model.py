@@ -24,7 +24,7 @@ from kvstore.runtime.handle import Handle
 from kvstore.shared_types import Frame, Key, Limits
 from kvstore.values.dtypes import DTYPES, NDArray, as_bytes_view, from_bytes, is_float
 
-LARGEST = Limits.frame * (Limits.frames - 1)
+MAX_MODEL_BYTES = Limits.frame * (Limits.frames - 1)
 """The maximum size of a model in bytes, which is what the frames of one message can hold."""
 Values: TypeAlias = Mapping[Key, NDArray]
 """Flat arrays by key."""
@@ -57,7 +57,7 @@ class LocalModel:
 
 
 @dataclass
-class Call:
+class GossipCall:
     """The one blocking call that the user is waiting for. Its handle gets the resulting flat arrays, by key.
 
     Attributes:

@@ -14,7 +14,7 @@ from kvstore.network.messages.gossip import Exchange, Load, Peer, Speed, Unreach
 from kvstore.runtime.state_machine import SCHEDULER, Action, Connect, Send
 from kvstore.shared_types import Frame
 
-MOST_CONNECTIONS = 128
+MAX_PEER_CONNECTIONS = 128
 """The maximum number of connections to peers that stay open.
 
 A process may open about 1000 files, and a new connection costs a few round trips.
@@ -23,10 +23,10 @@ CHECK_EVERY = 5.0
 """The seconds between two checks for workers that do not answer. A short `KVSTORE_TIMEOUT` reduces it."""
 
 
-class Peers:
+class PeerConnections:
     """A gossip worker's pool of outgoing connections, one per endpoint, which also detects silent peers.
 
-    Beyond `MOST_CONNECTIONS`, the least recently used connection is closed.
+    Beyond `MAX_PEER_CONNECTIONS`, the least recently used connection is closed.
     """
 
     def __init__(self, config: Config) -> None:
@@ -92,7 +92,7 @@ class Peers:
         actions = list[Action]()
         if not name:
             name = f"peer-{len(self._names)}"
-            if len(self._names) == MOST_CONNECTIONS:  # Reusing a name closes its old connection.
+            if len(self._names) == MAX_PEER_CONNECTIONS:  # Reusing a name closes its old connection.
                 name = self._names.pop(next(iter(self._names)))
             actions.append(Connect(name, peer.endpoint))
 
@@ -102,7 +102,7 @@ class Peers:
         return name, actions
 
 
-class Repeats:
+class RetryTimer:
     """A timer for repeating an unanswered request. The pauses double, since the other worker may be busy."""
 
     def __init__(self, now: float, pause: float) -> None:
@@ -126,7 +126,7 @@ class Repeats:
         return True
 
 
-LARGEST_PROBE = 256 * 1024
+MAX_PROBE_BYTES = 256 * 1024
 """The maximum size of a probe in bytes. Below that, it is as large as an exchange, so that latency counts equally."""
 
 
@@ -135,7 +135,7 @@ class _Probe:
     """A speed probe in flight: its transfer, and the timer for asking about it again."""
 
     outflow: Outflow
-    repeats: Repeats
+    repeats: RetryTimer
 
 
 class Probes:
@@ -144,14 +144,14 @@ class Probes:
     A probe is a `Load` message full of zeros, which is timed until the receipt for its last byte arrives.
     """
 
-    def __init__(self, config: Config, peers: Peers) -> None:
+    def __init__(self, config: Config, peers: PeerConnections) -> None:
         self._config = config
         self._peers = peers
         self._open: _Probe | None = None
         self._found: dict[int, float] = {}
 
-    def load(self, rank: int, peer: Peer, size: int, now: float) -> list[Action]:
-        """Start a probe of `size` bytes, at most `LARGEST_PROBE`, from this worker `rank` to `peer`.
+    def start_probe(self, rank: int, peer: Peer, size: int, now: float) -> list[Action]:
+        """Start a probe of `size` bytes, at most `MAX_PROBE_BYTES`, from this worker `rank` to `peer`.
 
         Return the actions.
 
@@ -161,9 +161,9 @@ class Probes:
         if self._open is not None:
             return []
 
-        size = max(1, min(size, LARGEST_PROBE))
+        size = max(1, min(size, MAX_PROBE_BYTES))
         outflow, actions = self._peers.transfer(peer, Load(rank=rank), bytes(size), now)
-        self._open = _Probe(outflow, Repeats(now, repeat_pause(self._config, size, None)))
+        self._open = _Probe(outflow, RetryTimer(now, repeat_pause(self._config, size, None)))
         return actions
 
     def note(self, outflow: Outflow) -> None:

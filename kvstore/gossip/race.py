@@ -11,28 +11,28 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvstore.gossip.deadlines import SEGMENT
-from kvstore.gossip.peers import Peers
+from kvstore.gossip.deadlines import SEGMENT_BYTES
+from kvstore.gossip.peers import PeerConnections
 from kvstore.gossip.transfers import Outflow
 from kvstore.network.messages.gossip import Load, Peer
 from kvstore.runtime.state_machine import Action
 
-SMALLEST_MODEL = 256 * 1024
+MIN_RACE_MODEL_BYTES = 256 * 1024
 """The minimum size of a model, in bytes, for which a race is worth its connections and round trips."""
 TRIPS = 8
 """The number of probes in the series to one candidate."""
 
 
-class Race:
+class SourceRace:
     """A race of probes by which worker `rank` picks the fastest of the `candidates` as the source of its model.
 
     `size` is the model's size in bytes. All probes together have at most an eighth of that.
     """
 
-    def __init__(self, peers: Peers, rank: int, candidates: Sequence[Peer], size: int) -> None:
+    def __init__(self, peers: PeerConnections, rank: int, candidates: Sequence[Peer], size: int) -> None:
         self._peers = peers
         self._rank = rank
-        self._payload = bytes(min(size // (8 * TRIPS * len(candidates)), SEGMENT))
+        self._payload = bytes(min(size // (8 * TRIPS * len(candidates)), SEGMENT_BYTES))
         self._trips = dict.fromkeys(candidates, 0)
         self._open: dict[Peer, Outflow] = {}
 

@@ -23,8 +23,8 @@ from kvstore.config import Config
 from kvstore.errors import NonFiniteError
 from kvstore.gossip.deadlines import repeat_pause, stall_limit, transfer_deadline
 from kvstore.gossip.exchange import PairExchange, refusal
-from kvstore.gossip.model import Call, Change, LocalModel, Values, undo
-from kvstore.gossip.peers import Peers, Probes, Repeats
+from kvstore.gossip.model import Change, GossipCall, LocalModel, Values, undo
+from kvstore.gossip.peers import PeerConnections, Probes, RetryTimer
 from kvstore.gossip.transfers import Outflow
 from kvstore.network.messages.gossip import Exchange, Exchanged, Exchanging, Outcome, Round, RoundEnd
 from kvstore.runtime.state_machine import SCHEDULER, Action, Send
@@ -45,13 +45,13 @@ class _Sending:
     """
 
     outflow: Outflow
-    repeats: Repeats
+    repeats: RetryTimer
     stall_limit: float
     awaited_until: float
     told_at: float
 
 
-class Rounds:
+class GossipRounds:
     """The part of a gossip worker that runs its exchanges, one per round, and reports them to the coordinator.
 
     Methods return the messages to send.
@@ -64,7 +64,7 @@ class Rounds:
         counters: The number of rounds by their `Outcome`, and of exchanges that were "undone".
     """
 
-    def __init__(self, config: Config, model: LocalModel, peers: Peers) -> None:
+    def __init__(self, config: Config, model: LocalModel, peers: PeerConnections) -> None:
         self.counters: Counter[str] = Counter()
         self.closed = ""
         self.exchange: PairExchange | None = None
@@ -80,7 +80,7 @@ class Rounds:
         self._sending: _Sending | None = None
         self._report: RoundEnd | None = RoundEnd(rank=0, round=0, outcome=Outcome.IDLE)
         """The report on that round, or None until the round is over on this worker."""
-        self._call: Call | None = None
+        self._call: GossipCall | None = None
         """The user's call that waits for an exchange, with the trained model."""
         self._last: PairExchange | None = None
         """The previous exchange, kept in case its peer repeats its values."""
@@ -91,7 +91,7 @@ class Rounds:
 
     # --- the user -------------------------------------------------------------------------------------------------
 
-    def begin(self, call: Call, now: float) -> list[Action]:
+    def begin(self, call: GossipCall, now: float) -> list[Action]:
         """Accept the user's `call` with its trained model, and start the exchange if the round has been announced.
 
         An exchange that is still in progress fails, since its call was interrupted, as by Ctrl-C. If this worker is too
@@ -169,7 +169,9 @@ class Rounds:
 
         # The peer needs no probe, because the exchange itself measures that link.
         if message.round > current.round and message.probe is not None and message.probe != message.peer:
-            actions += self.probes.load(self._model.rank, message.probe, schema.exchanged_bytes if schema else 0, now)
+            actions += self.probes.start_probe(
+                self._model.rank, message.probe, schema.exchanged_bytes if schema else 0, now
+            )
 
         actions += self._start(now)
         if self.exchange is None and message.peer is not None and schema is not None:
@@ -288,7 +290,7 @@ class Rounds:
         link = self._config, sent.nbytes, message.speed
         self._sending = _Sending(
             outflow,
-            Repeats(now, repeat_pause(*link)),
+            RetryTimer(now, repeat_pause(*link)),
             stall_limit(*link),
             awaited_until=self._ends,
             told_at=self._ends - message.timeout,

@@ -14,9 +14,9 @@ from msgspec import structs
 
 from kvstore.config import Config
 from kvstore.errors import ArrayError, KeyNotInitializedError, KVStoreError, NonFiniteError, ProtocolError
-from kvstore.gossip.model import Call, LocalModel, Values, is_finite, model_from
-from kvstore.gossip.peers import Peers, Repeats
-from kvstore.gossip.race import SMALLEST_MODEL, Race
+from kvstore.gossip.model import GossipCall, LocalModel, Values, is_finite, model_from
+from kvstore.gossip.peers import PeerConnections, RetryTimer
+from kvstore.gossip.race import MIN_RACE_MODEL_BYTES, SourceRace
 from kvstore.network.messages import Start
 from kvstore.network.messages.gossip import AskSource, Fetch, Model, ModelEntry
 from kvstore.runtime.state_machine import SCHEDULER, Action, Send
@@ -26,28 +26,28 @@ from kvstore.values.digests import digest_of
 from kvstore.values.dtypes import NDArray
 
 
-class Sources:
+class ModelSources:
     """The part of a gossip worker that completes `init` with a source's values, and answers others' fetches.
 
     Methods return the messages to send.
     """
 
-    def __init__(self, config: Config, model: LocalModel, peers: Peers) -> None:
+    def __init__(self, config: Config, model: LocalModel, peers: PeerConnections) -> None:
         self._config = config
         self._model = model
         self._peers = peers
         self._task = Start(job="", rank=0)
         """The coordinator's latest `Start`, which names the source."""
-        self._init: Call | None = None
+        self._init: GossipCall | None = None
         """The user's pending `init` call."""
         self._sequence = 0
-        self._repeats = Repeats(0.0, config.retry)
+        self._repeats = RetryTimer(0.0, config.retry)
         self._joined_with: tuple[dict[Key, ModelEntry], dict[Key, NDArray]] | None = None
         """A joiner's whole first model, from which all its calls of `init` are served."""
         self._damaged: set[int] = set()
         """The ranks whose models this joiner refused, because they held NaN or infinity."""
         self._digests: list[str] = []
-        self._race: Race | None = None
+        self._race: SourceRace | None = None
 
     def assign(self, task: Start, now: float) -> list[Action]:
         """Adopt the source that the coordinator names in `task`, and fetch from it if an `init` is pending.
@@ -65,7 +65,7 @@ class Sources:
             self._damaged.clear()
         return self._begin(now)
 
-    def init(self, init: Call, now: float) -> list[Action]:
+    def init(self, init: GossipCall, now: float) -> list[Action]:
         """Begin the user's `init` call, which is resolved with the job's values for its keys."""
         self._init = init
         return self._begin(now)
@@ -188,11 +188,15 @@ class Sources:
             self._take(self._init.entries, self._init.values)
         else:
             self._sequence += 1
-            self._repeats = Repeats(now, self._config.retry)
+            self._repeats = RetryTimer(now, self._config.retry)
             if self._task.candidates:
                 size = sum(value.nbytes for value in (self._model.values | self._init.values).values())
-                if size >= SMALLEST_MODEL or self._joins:  # A joiner fetches all keys, also those of its later calls.
-                    self._race = Race(self._peers, self._model.rank, self._task.candidates, max(size, SMALLEST_MODEL))
+                if (
+                    size >= MIN_RACE_MODEL_BYTES or self._joins
+                ):  # A joiner fetches all keys, also those of its later calls.
+                    self._race = SourceRace(
+                        self._peers, self._model.rank, self._task.candidates, max(size, MIN_RACE_MODEL_BYTES)
+                    )
                     return self.advance_race(now)
             self._digests = [] if self._joins else [digest_of(self._init.values[key]) for key in self._init.entries]
             return self._ask()

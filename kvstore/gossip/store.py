@@ -33,10 +33,10 @@ from kvstore.errors import (
     NotSupportedError,
     public,
 )
-from kvstore.gossip.model import LARGEST, Call, Change, Values
+from kvstore.gossip.model import MAX_MODEL_BYTES, Change, GossipCall, Values
 from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.worker import GossipWorker
-from kvstore.group.fingerprints import FirstPushes
+from kvstore.group.fingerprints import PushFingerprinter
 from kvstore.network.addresses import advertise, bind_endpoints, scheduler_endpoint
 from kvstore.network.messages.gossip import Exchange, Load, Model, ModelEntry
 from kvstore.network.report import Report
@@ -54,7 +54,7 @@ TRAIN = "train locally, then pushpull(keys, parameters, out=parameters) once per
 AMOUNT = "pass c and value_dtype to create to control how much is sent"
 KEEP = "every worker has its own model: save what pushpull or final_model returns with your framework"
 STATES = "optimizers run on the workers: save and load their state there"
-INSTEAD = {
+UNSUPPORTED_METHOD_ADVICE = {
     "push": TRAIN,
     "pull": TRAIN,
     "push_async": TRAIN,
@@ -123,7 +123,7 @@ class GossipStore(BaseStore):
         self._thread.start()
         self._joined = time.monotonic()
         self._thread.state_machine.member.report = self._report
-        self._first_pushes = FirstPushes(self._thread.state_machine.member.send_fingerprints)
+        self._first_pushes = PushFingerprinter(self._thread.state_machine.member.send_fingerprints)
         self._at_exit = AtExit(lambda failed: self._thread.close(leave=not failed))
 
         self._key_table = self._templates
@@ -131,18 +131,18 @@ class GossipStore(BaseStore):
     if not TYPE_CHECKING:  # type checkers report these calls before the program runs
 
         def __getattr__(self, name: str) -> Callable[..., NoReturn]:
-            """Return a stub that raises NotSupportedError for a method in `INSTEAD`.
+            """Return a stub that raises NotSupportedError for a method in `UNSUPPORTED_METHOD_ADVICE`.
 
             Other names raise AttributeError.
             """
-            if name not in INSTEAD:
+            if name not in UNSUPPORTED_METHOD_ADVICE:
                 raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
             @public
             def refuse(*arguments: object, **parameters: object) -> NoReturn:
-                """Raise NotSupportedError with the advice from `INSTEAD`, whatever the arguments."""
+                """Raise NotSupportedError with the advice from `UNSUPPORTED_METHOD_ADVICE`, whatever the arguments."""
                 raise NotSupportedError(
-                    f"{name} is not supported by {self.type!r}, which has no servers; {INSTEAD[name]}"
+                    f"{name} is not supported by {self.type!r}, which has no servers; {UNSUPPORTED_METHOD_ADVICE[name]}"
                 )
 
             return refuse
@@ -284,7 +284,7 @@ class GossipStore(BaseStore):
             if self._calls % self.settings.local_steps == 0:
                 what = f"round {self.round + 1}"
                 values = self._thread.run(what, GossipWorker.train, values=values, loss=loss, changes=changes)
-            return self._give(key, values, outs, out, dict(pairs), changes)
+            return self._write_results(key, values, outs, out, dict(pairs), changes)
 
     def pushpull_async(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Handle:
         """Run `pushpull` and return a completed handle. It blocks, because the next local step needs the result.
@@ -332,7 +332,7 @@ class GossipStore(BaseStore):
             check_outs(outs, self._templates)
 
             values = self._thread.run("the final model", GossipWorker.final_model, loss=loss)
-            return self._give(wanted, values, outs, out)
+            return self._write_results(wanted, values, outs, out)
 
     # --- the job --------------------------------------------------------------------------------------------------
 
@@ -408,17 +408,17 @@ class GossipStore(BaseStore):
                 )
 
             size = sum(map(_size, (*self._templates.values(), *templates.values())))
-            if size > LARGEST:
-                raise ArrayError(f"the model has {size} bytes, but the limit for sending a model is {LARGEST}")
+            if size > MAX_MODEL_BYTES:
+                raise ArrayError(f"the model has {size} bytes, but the limit for sending a model is {MAX_MODEL_BYTES}")
 
             entries = {name: ModelEntry(name, found.shape, found.dtype.name) for name, found in templates.items()}
             values = {name: host_view(array, name).reshape(-1).copy() for name, array in pairs}
             names = ", ".join([*map(repr, list(entries)[:3]), *(["..."] if len(entries) > 3 else [])])
             first = self._thread.run(f"{what} of {names}", GossipWorker.init, entries=entries, values=values)
             self._templates.update(templates)
-            return self._give(key, first, outs, out)
+            return self._write_results(key, first, outs, out)
 
-    def _give(
+    def _write_results(
         self,
         key: Keys,
         values: Values,
@@ -491,7 +491,7 @@ class GossipThread(StateMachineThread[GossipWorker]):
         self.wait_seconds = 0.0
         """The total time for which callers of `run` have been blocked."""
 
-    def run(self, what: str, begin: Callable[[GossipWorker, Call, float], list[Action]], **details: Any) -> Any:
+    def run(self, what: str, begin: Callable[[GossipWorker, GossipCall, float], list[Action]], **details: Any) -> Any:
         """Start a call in the state machine's thread, block until it ends, and return its result or raise its error.
 
         The call's deadline is the job's `timeout` from now.
@@ -499,10 +499,10 @@ class GossipThread(StateMachineThread[GossipWorker]):
         Args:
             what: The name of the call in messages.
             begin: The method of `GossipWorker` that starts the call.
-            **details: Further fields of the `Call`.
+            **details: Further fields of the `GossipCall`.
         """
         started = time.monotonic()
-        call = Call(Handle(what), started + self._config.timeout, **details)
+        call = GossipCall(Handle(what), started + self._config.timeout, **details)
         self.post(lambda now: self.state_machine.call(begin, call, now), call.handle.fail)
         try:
             return call.handle.wait()

@@ -25,7 +25,7 @@ from msgspec import structs
 
 from kvstore.config import Config
 from kvstore.errors import ProtocolError
-from kvstore.gossip.deadlines import SEGMENT
+from kvstore.gossip.deadlines import SEGMENT_BYTES
 from kvstore.network.messages.gossip import Exchange, Load, Model, Receipt, Segment
 from kvstore.network.wire import frame_bytes
 from kvstore.runtime.state_machine import Action, Reconnect, Send
@@ -153,7 +153,7 @@ class Transfers:
     def send(self, to: str, rank: int, head: Head, frames: Sequence[Frame], now: float) -> tuple[Outflow, list[Action]]:
         """Begin to send `head` with the payload `frames` to worker `rank` at `to`.
 
-        Returns the new transfer and its first messages. A payload of up to one `SEGMENT` is sent with the head; a
+        Returns the new transfer and its first messages. A payload of up to one `SEGMENT_BYTES` is sent with the head; a
         larger one follows in segments, up to `WINDOW`. The frames must not change until the transfer is over.
         """
         parts = [memoryview(frame).cast("B") for frame in frames if frame_bytes(frame)]
@@ -161,10 +161,10 @@ class Transfers:
         head = structs.replace(head, transfer=next(self._numbers), size=ends[-1] if ends else 0)
         outflow = self._outflows[to, type(head)] = Outflow(to, rank, head, parts, ends, now, now)
 
-        if head.size > SEGMENT:
+        if head.size > SEGMENT_BYTES:
             return outflow, [Send(to, head), *self._fill_window(outflow)]
         self.sent[type(head)] += head.size
-        return outflow, [Send(to, head, [outflow.take(SEGMENT)])]
+        return outflow, [Send(to, head, [outflow.take(SEGMENT_BYTES)])]
 
     def ask(self, outflow: Outflow, now: float) -> list[Action]:
         """Repeat the head of `outflow` without its payload.
@@ -184,7 +184,7 @@ class Transfers:
         if self._outflows.get(key) is not outflow:
             return []
         del self._outflows[key]
-        return [Reconnect(outflow.to)] if outflow.sent - outflow.confirmed > SEGMENT else []
+        return [Reconnect(outflow.to)] if outflow.sent - outflow.confirmed > SEGMENT_BYTES else []
 
     def receive_receipt(self, sender: str, receipt: Receipt, now: float) -> list[Action]:
         """Record the bytes that `receipt` confirms, and return the segments that now fit into the window.
@@ -217,7 +217,7 @@ class Transfers:
         actions: list[Action] = []
         while outflow.sent < min(outflow.head.size, outflow.confirmed + WINDOW):
             segment = Segment(transfer=outflow.head.transfer, offset=outflow.sent)
-            actions.append(Send(outflow.to, segment, [outflow.take(SEGMENT)]))
+            actions.append(Send(outflow.to, segment, [outflow.take(SEGMENT_BYTES)]))
             self.sent[type(outflow.head)] += outflow.sent - segment.offset
         return actions
 

@@ -30,11 +30,11 @@ worker keeps its model and enters again once there is a new one. Each call of th
 has begun may pass it, because it has limits of its own (`deadlines.py`). A slow transfer anywhere in the job extends
 the deadlines of all calls for as long as it advances.
 
-*Parts.* `Member` enters the job and stays known in it, `Sources` gets the first model and hands models to others,
-`Rounds` exchanges, and `FinalModel` takes part in the tree. They share a `LocalModel`, and `Peers` for connections
-and for the `Transfers` of payloads.
-`GossipWorker` gives each message to the part that it is for. It also holds the user's call, of which there is one at a
-time: the user's thread hands it over with a handle, and the state machine ends the handle with a result or an error.
+*Parts.* `Member` enters the job and stays known in it, `ModelSources` gets the first model and hands models to others,
+`GossipRounds` exchanges, and `FinalModelExchange` takes part in the tree. They share a `LocalModel`, and
+`PeerConnections` for connections and for the `Transfers` of payloads. `GossipWorker` gives each message to the part
+that it is for. It also holds the user's call, of which there is one at a time: the user's thread hands it over with a
+handle, and the state machine ends the handle with a result or an error.
 """
 
 from __future__ import annotations
@@ -48,13 +48,13 @@ import msgspec
 
 from kvstore.config import Config
 from kvstore.errors import KVStoreError, OperationTimeoutError, ProtocolError
-from kvstore.gossip.final import FinalModel
-from kvstore.gossip.model import Call, LocalModel, Schema
+from kvstore.gossip.final import FinalModelExchange
+from kvstore.gossip.model import GossipCall, LocalModel, Schema
 from kvstore.gossip.outage import Outage
-from kvstore.gossip.peers import Peers
-from kvstore.gossip.rounds import Rounds
+from kvstore.gossip.peers import PeerConnections
+from kvstore.gossip.rounds import GossipRounds
 from kvstore.gossip.settings import GossipSettings
-from kvstore.gossip.sources import Sources
+from kvstore.gossip.sources import ModelSources
 from kvstore.gossip.transfers import Arrival
 from kvstore.network.messages import Ack, Barrier, Failed, Message, Probe, Progress, Roster, Start
 from kvstore.network.messages.gossip import (
@@ -107,17 +107,17 @@ class GossipWorker(MemberStateMachine):
         self.num_workers = config.num_workers
         """The number of workers at the time that this one entered the job."""
 
-        self.peers = Peers(config)
+        self.peers = PeerConnections(config)
         self.transfers = self.peers.transfers
-        self.sources = Sources(config, self.model, self.peers)
-        self.rounds = Rounds(config, self.model, self.peers)
-        self.final = FinalModel(config, self.model, self.peers)
+        self.sources = ModelSources(config, self.model, self.peers)
+        self.rounds = GossipRounds(config, self.model, self.peers)
+        self.final = FinalModelExchange(config, self.model, self.peers)
 
         self._outage = Outage()
         self._sequences = itertools.count(1)
         self._waiting: dict[tuple[int, int, bool], tuple[str, Fetch]] = {}
         """Requests that cannot be answered yet, with their senders, by (rank, sequence, is for the final model)."""
-        self._user: Call | None = None
+        self._user: GossipCall | None = None
         """The user's current call."""
         self._called_at = 0.0
         self._turn = 0  # The number of this worker's barriers so far.
@@ -134,7 +134,9 @@ class GossipWorker(MemberStateMachine):
 
     # --- the user -------------------------------------------------------------------------------------------------
 
-    def call(self, begin: Callable[[GossipWorker, Call, float], list[Action]], call: Call, now: float) -> list[Action]:
+    def call(
+        self, begin: Callable[[GossipWorker, GossipCall, float], list[Action]], call: GossipCall, now: float
+    ) -> list[Action]:
         """Make `call` the user's current call, and start it with `begin`.
 
         `begin` is `init`, `train`, `final_model` or `barrier`. If this worker is out of the job, the call fails at once
@@ -149,11 +151,11 @@ class GossipWorker(MemberStateMachine):
         self._called_at = now
         return begin(self, call, now) + self._answer_waiting(now)
 
-    def init(self, call: Call, now: float) -> list[Action]:
+    def init(self, call: GossipCall, now: float) -> list[Action]:
         """Begin the user's `init`, which gets the job's values for its keys."""
         return self.sources.init(call, now)
 
-    def train(self, call: Call, now: float) -> list[Action]:
+    def train(self, call: GossipCall, now: float) -> list[Action]:
         """Begin the user's call for one round's exchange.
 
         The first such call completes the list of keys, and tells the coordinator that this worker is `Ready`. So does
@@ -164,13 +166,13 @@ class GossipWorker(MemberStateMachine):
         self.rounds.closed = ""
         return (self._send_ready(now) if first else []) + self.rounds.begin(call, now)
 
-    def final_model(self, call: Call, now: float) -> list[Action]:
+    def final_model(self, call: GossipCall, now: float) -> list[Action]:
         """Begin the user's `final_model`: stop this worker's exchanges, and take part in forming the final model."""
         self._close_schema()
         actions = self.rounds.close(f"worker {self.rank} has finished training")
         return actions + self.final.begin(call, next(self._sequences), now)
 
-    def barrier(self, call: Call, now: float) -> list[Action]:
+    def barrier(self, call: GossipCall, now: float) -> list[Action]:
         """Begin the user's barrier by sending a `Barrier` to the coordinator, which `tick` repeats until answered."""
         self._turn += 1
         left = max(call.deadline - now, 0.0) * 0.9  # The coordinator times out first, and says who is missing.
@@ -396,7 +398,7 @@ class GossipWorker(MemberStateMachine):
         self._ready_again = now + self.config.retry
         return [Send(SCHEDULER, Ready(rank=self.rank, schema=schema.hash, size=schema.exchanged_bytes))]
 
-    def _timed_out(self, user: Call, now: float) -> OperationTimeoutError:
+    def _timed_out(self, user: GossipCall, now: float) -> OperationTimeoutError:
         """Return the timeout error for the user's call, with the most specific reason that is known."""
         reasons = [self.member.waiting_text]
         if self.member.state is MemberState.ACTIVE:

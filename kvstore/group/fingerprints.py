@@ -15,7 +15,7 @@ import numpy as np
 from kvstore.compression.copies import LazyDifference
 from kvstore.group.identical_batches import Fingerprints, names_by_key, push_name
 from kvstore.shared_types import Key
-from kvstore.values.arrays import current, describe, host_view
+from kvstore.values.arrays import describe, device_context, host_view
 from kvstore.values.dtypes import NDArray, is_float
 
 BLOCKS = 32
@@ -37,7 +37,7 @@ def block_sums(flat: Any, library: Any) -> Any:
     """
     elements = math.prod(flat.shape)
     length = math.ceil(elements / BLOCKS)
-    with current(flat):
+    with device_context(flat):
         sums = [flat[start : start + length].sum(dtype=library.float32) for start in range(0, elements, length)]
         return library.stack(sums)
 
@@ -54,7 +54,7 @@ def as_fingerprint(sums: NDArray) -> list[float] | None:
     return fingerprint
 
 
-class FirstPushes:
+class PushFingerprinter:
     """Takes fingerprints of two pushes of a store's first keys, and calls `publish` with them at most once.
 
     The sums of device arrays stay on the device until all are taken, so the host waits for it only once.
@@ -159,7 +159,7 @@ class FirstPushes:
         """Copy several device arrays to the host in one transfer, and return them under the same names."""
         first = next(iter(arrays))
         library = sys.modules[self._device[0]]
-        with current(arrays[first]):
+        with device_context(arrays[first]):
             joined = host_view(library.concatenate(list(arrays.values())), first)
         ends = np.cumsum([array.shape[0] for array in arrays.values()])
         return dict(zip(arrays, np.split(joined, ends[:-1]), strict=True))

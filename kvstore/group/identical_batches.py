@@ -7,7 +7,7 @@ A single round proves nothing: all workers may begin with the same dummy batch.
 `identical_batches_warning` is the decision. The fingerprints reach it in two ways:
 
 - A store takes them (`fingerprints.py`) and sends them with a heartbeat, so no worker waits. The scheduler
-  collects them in `IdenticalWorkers`.
+  collects them in `IdenticalBatchDetector`.
 - The DDP hook has no scheduler, and all-gathers them (`bindings/torch/ddp/reduce/checks.py`).
 """
 
@@ -24,7 +24,7 @@ from kvstore.wording import remedy, setting
 Fingerprints: TypeAlias = dict[str, list[float]]
 """One worker's fingerprints, by `push_name`."""
 
-LATE = 10.0
+FINGERPRINT_TIMEOUT_SECONDS = 10.0
 """The seconds after the latest fingerprints at which the comparison proceeds without workers that have sent none."""
 
 _TOLERANCE = 1e-4
@@ -130,7 +130,7 @@ def names_by_key(names: Iterable[str]) -> Collection[list[str]]:
     return by_key.values()
 
 
-class IdenticalWorkers:
+class IdenticalBatchDetector:
     """The scheduler's detector of workers that train on the same batches.
 
     It collects the fingerprints that arrive with heartbeats, and produces at most one warning for a job.
@@ -142,19 +142,19 @@ class IdenticalWorkers:
         self._warned = False
 
     def add(self, rank: int, fingerprints: Fingerprints, now: float) -> None:
-        """Store a worker's fingerprints and schedule a comparison within `LATE` seconds, unless the job was warned.
+        """Store a worker's fingerprints and set a deadline for their comparison, unless the job was warned.
 
         Empty fingerprints are ignored.
         """
         if fingerprints and not self._warned:
             self._workers[rank] = fingerprints
-            self._compare_at = now + LATE
+            self._compare_at = now + FINGERPRINT_TIMEOUT_SECONDS
 
     def warning(self, ranks: Collection[int], now: float) -> str:
         """Compare the fingerprints if that is due, and return the warning about identical workers, or else ''.
 
-        A comparison is due once all `ranks`, the workers in the job, have sent fingerprints, or `LATE` seconds after
-        the latest ones. It is not repeated until new fingerprints arrive.
+        A comparison is due once all `ranks`, the workers in the job, have sent fingerprints, or
+        `FINGERPRINT_TIMEOUT_SECONDS` after the latest ones. It is not repeated until new fingerprints arrive.
         """
         if self._compare_at == math.inf:
             return ""

@@ -3,7 +3,7 @@
 A launcher that starts all workers together and gives each its rank needs a class like `Slurm`, in a file of its own,
 and an entry in `ADAPTERS`. `startup` does the rest, and the supervisor needs no change.
 
-A launcher that restarts workers one by one keeps a `Supervised` in a long-lived process instead, as `ray` does.
+A launcher that restarts workers one by one keeps a `SupervisorHandle` in a long-lived process instead, as `ray` does.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ from collections.abc import Callable, Mapping
 from typing import Protocol
 
 from kvstore.config import Config
-from kvstore.launchers.place import Job, Place
+from kvstore.launchers.place import Job, WorkerPlace
 from kvstore.launchers.slurm import Slurm
 from kvstore.launchers.torchrun import Torchrun
 
 
-class Adapter(Protocol):
+class LauncherAdapter(Protocol):
     """The interface through which workers agree on a job, under a launcher that starts all of them together.
 
     Each `timeout` is in seconds.
     """
 
-    place: Place
+    place: WorkerPlace
 
     def new_job(self, config: Config) -> Job:
         """Return the new job's id, its secret and the scheduler's port (0 for any). Called on rank 0."""
@@ -41,14 +41,14 @@ class Adapter(Protocol):
         """Return whether this worker starts its machine's supervisor. Rank 0 asks before it publishes the job."""
 
 
-ADAPTERS: dict[str, Callable[[Mapping[str, str]], Adapter]] = {
+ADAPTERS: dict[str, Callable[[Mapping[str, str]], LauncherAdapter]] = {
     Torchrun.MARK: Torchrun,  # first, because it may run under srun
     Slurm.MARK: Slurm,
 }
 """Each adapter, by the environment variable that only the workers of its launcher have. The first match counts."""
 
 
-def find_adapter(environment: Mapping[str, str]) -> Adapter | None:
+def find_adapter(environment: Mapping[str, str]) -> LauncherAdapter | None:
     """Return the adapter of the launcher that has set `environment`, or None if no known launcher has.
 
     Raises `ConfigError` if some of that launcher's variables are missing.

@@ -19,7 +19,7 @@ from kvstore.errors import JoinError
 
 POLL = 0.02
 """The minimum seconds between two reads of the store."""
-LONGEST_POLL = 1.0
+MAX_POLL_INTERVAL = 1.0
 """The maximum of that interval. Rank 0 slows down while it waits for ranks that may never come."""
 
 
@@ -85,10 +85,10 @@ class _Announcer(threading.Thread):
                 if (tickets := store.add("tickets", 0)) > seen:
                     seen = tickets
                     store.set("name", f"{seen} {self._attempt}")
-                if self._exiting.wait(min(max(POLL, (time.monotonic() - began) / 20), LONGEST_POLL)):
+                if self._exiting.wait(min(max(POLL, (time.monotonic() - began) / 20), MAX_POLL_INTERVAL)):
                     return
 
     def _end(self) -> None:
         """Tell the thread to stop, and wait briefly for it. Called at the interpreter's exit."""
         self._exiting.set()
-        self.join(LONGEST_POLL)
+        self.join(MAX_POLL_INTERVAL)

@@ -20,7 +20,7 @@ RETRY = 0.1
 _LOCAL_RANKS = ("LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID")
 
 
-class Place(NamedTuple):
+class WorkerPlace(NamedTuple):
     """A worker's rank and machine in a job that another launcher has started.
 
     Attributes:
@@ -45,8 +45,8 @@ def start_timeout(config: Config) -> float:
     return max(config.timeout, config.join_timeout or 0.0)
 
 
-def read_place(environment: Mapping[str, str], names: tuple[str, ...]) -> Place:
-    """Return the `Place` whose fields are in the environment variables `names`, in the order of the fields.
+def read_place(environment: Mapping[str, str], names: tuple[str, ...]) -> WorkerPlace:
+    """Return the `WorkerPlace` whose fields are in the environment variables `names`, in the order of the fields.
 
     Raises `ConfigError` if a variable is missing, or if one other than the last is not an integer.
     """
@@ -58,7 +58,7 @@ def read_place(environment: Mapping[str, str], names: tuple[str, ...]) -> Place:
         raise ConfigError(f"{', '.join(wrong)}: expected integers, as torchrun and srun set them")
 
     rank, workers, local_rank, host, hosts = map(int, numbers)
-    return Place(rank, workers, local_rank, host, hosts, root)
+    return WorkerPlace(rank, workers, local_rank, host, hosts, root)
 
 
 def foreign_local_rank(environment: Mapping[str, str]) -> int | None:
@@ -70,7 +70,7 @@ def foreign_local_rank(environment: Mapping[str, str]) -> int | None:
     return next((int(environment[name]) for name in names if environment.get(name, "").isdecimal()), None)
 
 
-def scheduler_address(place: Place, config: Config) -> str:
+def scheduler_address(place: WorkerPlace, config: Config) -> str:
     """Return the host at which this worker finds the scheduler: loopback on one machine, else rank 0's host.
 
     Raises `AddressError` if that name cannot be resolved.

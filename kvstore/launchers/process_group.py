@@ -19,13 +19,13 @@ from kvstore.config import Config, read_config
 from kvstore.errors import JoinError
 from kvstore.launchers.attempt import attempt_name
 from kvstore.launchers.machine import this_machine
-from kvstore.launchers.place import RETRY, SHARED, Job, Place, start_timeout, wait_for_scheduler
+from kvstore.launchers.place import RETRY, SHARED, Job, WorkerPlace, start_timeout, wait_for_scheduler
 from kvstore.launchers.torchrun import random_job
 from kvstore.torch_internals import new_groups_meet_in, store_of, timeout_of
 
-_LEAST_LEADER_TIMEOUT = timedelta(hours=6)
+_MIN_LEADER_TIMEOUT = timedelta(hours=6)
 _MEETINGS: Counter[str] = Counter()
-"""The number of `Rendezvous` that this process has held on each topic."""
+"""The number of `StoreExchange` that this process has held on each topic."""
 _ATTEMPT: list[str] = []  # The name of this attempt, once it is known.
 
 
@@ -43,7 +43,7 @@ def node_name() -> str:
     return f"{this_machine()} {os.environ.get('GROUP_RANK') or os.environ.get('NODE_RANK') or 0}"
 
 
-class Rendezvous:
+class StoreExchange:
     """One exchange of a JSON value per process, through the store of the default process group.
 
     All processes must hold their exchanges on a topic in the same order. `store` is a part of that store which belongs
@@ -85,12 +85,12 @@ class Rendezvous:
         return [name for name in names if not self.store.check([name])]
 
 
-def introduce(timeout: float | None = None) -> Rendezvous:
-    """Publish this process's machine and host name to the process group, and return that `Rendezvous`.
+def introduce(timeout: float | None = None) -> StoreExchange:
+    """Publish this process's machine and host name to the process group, and return that `StoreExchange`.
 
     Every process calls this once for each job, including processes that will not be workers.
     """
-    return Rendezvous("kvstore.create", [node_name(), socket.gethostname()], timeout)
+    return StoreExchange("kvstore.create", [node_name(), socket.gethostname()], timeout)
 
 
 def new_subgroups(ranks: Sequence[Sequence[int]], timeout: timedelta | None = None, backend: str | None = None) -> Any:
@@ -106,7 +106,7 @@ def new_subgroups(ranks: Sequence[Sequence[int]], timeout: timedelta | None = No
 
     config = read_config(os.environ, ())
     seconds = max(start_timeout(config), config.peer_timeout or 0.0)  # Rank 0 may be busy, as before any collective.
-    rendezvous = Rendezvous("new_subgroups", None, seconds)
+    rendezvous = StoreExchange("new_subgroups", None, seconds)
 
     # Wait for all ranks first. Creating a group blocks in the store, and without `Store.clone`, rank 0 could then not
     # answer a late rank.
@@ -129,16 +129,16 @@ def leader_timeout() -> timedelta:
     It is the default group's timeout, but at least six hours. That is safe because the leader has the store's own
     deadlines, which progress extends, and gloo reports its death at once.
     """
-    return max(_LEAST_LEADER_TIMEOUT, group_timeout())
+    return max(_MIN_LEADER_TIMEOUT, group_timeout())
 
 
-class ProcessGroup:
+class ProcessGroupAdapter:
     """The `Adapter` for workers that share a PyTorch process group, and agree on the job through its store.
 
     The job's workers are the processes with the given `ranks`, in that order.
     """
 
-    def __init__(self, introduction: Rendezvous, ranks: Sequence[int], timeout: float) -> None:
+    def __init__(self, introduction: StoreExchange, ranks: Sequence[int], timeout: float) -> None:
         """Wait until the processes `ranks` have called `introduce`, and derive this worker's `place`.
 
         Raises `JoinError` after `timeout` seconds.
@@ -155,7 +155,7 @@ class ProcessGroup:
         root = (beside_master and os.environ.get("MASTER_ADDR")) or names[0]
 
         local_rank = nodes[:rank].count(nodes[rank])
-        self.place = Place(rank, len(ranks), local_rank, hosts.index(nodes[rank]), len(hosts), root)
+        self.place = WorkerPlace(rank, len(ranks), local_rank, hosts.index(nodes[rank]), len(hosts), root)
         self._entry = f"job of {ranks[0]}"
 
     def new_job(self, config: Config) -> Job:

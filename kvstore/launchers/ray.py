@@ -12,14 +12,14 @@ import threading
 
 from kvstore.config import environment_of, read_config
 from kvstore.launchers.machine import free_local_rank
-from kvstore.launchers.place import Job, Place, scheduler_address, start_timeout
-from kvstore.launchers.supervised import Share, Supervised
+from kvstore.launchers.place import Job, WorkerPlace, scheduler_address, start_timeout
+from kvstore.launchers.supervised import SupervisorHandle, SupervisorShare
 
 MAX_RESTARTS = 10
 """The default of KVSTORE_MAX_RESTARTS. It limits replacements of the scheduler only; Ray counts those of workers."""
 
 
-class Services:
+class RayJobServices:
     """Runs a Ray job's scheduler and servers under a supervisor on this machine, and admits its workers.
 
     The supervisor runs from the first `enter` until all workers have left. The methods are thread-safe.
@@ -30,7 +30,7 @@ class Services:
         config = self._config = read_config(os.environ, (), num_workers=workers, num_servers=servers)
 
         # The number of hosts is unknown. It must not be 1, which would mean loopback.
-        place = Place(0, workers, 0, host=0, hosts=0, root=address)
+        place = WorkerPlace(0, workers, 0, host=0, hosts=0, root=address)
         self._job: Job = {
             "root_uri": scheduler_address(place, config),
             "root_port": config.root_port,
@@ -40,7 +40,7 @@ class Services:
             "secret": config.secret or ("" if config.insecure else secrets.token_hex(16)),
         }
 
-        self._supervised: Supervised | None = None
+        self._supervised: SupervisorHandle | None = None
         self._entered: set[int] = set()
         self._places: dict[int, tuple[str, int]] = {}  # The machine and the local rank of each rank.
         self._lock = threading.Lock()
@@ -49,8 +49,8 @@ class Services:
         """Admit the worker `rank` on `machine`, and return the environment variables with which it joins the job.
 
         Any earlier worker of this rank is taken to have ended. If no job is running, or it cannot take the replacement,
-        a new job is started, which may raise as `Supervised` does. The worker gets the lowest free local rank on its
-        machine.
+        a new job is started, which may raise as `SupervisorHandle` does. The worker gets the lowest free local rank on
+        its machine.
         """
         with self._lock:
             supervised = self._supervised
@@ -69,14 +69,14 @@ class Services:
             if self._supervised is not None:
                 self._supervised.stop()
 
-    def _may_join(self, supervised: Supervised, rank: int) -> bool:
+    def _may_join(self, supervised: SupervisorHandle, rank: int) -> bool:
         """Return whether the worker `rank` can join the running job.
 
         If that rank has entered before, this reports its earlier worker to the supervisor as replaced.
         """
         return supervised.running and (rank not in self._entered or supervised.replace_worker(rank))
 
-    def _start_job(self) -> Supervised:
+    def _start_job(self) -> SupervisorHandle:
         """Stop any earlier job, start a supervisor with the scheduler and all servers of a new one, and return it."""
         if self._supervised is not None:
             self._supervised.stop()
@@ -84,9 +84,9 @@ class Services:
 
         config = self._config
         restarts = MAX_RESTARTS if config.max_restarts is None else config.max_restarts
-        self._supervised = Supervised(
+        self._supervised = SupervisorHandle(
             {**self._job, "job": secrets.token_hex(8), "max_restarts": restarts},
-            Share(scheduler=True, servers=tuple(range(config.num_servers))),
+            SupervisorShare(scheduler=True, servers=tuple(range(config.num_servers))),
             start_timeout(config),
         )
         # The next scheduler takes the same port, where remaining workers of this job learn that it is over.

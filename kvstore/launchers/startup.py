@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.config import ENVIRONMENT, REQUIRED, Config, environment_of, read_config
-from kvstore.launchers.adapters import Adapter, find_adapter
+from kvstore.launchers.adapters import LauncherAdapter, find_adapter
 from kvstore.launchers.place import SHARED, Job, scheduler_address, start_timeout
-from kvstore.launchers.process_group import ProcessGroup, introduce, rank_and_size
+from kvstore.launchers.process_group import ProcessGroupAdapter, introduce, rank_and_size
 from kvstore.launchers.shared_directory import marked, read_marker
-from kvstore.launchers.supervised import Share, Supervised
+from kvstore.launchers.supervised import SupervisorHandle, SupervisorShare
 from kvstore.runtime.termination import BEFORE_DEATH
 from kvstore.runtime.thread import AtExit
 from kvstore.terminal import inform
@@ -60,7 +60,7 @@ def launched_job(settings: dict[str, Any], *, gossip: bool = False) -> Iterator[
     # The process group wins if it is larger than the launcher's job: Lightning and `spawn` start their own processes.
     if processes > (0 if adapter is None else adapter.place.workers):
         timeout = start_timeout(read_config(os.environ, (), **settings))
-        adapter = ProcessGroup(introduce(timeout), range(processes), timeout)
+        adapter = ProcessGroupAdapter(introduce(timeout), range(processes), timeout)
     if adapter is None:
         yield
         return
@@ -78,7 +78,7 @@ def launched_job(settings: dict[str, Any], *, gossip: bool = False) -> Iterator[
 
 
 @contextlib.contextmanager
-def separate_job(adapter: Adapter, settings: Mapping[str, Any]) -> Iterator[Config]:
+def separate_job(adapter: LauncherAdapter, settings: Mapping[str, Any]) -> Iterator[Config]:
     """Set up a job through `adapter` as `launched_job` does, but yield the worker's `Config`.
 
     It sets no environment variables, so that a process may join several jobs. If the block fails, a supervisor that was
@@ -94,7 +94,7 @@ def separate_job(adapter: Adapter, settings: Mapping[str, Any]) -> Iterator[Conf
 
 
 def _start(
-    adapter: Adapter,
+    adapter: LauncherAdapter,
     settings: Mapping[str, Any],
     gossip: bool,
     on_failure: contextlib.ExitStack,
@@ -127,11 +127,13 @@ def _start(
         job["secret"] = config.secret
 
     # The servers are dealt out to the machines in turn.
-    share = Share(scheduler=place.rank == 0, servers=tuple(range(place.host, job["num_servers"], place.hosts)))
+    share = SupervisorShare(
+        scheduler=place.rank == 0, servers=tuple(range(place.host, job["num_servers"], place.hosts))
+    )
     if adapter.is_first_on_machine(job, timeout) and (share.scheduler or share.servers):
         if job["snapshot_dir"] and not share.scheduler:
             read_marker(job, timeout)
-        supervised = Supervised({**settings, **job, "checkpoint_dir": None}, share, timeout)
+        supervised = SupervisorHandle({**settings, **job, "checkpoint_dir": None}, share, timeout)
         on_failure.callback(supervised.stop)
         BEFORE_DEATH.append(supervised.begin_grace)  # torchrun signals only its workers.
         on_failure.callback(AtExit(partial(_finish, supervised)).cancel)
@@ -144,7 +146,7 @@ def _start(
     return job
 
 
-def _finish(supervised: Supervised, failed: bool) -> None:
+def _finish(supervised: SupervisorHandle, failed: bool) -> None:
     """At the worker's exit, wait for its supervisor to end, which it does when all workers have left.
 
     The supervisor is stopped instead if this worker has `failed`, or after `SAY_AFTER` seconds if it exits in the

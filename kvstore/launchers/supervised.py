@@ -1,8 +1,9 @@
 """An adapter's handle on its supervisor, a child process that runs the scheduler and servers of this machine.
 
-The supervisor gets the job's settings in its environment and its `Share` as an argument. It sends an `Answer` when its
-processes have started, and another for each rank that the adapter reports as replaced. It ends the job when the
-adapter's process dies, unless SIGTERM has begun a grace period, in which the other workers may still be saving.
+The supervisor gets the job's settings in its environment and its `SupervisorShare` as an argument. It sends an
+`SupervisorReply` when its processes have started, and another for each rank that the adapter reports as replaced. It
+ends the job when the adapter's process dies, unless SIGTERM has begun a grace period, in which the other workers may
+still be saving.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ STOP_TIMEOUT = 8.0
 """Seconds that a supervisor gets to stop its processes."""
 
 
-class Share(msgspec.Struct, frozen=True):
+class SupervisorShare(msgspec.Struct, frozen=True):
     """The processes that one supervisor runs in a job whose workers belong to another launcher.
 
     Attributes:
@@ -37,21 +38,21 @@ class Share(msgspec.Struct, frozen=True):
     servers: tuple[int, ...]
 
 
-class Answer(msgspec.Struct, frozen=True):
+class SupervisorReply(msgspec.Struct, frozen=True):
     """A supervisor's reply to its adapter: the settings that it has chosen for the job, or why the job cannot run."""
 
     settings: dict[str, Any] = {}
     failure: Failure | None = None
 
 
-class Supervised:
+class SupervisorHandle:
     """An adapter's handle on a supervisor process, which runs this machine's scheduler and servers.
 
     `settings` has the supervisor's choices: the scheduler's port, the checkpoint directory and the checkpoint to resume
     from.
     """
 
-    def __init__(self, settings: Mapping[str, Any], share: Share, timeout: float) -> None:
+    def __init__(self, settings: Mapping[str, Any], share: SupervisorShare, timeout: float) -> None:
         """Start the supervisor for `share`, and wait up to `timeout` seconds until its processes have started.
 
         `settings` are passed in its environment.
@@ -60,7 +61,7 @@ class Supervised:
             ConfigError, CheckpointError: The supervisor has refused the settings or the checkpoint directory.
             JoinError: It did not start the job.
         """
-        # The modules that import only `Share` and `Answer` do not need this.
+        # The modules that import only `SupervisorShare` and `SupervisorReply` do not need this.
         import multiprocessing
 
         self._timeout = timeout
@@ -119,8 +120,8 @@ class Supervised:
             self._process.kill()  # Its guard kills the remaining processes.
             self.wait(STOP_TIMEOUT)
 
-    def _receive(self) -> Answer:
-        """Wait for the supervisor's next `Answer` and return it, or raise the failure that it carries.
+    def _receive(self) -> SupervisorReply:
+        """Wait for the supervisor's next `SupervisorReply` and return it, or raise the failure that it carries.
 
         Raises `JoinError` if the supervisor has exited, or does not answer in time.
         """
@@ -131,7 +132,7 @@ class Supervised:
             )
 
         try:
-            answer = msgspec.json.decode(self._connection.recv_bytes(), type=Answer)
+            answer = msgspec.json.decode(self._connection.recv_bytes(), type=SupervisorReply)
         except (EOFError, OSError) as error:
             raise JoinError("the scheduler or a server did not start: see the messages above") from error
 

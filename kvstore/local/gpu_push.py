@@ -13,8 +13,8 @@ from typing import Any
 
 import numpy as np
 
-from kvstore.compression.batched.cupy_twobit import Gradient, TwoBitBatch, batch_codec
-from kvstore.compression.encoder import EncodedChunk, KeyEncoder, Prepared
+from kvstore.compression.batched.cupy_twobit import CupyGradient, TwoBitBatch, batch_codec
+from kvstore.compression.encoder import EncodedChunk, KeyEncoder, PreparedGradient
 from kvstore.compression.kernels.cuda import device, transfers, twobit
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.local.key import LocalKey
@@ -35,7 +35,7 @@ class GpuPush:
 
     def __init__(self, pairs: Sequence[tuple[LocalKey, Sequence[Any]]], policy: CompressionPolicy | None) -> None:
         self._raw: dict[LocalKey, list[Any]] = {}
-        compressed: list[tuple[LocalKey, Gradient]] = []
+        compressed: list[tuple[LocalKey, CupyGradient]] = []
         for local, arrays in pairs:
             if not is_float(local.template.dtype) or not all(map(can_compute, arrays)):
                 continue
@@ -47,7 +47,7 @@ class GpuPush:
                 self._raw[local] = _flats(local, arrays)
             elif codec is not None:
                 pushes = zip(encoders, _flats(local, arrays), strict=True)
-                compressed += [(local, Gradient(encoder, flat, codec, turn)) for encoder, flat in pushes]
+                compressed += [(local, CupyGradient(encoder, flat, codec, turn)) for encoder, flat in pushes]
 
         # Sum the uncompressed keys, and prepare the others as one float32 batch.
         self._sums = summed([*self._raw.values()], [accumulator(local.template.dtype) for local in self._raw])
@@ -69,7 +69,7 @@ class GpuPush:
         self.keys = self._raw.keys() | self._encoders.keys()
 
     @property
-    def first_positions(self) -> list[Prepared]:
+    def first_positions(self) -> list[PreparedGradient]:
         """The prepared push of the first device's array, for each compressed key."""
         return [self._batch.prepared[own[0]] for own in self._encoders.values()]
 

@@ -17,7 +17,7 @@ import numpy as np
 from kvstore.checkpoint.state import filled_encoder
 from kvstore.compression.codec import Context, Params
 from kvstore.compression.conversions import moved_to, on_host
-from kvstore.compression.encoder import EncodedChunk, KeyEncoder, Prepared
+from kvstore.compression.encoder import EncodedChunk, KeyEncoder, PreparedGradient
 from kvstore.compression.policy import RAW, CompressionPolicy
 from kvstore.compression.sent_share import SentShare
 from kvstore.errors import CheckpointError
@@ -25,15 +25,15 @@ from kvstore.optimizer.spec import Optimizer
 from kvstore.shared_types import Key
 from kvstore.store import Updater
 from kvstore.values.arrays import (
-    current,
     describe,
+    device_context,
     flattened,
     host_view,
     steps_on,
     sum_in_order,
 )
 from kvstore.values.counters import Counters
-from kvstore.values.cupy_batches import Writes
+from kvstore.values.cupy_batches import WriteBatch
 from kvstore.values.dtypes import NDArray, accumulator, is_float
 from kvstore.values.state import (
     CODEC,
@@ -48,7 +48,7 @@ from kvstore.values.state import (
     prefixed,
 )
 
-MOST_POSITIONS = 4096
+MAX_POSITIONS = 4096
 """The highest position that `restore` accepts in a file, since it creates an encoder for each position."""
 
 
@@ -88,10 +88,10 @@ class LocalKey:
 
     def value(self) -> Any:
         """Return the flat value in the key's type, on the master's device. Half precision may overflow to infinity."""
-        with current(self.master), np.errstate(over="ignore"):
+        with device_context(self.master), np.errstate(over="ignore"):
             return self.master.astype(self.template.dtype, copy=False)
 
-    def read(self, outs: Sequence[Any], writes: Writes, value: Any = None) -> Any:
+    def read(self, outs: Sequence[Any], writes: WriteBatch, value: Any = None) -> Any:
         """Count a pull, and write the value into each array of `outs`.
 
         Without `outs`, return it as a new array instead.
@@ -106,12 +106,13 @@ class LocalKey:
             writes.write(out, value, self.key)
         return None if outs else writes.like(self.template, value, self.key)
 
-    # --- a push: `fit` checks and changes no value, `reduce` sums, the others set the value ------------------------
+    # --- a push: `prepare_push` checks and changes no value, `reduce` sums, the others set the value
+    # ------------------------
 
-    def fit(
+    def prepare_push(
         self, arrays: Sequence[Any], policy: CompressionPolicy | None, on_device: bool
-    ) -> tuple[Sequence[Any], Sequence[Prepared]]:
-        """Validate a push without changing any value, and return its flat arrays and their `Prepared` encodings.
+    ) -> tuple[Sequence[Any], Sequence[PreparedGradient]]:
+        """Validate a push without changing any value, and return its flat arrays and their prepared encodings.
 
         The second list is empty if the arrays are to be summed uncompressed. With `on_device`, device arrays stay
         there.
@@ -128,7 +129,7 @@ class LocalKey:
         turn = self.counters.pushes + 1
         prepared = []
         for encoder, flat in zip(self.encoders_for(len(flats)), flats, strict=True):
-            with current(flat):
+            with device_context(flat):
                 prepared.append(encoder.prepare(flat, params, turn))
         return flats, prepared
 
@@ -156,7 +157,7 @@ class LocalKey:
         self.raw.count_raw(self.n * len(flats), self.counters.pushes)
 
     def count_encoded(
-        self, pushes: Sequence[Prepared], chunks: Sequence[Sequence[EncodedChunk]], decode_seconds: float
+        self, pushes: Sequence[PreparedGradient], chunks: Sequence[Sequence[EncodedChunk]], decode_seconds: float
     ) -> None:
         """Update the counters for a push that `GpuPush` has encoded and summed, and drop any `increments`.
 
@@ -174,16 +175,17 @@ class LocalKey:
         self.counters.raw_bytes += (size := positions * self.n * self.template.dtype.itemsize)
         return size
 
-    def reduce(self, flats: Sequence[Any], prepared: Sequence[Prepared]) -> Any:
+    def reduce(self, flats: Sequence[Any], prepared: Sequence[PreparedGradient]) -> Any:
         """Count a push and return the flat sum of its arrays, in list order and in the accumulator's dtype.
 
-        The arguments are the results of `fit`. If `prepared` is not empty, every array is encoded and decoded first.
+        The arguments are the results of `prepare_push`. If `prepared` is not empty, every array is encoded and decoded
+        first.
         """
         if not prepared:
             self.count_raw(flats)
             return sum_in_order(flats, self.template.dtype)
         self._count_push(len(flats))
-        with current(flats[0]):
+        with device_context(flats[0]):
             return self._sum_encoded(flats, prepared)
 
     def set_value(self, value: NDArray) -> None:
@@ -258,7 +260,7 @@ class LocalKey:
                 continue  # Servers' increments are useless without the files of their job's ranks.
             summed = name.startswith(LOCAL_INCREMENTS)
             number, _, part = name.removeprefix(LOCAL_INCREMENTS if summed else CODEC).partition("/")
-            if not (number.isdecimal() and int(number) <= MOST_POSITIONS):
+            if not (number.isdecimal() and int(number) <= MAX_POSITIONS):
                 text = f"{path}: key {self.key!r} has an unknown entry {name!r} in its codec state"
                 raise CheckpointError(text, path=path, key=self.key)
             if summed:
@@ -293,7 +295,7 @@ class LocalKey:
             for encoder in self.encoders:
                 encoder.forget_codec()
 
-    def _sum_encoded(self, flats: Sequence[Any], prepared: Sequence[Prepared]) -> Any:
+    def _sum_encoded(self, flats: Sequence[Any], prepared: Sequence[PreparedGradient]) -> Any:
         """Encode each position's array, decode the chunks, and return their flat sum on the first array's device.
 
         This also updates the byte and time counters, and the `increments` of an accumulating codec.

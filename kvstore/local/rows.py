@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from kvstore.compression.encoder import Prepared
+from kvstore.compression.encoder import PreparedGradient
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.compression.sent_share import SentShare
 from kvstore.local.key import LocalKey
@@ -58,13 +58,13 @@ class LocalRowKey(LocalKey):
         self.counters.pulled_bytes += found.values.nbytes
         return pulled_rows(self.template, found, outs, self.key)
 
-    def fit(
+    def prepare_push(
         self, arrays: Sequence[Any], policy: CompressionPolicy | None, on_device: bool
-    ) -> tuple[Sequence[Any], Sequence[Prepared]]:
+    ) -> tuple[Sequence[Any], Sequence[PreparedGradient]]:
         """Return `arrays` unchanged and no encodings, since `KeyTable.with_gradients` has summed the devices' rows."""
         return arrays, ()
 
-    def reduce(self, flats: Sequence[Any], prepared: Sequence[Prepared]) -> Rows:
+    def reduce(self, flats: Sequence[Any], prepared: Sequence[PreparedGradient]) -> Rows:
         """Count a push, and return a copy of its single `Rows` in the accumulator's dtype."""
         rows: Rows = flats[0]
         self.counters.pushes += 1

@@ -25,14 +25,14 @@ from kvstore.errors import CheckpointError, ConfigError, KVStoreError, NotSuppor
 from kvstore.local.key import LocalKey
 from kvstore.local.rows import LocalRowKey
 from kvstore.optimizer.spec import Optimizer, create_optimizer, make_spec, with_learning_rate, with_terms
-from kvstore.optimizer.table import no_own_optimizer
+from kvstore.optimizer.table import no_own_optimizer_error
 from kvstore.shared_types import Key
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
 from kvstore.validation import wrong_parameter
 from kvstore.values.arrays import Template, check_outs, host_view, is_cupy
 from kvstore.values.contribution import PseudoGradient
 from kvstore.values.counters import stats_of
-from kvstore.values.cupy_batches import Writes, can_compute, converted, downloaded, on_one_or_more_gpus
+from kvstore.values.cupy_batches import WriteBatch, can_compute, converted, downloaded, on_one_or_more_gpus
 from kvstore.values.dtypes import is_float
 from kvstore.values.keys import (
     KeyTable,
@@ -58,7 +58,7 @@ DEVICE = "device"
 C = TypeVar("C", bound=Callable[..., Any])
 
 
-def _in_turn(call: C) -> C:
+def _locked(call: C) -> C:
     """Decorate a method so that it holds the store's lock, and raises ClosedError once the store is closed."""
 
     @functools.wraps(call)
@@ -106,7 +106,7 @@ class LocalStore(KVStore):
     def round(self) -> int:
         return max((key.counters.pushes for key in self._keys.values()), default=0)
 
-    @_in_turn
+    @_locked
     def num_dead_node(self, role: str | None = None, timeout: float | None = None) -> int:
         role_to_count(role)
         return 0
@@ -115,23 +115,23 @@ class LocalStore(KVStore):
         offered = {"optimizer", "updater", "asynchronous"} | ({"compression"} if self._kind == DEVICE else set())
         return capability.lower() in offered
 
-    @_in_turn
+    @_locked
     def init(self, key: Keys, value: Array = None, *, trainable: bool = True) -> None:
         pairs = self._keys.new_values(key, value)
         self._keys.update([(name, self._new_key(name, array, trainable=trainable)) for name, array in pairs])
 
-    @_in_turn
+    @_locked
     def push(self, key: Keys, value: Array = None, priority: int = 0) -> None:
         check_priority(priority)
         self._push(self._keys.with_gradients(pair_values(key, value, "push"), "push"))
 
-    @_in_turn
+    @_locked
     def pull(self, key: Keys, out: Array = None, priority: int = 0) -> Any:
         check_priority(priority)
         out = outs_in(key, out)
         return self._pull(key, out, self._keys.with_outs(key, out, "pull"))
 
-    @_in_turn
+    @_locked
     def pushpull(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Any:
         check_priority(priority)
         pairs = pair_values(key, value, "pushpull")
@@ -149,7 +149,7 @@ class LocalStore(KVStore):
         results = [found[local] for local, _ in outs]
         return mirrored(key, results) if out is None else out
 
-    @_in_turn
+    @_locked
     def row_sparse_pull(self, key: Keys, out: Array = None, row_ids: Array = None, priority: int = 0) -> Any:
         check_priority(priority)
         out = outs_in(key, out)
@@ -157,7 +157,7 @@ class LocalStore(KVStore):
         results = [cast(LocalRowKey, local).read_rows(ids, targets) for local, targets, ids in asked]
         return mirrored(key, results) if out is None else out
 
-    @_in_turn
+    @_locked
     def broadcast(
         self, key: Keys, value: Array = None, out: Array = None, priority: int = 0, *, trainable: bool | None = None
     ) -> Any:
@@ -168,7 +168,7 @@ class LocalStore(KVStore):
         keys = {name: self._new_key(name, array, trainable=trainable) for name, array in pairs}
         check_outs(outs, {name: local.template for name, local in keys.items()})
         self._keys.update(keys)
-        self._recount()
+        self._update_schedule_position()
 
         # A seeded table may be huge, so it is read only into an explicit `out`.
         seeded = {name for name, array in pairs if isinstance(array, SeededTable)}
@@ -176,7 +176,7 @@ class LocalStore(KVStore):
         results = [found.get(keys[name]) for name, _ in outs]
         return mirrored(key, results) if out is None else out
 
-    @_in_turn
+    @_locked
     def set_value(self, key: Keys, value: Array = None, *, reset_optimizer: bool = False) -> None:
         pairs = [(name, [array]) for name, array in single_values(key, value, "set_value")]
         for local, (array,) in self._keys.with_values(pairs):
@@ -184,9 +184,9 @@ class LocalStore(KVStore):
             if reset_optimizer:
                 local.restore_optimizer({}, 0)
         if reset_optimizer:
-            self._recount()
+            self._update_schedule_position()
 
-    @_in_turn
+    @_locked
     def set_optimizer(self, optimizer: Any, *, keys: Keys | None = None, **params: Any) -> None:
         rule = create_optimizer(make_spec(optimizer, **params))
         if keys is None:
@@ -199,13 +199,13 @@ class LocalStore(KVStore):
 
         for local in affected:
             local.restore_optimizer({}, 0)
-        self._recount()
+        self._update_schedule_position()
         self._pattern_check.expect_optimizer(rule.spec.lr_mult, rule.spec.wd_mult, of_tables=keys is not None)
 
     def schedule_position(self) -> int:
         return self._position
 
-    @_in_turn
+    @_locked
     def set_learning_rate(
         self,
         learning_rate: float | None = None,
@@ -222,20 +222,20 @@ class LocalStore(KVStore):
         changed = {}
         for local in self._keys.row_sparse(keys, "set_learning_rate with keys"):
             if (rule := self._own_optimizer(local)) is None:
-                raise no_own_optimizer(local.key)
+                raise no_own_optimizer_error(local.key)
             changed[local.key] = create_optimizer(with_learning_rate(rule.spec, learning_rate, multipliers))
         self._own_optimizers |= changed
         self._pattern_check.expect_multipliers(multipliers, of_tables=True)
 
-    @_in_turn
+    @_locked
     def set_updater(self, updater: Updater | None) -> None:
         if updater is not None and not callable(updater):
             raise wrong_parameter("set_updater", "updater", updater, "a function (key, gradient, value), or None")
         self._optimizer = None
         self._updater = updater
-        self._recount()
+        self._update_schedule_position()
 
-    @_in_turn
+    @_locked
     def set_gradient_compression(
         self, params: Mapping[str, Any] | str, per_key: Mapping[str, Mapping[str, Any] | str] | None = None
     ) -> None:
@@ -246,7 +246,7 @@ class LocalStore(KVStore):
         self._policy = policy
         self._pattern_check.expect("per_key", per_key)
 
-    @_in_turn
+    @_locked
     def clear_gradient_compression(self, flush: bool = True) -> None:
         self._check_compressing("clear_gradient_compression")
         self._policy = None
@@ -254,15 +254,15 @@ class LocalStore(KVStore):
             for local in self._keys.values():
                 local.encoders = []
 
-    @_in_turn
+    @_locked
     def barrier(self) -> None:
         pass
 
-    @_in_turn
+    @_locked
     def stats(self) -> dict[str, Any]:
         return stats_of((key, local.counters, local.sent) for key, local in self._keys.items())
 
-    @_in_turn
+    @_locked
     def save(self, path: str | PathLike[str]) -> None:
         checkpoint = self._checkpoint()
         registry = self.checkpoints.registry
@@ -270,7 +270,7 @@ class LocalStore(KVStore):
         checkpoint.registered = registry.states(replicated=True) | registry.states(replicated=False)
         save_state(path, checkpoint, self._optimizer.spec if self._optimizer else None)
 
-    @_in_turn
+    @_locked
     def load(self, path: str | PathLike[str]) -> None:
         source = find_checkpoint(os.fspath(path))
         registry = self.checkpoints.registry
@@ -286,10 +286,10 @@ class LocalStore(KVStore):
         self._keys.update(keys)
         self._optimizer = optimizer
         self._own_optimizers |= own_optimizers(str(source), checkpoint)
-        self._recount()
+        self._update_schedule_position()
         registry.finish_load(checkpoint, str(source), self.rank)
 
-    @_in_turn
+    @_locked
     def save_optimizer_states(self, path: str | PathLike[str], dump_optimizer: bool = False) -> None:
         optimizer = (
             self._optimizer if any(self._tables().values()) else self._require_optimizer("save_optimizer_states")
@@ -297,7 +297,7 @@ class LocalStore(KVStore):
         checkpoint = optimizer_part(self._checkpoint(dump_optimizer))
         save_state(path, checkpoint, optimizer.spec if optimizer else None, dump_optimizer)
 
-    @_in_turn
+    @_locked
     def load_optimizer_states(self, path: str | PathLike[str]) -> None:
         source = find_checkpoint(os.fspath(path))
         checkpoint, optimizer = load_state(
@@ -307,7 +307,7 @@ class LocalStore(KVStore):
             local.restore_optimizer(checkpoint.arrays.get(key, {}), checkpoint.steps.get(key, 0))
         self._optimizer = optimizer
         self._own_optimizers |= own_optimizers(str(source), checkpoint)
-        self._recount()
+        self._update_schedule_position()
 
     def _scheduled(self, keys: Iterable[LocalKey]) -> list[LocalKey]:
         """Return the keys among `keys` that follow the schedule of the store's optimizer; none if it has no schedule.
@@ -319,7 +319,7 @@ class LocalStore(KVStore):
         updated = (local for local in keys if local.trainable and is_float(local.template.dtype))
         return [local for local in updated if self._own_optimizer(local) is None]
 
-    def _recount(self) -> None:
+    def _update_schedule_position(self) -> None:
         """Recompute the schedule's position from the keys' update counts."""
         self._position = max((local.step for local in self._scheduled(self._keys.values())), default=0)
 
@@ -418,12 +418,14 @@ class LocalStore(KVStore):
         # Validate and prepare all keys: CuPy arrays in one batch where possible, and the others one by one.
         together = self._gpu_push(pairs)
         others = [pair for pair in pairs if together is None or pair[0] not in together.keys]
-        fits = {local: local.fit(arrays, self._policy, on_device=self._kind == DEVICE) for local, arrays in others}
+        fits = {
+            local: local.prepare_push(arrays, self._policy, on_device=self._kind == DEVICE) for local, arrays in others
+        }
 
         # Warn of compression settings that do not suit the gradients.
         if self._policy is not None:
             firsts = [prepared[0] for _, prepared in fits.values() if prepared]
-            self._policy.watch.look(firsts if together is None else firsts + together.first_positions)
+            self._policy.watch.check(firsts if together is None else firsts + together.first_positions)
 
         # Advance the schedule first, so that all keys of one call get the same rate.
         for local in self._scheduled(local for local, _ in pairs):
@@ -482,7 +484,7 @@ def _read(outs: Sequence[tuple[LocalKey, list[Any]]]) -> dict[LocalKey, Any]:
     halves = [local for local in halves if can_compute(local.master)]
     values = converted([local.master for local in halves], [local.template.dtype for local in halves])
 
-    writes = Writes()
+    writes = WriteBatch()
     by_key = dict(zip(halves, values, strict=True))
     results = {local: local.read(targets, writes, by_key.get(local)) for local, targets in outs}
     writes.flush()

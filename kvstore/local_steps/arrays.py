@@ -123,7 +123,7 @@ def _is_device_tensor(array: Any) -> bool:
     return is_tensor(array) and not (array.is_cpu or array.is_meta)
 
 
-def broadcast(kv: KVStore, named: Mapping[Key, Any]) -> dict[Key, NDArray]:
+def broadcast_to_host(kv: KVStore, named: Mapping[Key, Any]) -> dict[Key, NDArray]:
     """Broadcast rank 0's arrays through the store, and return host copies of them in rank 0's dtypes.
 
     All ranks must call this. Mutable arrays that have rank 0's dtype are also overwritten in place. Where the store

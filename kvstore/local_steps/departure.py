@@ -17,7 +17,7 @@ from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
 from kvstore.wording import remedy
 
-_NEWS_SECONDS = 3.0
+_HEARTBEAT_MARGIN_SECONDS = 3.0
 """Seconds added to `round_deadline` when waiting for other workers, whose steps reach the scheduler only by heartbeats.
 """
 _TRAINED_KEYS: WeakKeyDictionary[KVStore, set[Key]] = WeakKeyDictionary()
@@ -47,7 +47,7 @@ class Departure:
         self.exchanges: WeakSet[Handle] = WeakSet()
         self.trained_keys = _TRAINED_KEYS.setdefault(kv, set())
 
-    def furthest(self, step: int, call: str) -> int:
+    def wait_for_furthest_step(self, step: int, call: str) -> int:
         """Wait until all workers have reached `step` or any has passed it, and return the furthest step reported.
 
         This is a collective through the scheduler, and `call` is part of its topic. In a job with a `round_deadline`
@@ -60,7 +60,7 @@ class Departure:
         kv.participation.step = self.schedule.steps  # The last call of `step` may have been refused.
         deadline = None
         if self.catch_up.round_deadline is not None and kv.checkpoints.workers_replaceable:
-            deadline = self.catch_up.round_deadline + _NEWS_SECONDS
+            deadline = self.catch_up.round_deadline + _HEARTBEAT_MARGIN_SECONDS
 
         advice = remedy(script="Call finish() on every rank", command="See that worker's output")
         try:
@@ -90,7 +90,7 @@ class Departure:
         step = schedule.steps
         may_be_awaited = self._kv.num_workers > 1 and not (self.catch_up.is_behind or self.finishes)
 
-        while may_be_awaited and (furthest := self.furthest(step, "close")) > step:
+        while may_be_awaited and (furthest := self.wait_for_furthest_step(step, "close")) > step:
             step = furthest
             if any(schedule.last_start(fragment, step) > schedule.steps for fragment in range(schedule.fragments)):
                 raise ConfigError(

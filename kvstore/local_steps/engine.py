@@ -18,11 +18,11 @@ from kvstore.checkpoint.format import USER_STATE, Checkpoint
 from kvstore.errors import ConfigError, KVStoreError, is_aborted
 from kvstore.local_steps.arrays import device_weights, flatten, validate, write
 from kvstore.local_steps.auto_scale.diversity import Diversity
-from kvstore.local_steps.auto_scale.machine_count import AutoScale
+from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.footprint import Footprint
 from kvstore.local_steps.ownership import check_owner, check_store, is_owner, keep_auto_scale, outer_obstacle, take_over
 from kvstore.local_steps.resume.catch_up import CatchUp
-from kvstore.local_steps.resume.periodic_checkpoint import PeriodicSteps
+from kvstore.local_steps.resume.periodic_checkpoint import PeriodicCheckpointDriver
 from kvstore.local_steps.resume.run_order import CurrentRun, begin_run, check_job_is_at
 from kvstore.local_steps.resume.step_count import record_round, steps_after
 from kvstore.local_steps.rounds.bits import bits_for, is_default_codec
@@ -30,11 +30,11 @@ from kvstore.local_steps.rounds.fragment import Fragment
 from kvstore.local_steps.rounds.partition import Partition
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.timing.first_length import agree_on_first_length
-from kvstore.local_steps.timing.reports import Reports
+from kvstore.local_steps.timing.reports import ScheduleReporter
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.local_steps.timing.source import source_for
 from kvstore.piggyback import Piggyback
-from kvstore.runtime.interrupts import held
+from kvstore.runtime.interrupts import defer_interrupts
 from kvstore.runtime.resources import free_memory
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
@@ -47,7 +47,7 @@ log = logging.getLogger("kvstore")
 Arrays = Mapping[Any, Any]
 
 
-class Phase(Enum):
+class ResumePhase(Enum):
     """How the engine interprets the arrays that the user passes next.
 
     The phase is `TRAINING`, except between `load_state_dict` and the next step.
@@ -121,7 +121,7 @@ class Engine:
     def _compare_settings(self, keys: list[Key]) -> None:
         """Compare the settings and `timings` with the other workers' in a collective, and raise if they differ."""
         timings = msgspec.to_builtins(self.kvstore.timings) or "measured"
-        self.kvstore.group.check_settings("LocalSteps", self.settings.compared(keys) | {"timings": timings})
+        self.kvstore.group.check_settings("LocalSteps", self.settings.values_to_compare(keys) | {"timings": timings})
 
     def _warn_unless_it_fits(self, named: Mapping[Key, Any], export_bytes: int) -> None:
         """Log warnings if this machine seems to lack the memory or disk space for local steps on these arrays.
@@ -152,7 +152,7 @@ class Engine:
         named = flatten(arrays)
         self._token = take_over(kv, settings.outer, settings.compression_params)
         self.schedule = schedule = Schedule(settings, kv.rank, kv.num_workers, self.clock())
-        self._reports = Reports(kv, schedule, settings)
+        self._reports = ScheduleReporter(kv, schedule, settings)
         self._planned_end: int | None = None  # The job's last step, known only with shared data.
         if not kv.checkpoints.resuming:
             # The round length depends on an earlier run's steps and costs, which do not hold for this run.
@@ -168,7 +168,7 @@ class Engine:
             if isinstance(self._times, Piggyback):
                 self._partition.attach(self._times, is_resumed=False)
 
-        self._phase = Phase.TRAINING
+        self._phase = ResumePhase.TRAINING
         self._synced = True
         """Whether all workers have the same weights, once they have applied the result of the last round."""
 
@@ -180,7 +180,7 @@ class Engine:
         elif kv.joined_at:
             schedule.move_to(steps_after(kv, kv.joined_at, schedule.length))
 
-        self._periodic = PeriodicSteps(kv, self._partition, schedule)
+        self._periodic = PeriodicCheckpointDriver(kv, self._partition, schedule)
         self._partition.follow_schedule()
 
         # Fragments are pushed at different steps, so a resumed worker may have unsent progress. With `may_split`, the
@@ -198,7 +198,7 @@ class Engine:
         settings = self.settings
         schedule = self.schedule
         if settings.wants_auto_scale and kv.num_workers > 1:
-            auto_scale = schedule.auto_scale or AutoScale(kv.rank, kv.num_workers, len(kv.workers), schedule.time)
+            auto_scale = schedule.auto_scale or MachineCounter(kv.rank, kv.num_workers, len(kv.workers), schedule.time)
             auto_scale.outer_obstacle = outer_obstacle(kv, settings.outer)
             schedule.scale_by(auto_scale, Diversity(kv.rank, kv.num_workers) if settings.follows_diversity else None)
         self._partition.attach_schedule()
@@ -250,11 +250,11 @@ class Engine:
     def set_delay(self, steps: int) -> None:
         """Use a fixed delay of `steps` from now on. Raises `ParameterError` if the schedule does not allow it."""
         self.schedule.set_delay(steps)
-        self.settings = self.settings.changed("delay", steps)  # So that `restart` keeps the delay.
+        self.settings = self.settings.with_setting("delay", steps)  # So that `restart` keeps the delay.
 
     def set_round_deadline(self, duration: object) -> None:
         """Validate `duration`, and use it as the `round_deadline` of this worker's next rounds."""
-        self.settings = self.settings.changed("round_deadline", duration)
+        self.settings = self.settings.with_setting("round_deadline", duration)
         self._catch_up.round_deadline = self.settings.round_deadline
 
     # Steps and rounds
@@ -303,7 +303,7 @@ class Engine:
 
         # Most steps only count. They do not read the arrays, which would take time for each of them.
         weights: dict[Key, Any] = {}
-        if starting or ending or self.steps == 0 or self._phase is Phase.RESUMING_WITHOUT_STORE:
+        if starting or ending or self.steps == 0 or self._phase is ResumePhase.RESUMING_WITHOUT_STORE:
             weights = self._validate(arrays)
 
         self._count_step(weights)
@@ -341,7 +341,7 @@ class Engine:
         `weights` is read only in the first step, whose size is recorded, and after a resume without the store's
         checkpoint, when it becomes an external update. The phase returns to `TRAINING`.
         """
-        if self._phase is Phase.RESUMING_WITHOUT_STORE:
+        if self._phase is ResumePhase.RESUMING_WITHOUT_STORE:
             self.set_weights(weights)
 
         for fragment in self._partition:
@@ -358,7 +358,7 @@ class Engine:
             del LibraryState(self.kvstore.checkpoints.user_state).round_length
 
         self._catch_up.entered_at_finish = False
-        self._phase = Phase.TRAINING
+        self._phase = ResumePhase.TRAINING
 
     def _run_rounds(
         self, starting: list[Fragment], ending: list[Fragment], arrays: Arrays, weights: Mapping[Key, Any]
@@ -416,12 +416,14 @@ class Engine:
             for fragment in fragments:
                 size = sum(array.size for array in fragment.global_weights.values())
                 stopwatch = self._times.stopwatch(self.steps, size / max(self._partition.size, 1))
-                fragment.start_round(weights, self.steps, self.frozen, stopwatch, borrow=borrow, bits=self._bits())
+                fragment.start_round(
+                    weights, self.steps, self.frozen, stopwatch, borrow=borrow, bits=self._bits_for_round()
+                )
 
             if is_final or self._partition.first in fragments:
                 record_round(self.kvstore, self.steps)
 
-    def _bits(self) -> int | None:
+    def _bits_for_round(self) -> int | None:
         """Return the number of bits per element for the round that begins, or None to keep the codec's own.
 
         `bits_for` decides, but only for the default codec and a single fragment. A codec that the user has chosen stays
@@ -494,7 +496,7 @@ class Engine:
         skipped if all workers already have the same weights, or if the others have already continued past that step.
         """
         weights = self._validate(arrays)
-        if self._phase is Phase.RESUMING_WITHOUT_STORE:
+        if self._phase is ResumePhase.RESUMING_WITHOUT_STORE:
             self.set_weights(weights)
 
         # With `balance`, workers skip step counts. Advance to one that all of them have.
@@ -518,7 +520,7 @@ class Engine:
 
             weights = self._validate(arrays)
             self._periodic.complete()
-            self._phase = Phase.TRAINING
+            self._phase = ResumePhase.TRAINING
             self._synced = True
             fragments = [fragment for fragment in self._partition if fragment.global_weights]
             self._start_rounds(fragments, weights, is_final=True)
@@ -532,7 +534,7 @@ class Engine:
         Ctrl-C is deferred because all ranks must begin the same rounds. The copy is needed because training will change
         the weights.
         """
-        with held():
+        with defer_interrupts():
             try:
                 yield
             finally:
@@ -586,7 +588,12 @@ class Engine:
         schedule = self.schedule
         clock = self.clock
         parts = schedule.parts_at(self.steps)
-        with held(), self._label("gradkv::catch_up"), schedule.time.blocking(clock), schedule.time.waiting(clock):
+        with (
+            defer_interrupts(),
+            self._label("gradkv::catch_up"),
+            schedule.time.blocking(clock),
+            schedule.time.waiting(clock),
+        ):
             entry = self._catch_up.enter(self.steps, schedule.length_adapts)
             if self.kvstore.replaces and self.catch_ups == 0:
                 check_job_is_at(self.kvstore, self._current_run)
@@ -594,7 +601,7 @@ class Engine:
             self.catch_ups += 1
             schedule.move_to(entry.steps)
             self._catch_up.entered_at_finish = entry.is_final
-            self._phase = Phase.TRAINING
+            self._phase = ResumePhase.TRAINING
             self._partition.follow_schedule()
             self._synced = entry.is_final or (schedule.is_at_round and schedule.rounds_synchronize_all)
             if schedule.balancer is not None:
@@ -613,11 +620,11 @@ class Engine:
         checkpoint.
         """
         weights = validate(arrays, self._partition.templates, subset=True)
-        if self._phase is Phase.RESUMING:
+        if self._phase is ResumePhase.RESUMING:
             return
         self._partition.add_external_updates(weights)
         if len(weights) == len(self._partition.templates):
-            self._phase = Phase.TRAINING
+            self._phase = ResumePhase.TRAINING
 
     def rebind(self, arrays: Arrays) -> Arrays:
         """Train this set of arrays from now on, and return them with rank 0's values in the new or changed ones.
@@ -653,7 +660,7 @@ class Engine:
         else:  # An earlier version wrote the state, or `kv.load` has converted the global weights.
             store_matches = self.kvstore.round > 0 or self.steps < self.schedule.length
 
-        self._phase = Phase.RESUMING if store_matches else Phase.RESUMING_WITHOUT_STORE
+        self._phase = ResumePhase.RESUMING if store_matches else ResumePhase.RESUMING_WITHOUT_STORE
         self._synced = store_matches and bool(state.get("synced"))
         self._partition.load_state(state, store_matches)
         self._partition.follow_schedule()
@@ -664,7 +671,7 @@ class Engine:
         Call this after `load_state_dict`, once the saved values have been copied into the arrays. It does nothing
         unless the store has loaded the same checkpoint.
         """
-        if self._phase is Phase.RESUMING:
+        if self._phase is ResumePhase.RESUMING:
             write(arrays, self._partition.with_saved_progress(saved).items())
 
     def follow_checkpoint(self) -> None:

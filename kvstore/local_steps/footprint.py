@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from kvstore.checkpoint.local_disk import KEPT_ROUNDS, MOST_COPIES
-from kvstore.checkpoint.periodic import KEPT
-from kvstore.checkpoint.placement import Placement
+from kvstore.checkpoint.local_disk import KEPT_ROUNDS, MAX_COPIES_ON_DISK
+from kvstore.checkpoint.periodic import KEPT_CHECKPOINTS
+from kvstore.checkpoint.placement import MachinePlacement
 from kvstore.config import STATE_DIR
 from kvstore.runtime.resources import FreeMemory
 from kvstore.wording import describe_size, setting
@@ -35,7 +35,7 @@ class Footprint:
 
     parameters: int
     itemsize: float
-    placement: Placement
+    placement: MachinePlacement
     has_delay: bool = True
     has_fragments: bool = False
     export_copy: int = 0
@@ -74,11 +74,11 @@ class Footprint:
         if place.has_joined:
             return (
                 KEPT_ROUNDS + 1
-            ) * place.workers * self._worker_file + place.keeps_copy * MOST_COPIES * self._weights
+            ) * place.workers * self._worker_file + place.keeps_copy * MAX_COPIES_ON_DISK * self._weights
         checkpoint = place.workers * self._worker_file + place.servers * self._server_state
 
         # The last term is for the final weights.
-        return (KEPT + 1) * checkpoint + place.servers * self._weights
+        return (KEPT_CHECKPOINTS + 1) * checkpoint + place.servers * self._weights
 
     def memory_warning(self, free: FreeMemory | None, stored: int | None = None) -> str | None:
         """Return a warning with remedies if the job needs more than the `free` memory, and otherwise None.

@@ -41,7 +41,7 @@ log = logging.getLogger("kvstore")
 _BYTE_COUNTERS = ("raw_bytes", "sent_bytes", "pulled_bytes")
 
 
-class Status(msgspec.Struct, frozen=True):
+class EngineStatus(msgspec.Struct, frozen=True):
     """A snapshot of a worker's state, which every process of its replica receives after each call."""
 
     steps: int = 0
@@ -124,7 +124,7 @@ class LoopEngine(Engine):
         self._forget_finish()
         kv.participation.tally = kv.participation.throughput = None  # These describe an earlier run.
         self.departure.trained_keys.update(self._partition.templates)
-        self._follow_loop()
+        self._configure_from_loop()
 
     # The script's loop and its data
 
@@ -141,7 +141,7 @@ class LoopEngine(Engine):
         Call this if the script misses nothing at the other step counts.
         """
         self._may_skip = True
-        self._follow_loop()
+        self._configure_from_loop()
 
     def note_obstacle(self, reason: str | None) -> None:
         """Record why `auto_scale` cannot be applied to the inner optimizer, or None if it can.
@@ -167,7 +167,7 @@ class LoopEngine(Engine):
         kv = self.kvstore
         settings = self.settings
         if divides:
-            settings = settings.changed("divide_accumulation", True)
+            settings = settings.with_setting("divide_accumulation", True)
 
         ledger = LedgerPiggyback(kv, size, seed, self.schedule)
         self._check_new(ledger)
@@ -183,7 +183,7 @@ class LoopEngine(Engine):
         self.attach(ledger)
         self._ledger = ledger
         self._job_runs_loop = job_runs_loop
-        self._follow_loop()
+        self._configure_from_loop()
         return ledger
 
     def suggest_division(self, accumulation: int, ends_by_data: bool) -> None:
@@ -217,7 +217,7 @@ class LoopEngine(Engine):
         """Whether `balance` is unset, the round length is automatic, and there are several workers."""
         return self.settings.balance is None and self.schedule.length_adapts and self.kvstore.num_workers > 1
 
-    def _follow_loop(self) -> None:
+    def _configure_from_loop(self) -> None:
         """Configure the schedule from what is known about the script's loop: scaling obstacle, balancing and standby.
 
         This creates a balancer if the job balances by default. Call it whenever that knowledge changes, and whenever
@@ -242,8 +242,8 @@ class LoopEngine(Engine):
 
     # The state
 
-    def status(self) -> Status:
-        """Return the worker's current `Status`, refreshing the cached store statistics at round boundaries."""
+    def status(self) -> EngineStatus:
+        """Return the worker's current `EngineStatus`, refreshing the cached store statistics at round boundaries."""
         kv = self.kvstore
         schedule = self.schedule
         if self._byte_counts is None or schedule.is_at_round:
@@ -252,7 +252,7 @@ class LoopEngine(Engine):
         if self._byte_counts is None:
             self._byte_counts = _count_bytes(kv)
 
-        return Status(
+        return EngineStatus(
             steps=schedule.steps,
             next_step=schedule.next_step(schedule.steps),
             syncs_next=self.syncs_next,
@@ -401,7 +401,7 @@ class LoopEngine(Engine):
             if self._others_have_finished or self._has_asked:
                 break
             self._has_asked = True
-            target = self.departure.furthest(schedule.steps, f"finish {self.departure.finishes + 1}")
+            target = self.departure.wait_for_furthest_step(schedule.steps, f"finish {self.departure.finishes + 1}")
             if target == schedule.steps:
                 break
 
@@ -469,7 +469,7 @@ class LoopEngine(Engine):
             self._planned_end = plan.end
         if self._division_hint is not None:
             accumulations = self._facts.received(Fact.UNDIVIDED_BATCHES).values()
-            self._reports.tell(self._division_hint.take(accumulations, self.schedule.auto_scale))
+            self._reports.log_for_job(self._division_hint.take(accumulations, self.schedule.auto_scale))
         # These are the norms of the previous round, so no device has to be waited for.
         fragments = [fragment for fragment in self._partition if fragment.global_weights]
         norm = math.hypot(*(fragment.sent_norm for fragment in fragments))
@@ -523,7 +523,7 @@ class LoopEngine(Engine):
         self.departure.catch_up = self._catch_up
         self._byte_counts = None
         self._may_be_overlooked = self._catch_up.is_behind
-        self._follow_loop()
+        self._configure_from_loop()
         if self._ledger is not None:
             self._ledger.schedule = self.schedule
             self._ledger.start_division()

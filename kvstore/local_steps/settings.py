@@ -267,7 +267,7 @@ class Settings:
             raise wrong_parameter(owner, "divide_accumulation", True, "False, unless share_data is True too")
         return settings
 
-    def changed(self, name: str, value: object) -> Settings:
+    def with_setting(self, name: str, value: object) -> Settings:
         """Return a validated copy in which the setting `name` has `value`. Raises `ParameterError` if it is invalid."""
         settings = replace(self, **{name: _converted(name, name, value, "LocalSteps", Interface.ARRAYS)})
         settings.check_codec()
@@ -344,7 +344,7 @@ class Settings:
         """Whether the schedule chooses the number of fragments: `fragments` is unset, and `delay` is "auto"."""
         return self.fragments is None and self.delay == "auto"
 
-    def compared(self, keys: Sequence[Key] = ()) -> dict[str, object]:
+    def values_to_compare(self, keys: Sequence[Key] = ()) -> dict[str, object]:
         """Return the values that must be equal on all workers, by name, with defaults resolved to their effect.
 
         With several fragments, the result includes a checksum of `keys`, the names of the model's arrays in order.

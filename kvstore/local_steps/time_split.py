@@ -42,7 +42,7 @@ class TimeSplit:
     Attributes:
         waited_seconds: The part of `blocked_seconds` that was spent waiting for results. The rest is CPU overhead.
         straggler_seconds: The part of `waited_seconds` in which the servers waited for another worker.
-        last_idle: The `Flight.idle_seconds` of the last round.
+        last_idle: The `RoundTiming.idle_seconds` of the last round.
         least_idle: The smallest `last_idle` of all workers, which the caller sets. The slowest worker waits for no
             other, so this is the time of the network and the servers. The scheduler divides the time in the same way.
         steps, own_steps: The job's steps and this worker's, which differ under `balance`. The caller counts them.
@@ -127,7 +127,7 @@ class TimeSplit:
         self._waited_in_block += seconds
         self._last_wait = seconds
 
-    def note_round(self, flight: Flight) -> None:
+    def note_round(self, flight: RoundTiming) -> None:
         """Record a round's idle time, and attribute the part above `least_idle` to stragglers, up to the last wait.
 
         Call this for each round that the last wait was for.
@@ -174,7 +174,7 @@ class LapTimer:
         return Lap._make(new - old for new, old in zip(self._last, before, strict=True))
 
 
-class Flight(NamedTuple):
+class RoundTiming(NamedTuple):
     """The durations of one round's exchange with the servers.
 
     Attributes:

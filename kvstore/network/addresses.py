@@ -54,7 +54,7 @@ def bind_endpoints(config: Config) -> list[str]:
         host = resolve(config.bind_host, config.role) if config.bind_host else scheduler_host(config)
         hosts = [_allowed(host, config)]
         named_itself = _bare(config.root_uri).lower() == socket.gethostname().lower()
-        if named_itself and not _is(host, "is_loopback") and not _is(host, "is_unspecified"):
+        if named_itself and not _has_ip_property(host, "is_loopback") and not _has_ip_property(host, "is_unspecified"):
             # Local processes without `insecure` resolve this machine's host name to loopback.
             hosts.append("127.0.0.1")
         return [join_tcp(host, str(config.root_port)) for host in hosts]
@@ -101,7 +101,7 @@ def advertised_host(config: Config) -> str:
         AddressError: The interface does not exist, there is no route, or a host is unusable or does not resolve.
     """
     if config.node_host:
-        if _is(config.node_host, "is_unspecified"):
+        if _has_ip_property(config.node_host, "is_unspecified"):
             raise AddressError(
                 f"DMLC_NODE_HOST {config.node_host!r} is not an address that other processes can reach; {_available()}"
             )
@@ -110,11 +110,11 @@ def advertised_host(config: Config) -> str:
     scheduler = scheduler_host(config) if config.root_uri else "127.0.0.1"
     if config.interface:
         return interface_address(config.interface, _family(scheduler))
-    if _is(scheduler, "is_loopback"):
+    if _has_ip_property(scheduler, "is_loopback"):
         return scheduler
 
     try:
-        return _source(scheduler, config.root_port or _ANY_PORT)
+        return _local_address_towards(scheduler, config.root_port or _ANY_PORT)
     except OSError as error:
         raise AddressError(
             f"{config.role}: no route to the scheduler at {scheduler} (DMLC_PS_ROOT_URI {config.root_uri!r}): "
@@ -133,7 +133,7 @@ def outward_host(config: Config) -> str:
     if config.node_host or config.interface:
         return advertised_host(config)
     try:
-        return _source(_OUTSIDE, _ANY_PORT)
+        return _local_address_towards(_OUTSIDE, _ANY_PORT)
     except OSError as error:
         raise AddressError(
             "cannot determine the address at which other machines reach this one, because it has no default route: "
@@ -147,7 +147,7 @@ def scheduler_host(config: Config) -> str:
     This machine's own name means loopback, so that a local job needs no network, unless the job has a secret or is
     `insecure`, and so accepts other machines.
     """
-    if not _reaches_out(config) and _bare(config.root_uri).lower() == socket.gethostname().lower():
+    if not _may_listen_externally(config) and _bare(config.root_uri).lower() == socket.gethostname().lower():
         return "127.0.0.1"
     return resolve(config.root_uri, config.role, "DMLC_PS_ROOT_URI")
 
@@ -200,7 +200,7 @@ def choose_endpoint(advertised: str, config: Config) -> str:
 def host_name(advertised: str) -> str:
     """Return the host name in an advertised tcp endpoint, or '' if there is none or the host is already numeric."""
     host = _offers(advertised).get("tcp", "").removeprefix("tcp://").rpartition(":")[0]
-    return "" if _is(host, "version") else host
+    return "" if _has_ip_property(host, "version") else host
 
 
 def own_gateway(advertised: str) -> str:
@@ -235,7 +235,7 @@ def is_on_another_host(advertised: str, config: Config) -> bool:
         if not endpoint.startswith("tcp://"):
             return endpoint.startswith(GATEWAY)
         host, port = split_tcp(endpoint)
-        return not is_loopback(host) and _source(host, int(port)) != host
+        return not is_loopback(host) and _local_address_towards(host, int(port)) != host
     except (AddressError, OSError):  # The link reports this error later.
         return True
 
@@ -268,7 +268,7 @@ def host_fingerprint() -> str:
 
 def is_loopback(host: str) -> bool:
     """Return whether `host` is a loopback address or 'localhost'."""
-    return _bare(host).lower() == "localhost" or _is(host, "is_loopback")
+    return _bare(host).lower() == "localhost" or _has_ip_property(host, "is_loopback")
 
 
 def join_tcp(host: str, port: str) -> str:
@@ -320,7 +320,7 @@ def _allowed(host: str, config: Config) -> str:
 
     An address other than loopback needs a secret or `insecure`.
     """
-    if _reaches_out(config) or _is(host, "is_loopback"):
+    if _may_listen_externally(config) or _has_ip_property(host, "is_loopback"):
         return host
     raise AddressError(
         f"{config.role}: {host} is not a loopback address, and anyone who can reach the port could read and modify the "
@@ -331,12 +331,12 @@ def _allowed(host: str, config: Config) -> str:
     )
 
 
-def _reaches_out(config: Config) -> bool:
+def _may_listen_externally(config: Config) -> bool:
     """Return whether this process may listen beyond loopback, because the job has a secret or is `insecure`."""
     return config.insecure or bool(config.secret)
 
 
-def _source(numeric: str, port: int) -> str:
+def _local_address_towards(numeric: str, port: int) -> str:
     """Return this machine's address on the route to the host `numeric`. Raises OSError if there is no route."""
     with socket.socket(_family(numeric), socket.SOCK_DGRAM) as probe:
         probe.connect((numeric, port))  # This picks the route. UDP sends nothing here.
@@ -358,7 +358,7 @@ def _bare(host: str) -> str:
     return host.strip().removeprefix("[").removesuffix("]")
 
 
-def _is(host: str, property_name: str) -> bool:
+def _has_ip_property(host: str, property_name: str) -> bool:
     """Return whether `host` is a numeric address whose `ipaddress` property, such as "is_loopback", is true."""
     try:
         return bool(getattr(ipaddress.ip_address(_bare(host)), property_name))

@@ -10,7 +10,7 @@ import math
 
 import msgspec
 
-FAR = 0.005
+FAR_ROUND_TRIP_SECONDS = 0.005
 """The round-trip time, in seconds, from which a link counts as *far*."""
 _PERIOD = 5.0
 """The seconds of bulk transfer, without pauses, in a window. A delivery rate is forgotten after one to two."""
@@ -18,7 +18,7 @@ _BULK = 4096
 """The minimum size in bytes of a bulk delivery. Smaller ones, such as heartbeats, say nothing about the bandwidth."""
 
 
-class Departure(msgspec.Struct, frozen=True):
+class SendRecord(msgspec.Struct, frozen=True):
     """A record of the moment at which data was sent, from which its acknowledgement computes a delivery rate.
 
     Attributes:
@@ -54,8 +54,8 @@ class LinkEstimate:
 
     @property
     def is_far(self) -> bool:
-        """Whether the round-trip time is known, and is at least `FAR`."""
-        return FAR <= self.round_trip < math.inf
+        """Whether the round-trip time is known, and is at least `FAR_ROUND_TRIP_SECONDS`."""
+        return FAR_ROUND_TRIP_SECONDS <= self.round_trip < math.inf
 
     def bandwidth_delay(self, least_delay: float = 0.0) -> int:
         """Return the bandwidth-delay product: the bytes in flight that keep the link busy, or 0 while unknown.
@@ -74,16 +74,16 @@ class LinkEstimate:
     def observe_round_trip(self, seconds: float) -> None:
         self.round_trip = min(self.round_trip, seconds)
 
-    def depart(self, now: float, idle: bool) -> Departure:
-        """Record that data is sent at `now`, and return the `Departure` to pass to `deliver`.
+    def depart(self, now: float, idle: bool) -> SendRecord:
+        """Record that data is sent at `now`, and return the `SendRecord` to pass to `deliver`.
 
         `idle` says that nothing else is in flight, so that the preceding pause does not lower the rate.
         """
         if idle:
             self._delivered_at = now
-        return Departure(now, self._delivered, self._delivered_at)
+        return SendRecord(now, self._delivered, self._delivered_at)
 
-    def deliver(self, departure: Departure, size: int, now: float) -> None:
+    def deliver(self, departure: SendRecord, size: int, now: float) -> None:
         """Record that the `size` bytes sent at `departure` were acknowledged, and update both estimates."""
         self.observe_round_trip(now - departure.time)
 

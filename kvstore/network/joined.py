@@ -18,9 +18,9 @@ from kvstore.shared_types import Frame
 
 MARK = b"\0gradkv joined"
 """The prefix of a joined message. Other headers are msgpack maps or arrays, or begin with the mark of `packing`."""
-LEAST_FRAMES = 8
+MIN_JOINED_FRAMES = 8
 """The minimum number of payload frames that are worth joining."""
-LARGEST_MEAN = 16 << 10
+MAX_MEAN_FRAME_BYTES = 16 << 10
 """The maximum mean size of joined payloads, in bytes. Copying larger ones costs more than their frames do."""
 _COUNT = struct.Struct("<I")
 
@@ -31,13 +31,13 @@ def joined(message: Sequence[Frame], longest_frame: int) -> Sequence[Frame]:
     The message is returned unchanged if its payloads are few or large, or if a frame would exceed `longest_frame`
     bytes.
     """
-    if len(message) <= LEAST_FRAMES:
+    if len(message) <= MIN_JOINED_FRAMES:
         return message
 
     header, *payloads = message
     sizes = list(map(frame_bytes, payloads))
     first = b"".join([MARK, struct.pack(f"<{1 + len(sizes)}I", len(sizes), *sizes), header])
-    if sum(sizes) > min(LARGEST_MEAN * len(sizes), longest_frame) or len(first) > longest_frame:
+    if sum(sizes) > min(MAX_MEAN_FRAME_BYTES * len(sizes), longest_frame) or len(first) > longest_frame:
         return message
     return [first, b"".join(payloads)]
 

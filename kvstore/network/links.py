@@ -28,7 +28,7 @@ from kvstore.network.addresses import (
     split_gateway,
     split_tcp,
 )
-from kvstore.network.bandwidth import FAR
+from kvstore.network.bandwidth import FAR_ROUND_TRIP_SECONDS
 from kvstore.network.security import INSPECT_EVERY, secret_for
 from kvstore.network.tunnel import LinkStatus, Tunnel
 from kvstore.timings import parse_timings
@@ -236,7 +236,7 @@ class Links:
         switches the link's endpoint once the tunnel is connected.
         """
         if link.trial is None:
-            if self._timings.round_trip_of(round_trip) >= FAR:
+            if self._timings.round_trip_of(round_trip) >= FAR_ROUND_TRIP_SECONDS:
                 link.trial = self._relay().open(*split_gateway(link.gateway))
             else:
                 link.gateway = ""

@@ -26,13 +26,13 @@ from kvstore.shared_types import Frame, Limits
 
 MARK = b"\xc1"
 """The first byte of a packed message. No msgpack value begins with it."""
-LARGEST = 2 << 20
+MAX_PACKED_BYTES = 2 << 20
 """The maximum size in bytes of a message that is packed. This bounds the memory that unpacking takes."""
-_SMALLEST = 256
+_MIN_PACKED_BYTES = 256
 """The minimum size in bytes of a message that is packed."""
-_LONGEST_PREFIX = 32 << 10
+_MAX_PREFIX_BYTES = 32 << 10
 """The number of a frame's leading bytes that are searched for a prefix."""
-_LARGEST_TABLE = 512 << 10
+_MAX_TABLE_BYTES = 512 << 10
 """The maximum size in bytes of a frame that counts as a table."""
 _RAW = -zlib.MAX_WBITS
 """The `wbits` for raw DEFLATE. Streams without zlib's header and checksum can be concatenated."""
@@ -40,9 +40,9 @@ _LAST_BLOCK = zlib.compress(b"", wbits=_RAW)
 """An empty final DEFLATE block, which ends the concatenated prefixes."""
 _SAMPLE = 32
 """The number of bytes that are examined to decide whether a position lies in a prefix."""
-_MOST_DISTINCT = 18
+_MAX_DISTINCT_BYTES = 18
 """The maximum number of distinct bytes in a sample of a prefix. A random sample has about 30."""
-_LEAST_SHARE = 0.01
+_MIN_COMPRESSIBLE_SHARE = 0.01
 """The minimum fraction of a message that the header and the prefixes must make up, for packing to be worth a copy."""
 _START = struct.Struct("<cIII")
 _SIZES = struct.Struct("<II")
@@ -78,7 +78,7 @@ class Packer:
         The message is returned unchanged if it is too small or too large, or if packing would save little.
         """
         size = sum(map(frame_bytes, message))
-        if not _SMALLEST <= size <= LARGEST:
+        if not _MIN_PACKED_BYTES <= size <= MAX_PACKED_BYTES:
             return message
 
         # Reuse the previous result if the payloads are the very same objects.
@@ -86,7 +86,7 @@ class Packer:
         if len(frames) != len(self._last.frames) or any(map(operator.is_not, frames, self._last.frames)):
             self._last = _packed_payloads(frames)
         _, sizes, prefix_bytes, coded, rests = self._last
-        if len(header) + prefix_bytes < _LEAST_SHARE * size:
+        if len(header) + prefix_bytes < _MIN_COMPRESSIBLE_SHARE * size:
             return message
 
         index = zlib.compress(sizes + header, wbits=_RAW)
@@ -108,8 +108,8 @@ def unpack(packed: Frame) -> list[Frame]:
     if count >= Limits.frames:
         raise ProtocolError(f"a packed message has {count} payload frames, but the limit is {Limits.frames - 1}")
 
-    index = _inflated(_read(source, index_size), LARGEST + count * _SIZES.size)
-    prefixes = _inflated(_read(source, coded_size), LARGEST)
+    index = _inflated(_read(source, index_size), MAX_PACKED_BYTES + count * _SIZES.size)
+    prefixes = _inflated(_read(source, coded_size), MAX_PACKED_BYTES)
     sizes = _SIZES.iter_unpack(_read(index, count * _SIZES.size))
     frames = [memoryview(_read(prefixes, prefix) + _read(source, rest)) for prefix, rest in sizes]
     if prefixes.read(1) or source.read(1):
@@ -120,16 +120,16 @@ def unpack(packed: Frame) -> list[Frame]:
 def _prefix_size(frame: memoryview) -> int:
     """Estimate the length of a frame's compressible prefix, by bisecting for the first sample that looks random.
 
-    The result is a multiple of `_SAMPLE` up to `_LONGEST_PREFIX`, and may exceed the frame's length.
+    The result is a multiple of `_SAMPLE` up to `_MAX_PREFIX_BYTES`, and may exceed the frame's length.
     """
 
     def is_random(start: int) -> bool:
         """Return whether the `_SAMPLE` bytes from `start` on have too many distinct values to be part of a prefix."""
-        return len(set(frame[start : start + _SAMPLE])) > _MOST_DISTINCT
+        return len(set(frame[start : start + _SAMPLE])) > _MAX_DISTINCT_BYTES
 
     if is_random(0):
         return 0
-    starts = range(0, min(len(frame), _LONGEST_PREFIX), _SAMPLE)
+    starts = range(0, min(len(frame), _MAX_PREFIX_BYTES), _SAMPLE)
     return _SAMPLE * bisect.bisect_left(starts, True, key=is_random)
 
 
@@ -162,10 +162,10 @@ def _coded_prefix(frame: memoryview) -> tuple[int, bytes]:
 def _is_table(frame: memoryview) -> bool:
     """Return whether a frame looks like an array of small 64-bit integers.
 
-    At least 90 % of the sampled integers must have a top byte of 0 or 255, and the frame at most `_LARGEST_TABLE`
+    At least 90 % of the sampled integers must have a top byte of 0 or 255, and the frame at most `_MAX_TABLE_BYTES`
     bytes.
     """
-    if not 0 < len(frame) <= _LARGEST_TABLE or len(frame) % 8:
+    if not 0 < len(frame) <= _MAX_TABLE_BYTES or len(frame) % 8:
         return False
     top_bytes = bytes(frame[7 :: 8 * (1 + len(frame) // 512)])  # This samples up to 64 integers.
     return top_bytes.count(0) + top_bytes.count(255) >= 0.9 * len(top_bytes)

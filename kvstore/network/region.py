@@ -89,13 +89,13 @@ class Region:
 
         The slot is released when the memory is no longer referenced. Return None if no slot is free or large enough.
         """
-        slot = self._free(size)
+        slot = self._choose_slot(size)
         if slot is None:
             return None
 
         self._table[0, slot] = READ
         data = self._slot(slot, size)
-        weakref.finalize(data, self.take_back, slot, 0).atexit = False
+        weakref.finalize(data, self.release_slot, slot, 0).atexit = False
         return data.data  # This keeps `data` alive. An array view would refer to the whole region instead.
 
     def put(self, frame: Frame, row: int) -> int | None:
@@ -106,7 +106,7 @@ class Region:
         data = np.frombuffer(frame, np.uint8)
         slot, offset = divmod(_address(data) - self._start, self.slot_bytes)
         if not (0 <= slot < SLOTS and offset == 0 and not self._table[row, slot]):
-            free = self._free(data.size)
+            free = self._choose_slot(data.size)
             if free is None:
                 return None
             slot = free
@@ -114,7 +114,7 @@ class Region:
         self._table[row, slot] = LEFT
         return slot
 
-    def _free(self, size: int) -> int | None:
+    def _choose_slot(self, size: int) -> int | None:
         """Choose a free slot for `size` bytes, and update its size class. Return None if there is none large enough.
 
         It prefers a slot of the same size class, then a never used one, then the smallest. If large frames went to any
@@ -143,7 +143,7 @@ class Region:
         start = _TABLE_BYTES + slot * self.slot_bytes
         return self._bytes[start : start + size]
 
-    def take_back(self, slot: int, row: int) -> None:
+    def release_slot(self, slot: int, row: int) -> None:
         """Mark a slot as no longer used by the reader of `row`. This does nothing in a forked child."""
         if os.getpid() == self.process:  # A forked child has copies of the arrays, but does not own the slots.
             self._table[row, slot] = 0

@@ -31,14 +31,14 @@ _SIZE = 32
 """The length of a per-user secret, in random bytes."""
 REPORT_EVERY = 10.0
 """The minimum time between two log lines about refused connections, in seconds."""
-MOST_UNPROVEN = 64
+MAX_UNAUTHENTICATED = 64
 """The maximum number of connections without a completed handshake. ZeroMQ buffers up to a frame (4 MB) for each.
 
 An attacker who holds that many keeps others from joining, but cannot use up the file descriptors of the process.
 """
 INSPECT_EVERY = 0.1
 """The maximum interval between two inspections of the TCP connections, in seconds."""
-ROOM = 32 << 20
+MESSAGE_SLACK_BYTES = 32 << 20
 """Bytes allowed on top of the longest message, since a connection's count includes data still in kernel buffers."""
 HANDSHAKE_LIMIT = 30.0
 """The seconds after which ZeroMQ closes a connection that has had no handshake (ZMQ_HANDSHAKE_IVL)."""
@@ -192,7 +192,7 @@ def why_refused(endpoint: str, config: Config, seconds: float = 1.0) -> tuple[st
     return text, f"{_ADVICE}, or set KVSTORE_INSECURE=1 for all of them"
 
 
-class Visitors:
+class ConnectionMonitor:
     """Monitors the connections that a listening socket has accepted. Use it only in that socket's thread.
 
     It logs the connections that were refused. A peer that gives up first looks like a port check, and is not logged. It
@@ -204,11 +204,11 @@ class Visitors:
         self.monitor = watch(socket, zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | _REFUSED | _ADMITTED)
         """The socket of connection events. The owner polls it, and calls `read` when it is readable."""
 
-        # The connections that have delivered a complete message since `_is_endless` last checked them.
+        # The connections that have delivered a complete message since `_exceeds_message_limit` last checked them.
         self._complete: set[int] = set()
         self._nodes: dict[int, str] = {}
-        self._patience = patience
-        self._most = longest_message + ROOM
+        self._timeout = patience
+        self._most = longest_message + MESSAGE_SLACK_BYTES
         self._read_until: dict[int, int] = {}  # The bytes received as of the last complete message.
         self._peers: dict[int, Any] = {}  # The address of each descriptor, or None once it was cut.
         self._unproven: dict[int, float] = {}  # Accept times of unauthenticated connections, oldest first.
@@ -247,7 +247,7 @@ class Visitors:
             elif self._unproven:
                 self._unproven.popitem()
 
-        self._cut_crowd()
+        self._cut_surplus_connections()
 
     def received(self, descriptor: int, node: str) -> None:
         """Record that a complete message from `node` has arrived on the connection `descriptor`."""
@@ -274,7 +274,7 @@ class Visitors:
             return []
 
         unanswered = []
-        self._next_look = now + min(INSPECT_EVERY, self._patience / 8)
+        self._next_look = now + min(INSPECT_EVERY, self._timeout / 8)
         for descriptor, peer in self._peers.items():
             if not isinstance(peer, tuple):  # It is not TCP, or was already cut.
                 continue
@@ -283,11 +283,11 @@ class Visitors:
                     continue
                 info = tcp_info(connection)
                 idle = info.since_sent if info.unsent_bytes else 0.0
-                is_endless = all_read and self._is_endless(descriptor, info.received_bytes)
+                is_endless = all_read and self._exceeds_message_limit(descriptor, info.received_bytes)
 
                 # The connection is healthy. Its peer needs a heartbeat if it has long received nothing from here.
-                if idle <= self._patience and info.since_received <= self._patience / 2 and not is_endless:
-                    if info.since_sent - info.since_received > self._patience / 8 and not info.unsent_bytes:
+                if idle <= self._timeout and info.since_received <= self._timeout / 2 and not is_endless:
+                    if info.since_sent - info.since_received > self._timeout / 8 and not info.unsent_bytes:
                         unanswered.append(descriptor)
                     continue
 
@@ -295,14 +295,14 @@ class Visitors:
                 self._peers[descriptor] = None  # ZeroMQ may keep a replaced connection open, so cut it only once.
                 if is_endless:
                     _log.warning("closed the connection from %s: its message exceeds the size limit", _name(peer))
-                elif idle > self._patience:
+                elif idle > self._timeout:
                     _log.warning(
                         "closed the connection from %s: it is not reading the data that it requested", _name(peer)
                     )
 
         return [self._nodes[descriptor] for descriptor in unanswered if descriptor in self._nodes]
 
-    def _is_endless(self, descriptor: int, received: int) -> bool:
+    def _exceeds_message_limit(self, descriptor: int, received: int) -> bool:
         """Return whether a connection has received more than the message limit since its last complete message.
 
         `received` is the connection's total byte count, which becomes the new baseline if a message has completed.
@@ -321,15 +321,15 @@ class Visitors:
         with contextlib.suppress(OSError), connection_of(descriptor) as connection:
             self._peers[descriptor] = connection.getpeername()
 
-    def _cut_crowd(self) -> None:
-        """Cut the newest unauthenticated connections beyond `MOST_UNPROVEN`, and log that.
+    def _cut_surplus_connections(self) -> None:
+        """Cut the newest unauthenticated connections beyond `MAX_UNAUTHENTICATED`, and log that.
 
         Entries older than `HANDSHAKE_LIMIT` are forgotten first. Processes of the job reconnect automatically.
         """
         now = time.monotonic()
         self._unproven = {known: since for known, since in self._unproven.items() if now - since < HANDSHAKE_LIMIT}
 
-        crowd = list(self._unproven)[MOST_UNPROVEN:]
+        crowd = list(self._unproven)[MAX_UNAUTHENTICATED:]
         for descriptor in crowd:
             with contextlib.suppress(OSError), connection_of(descriptor) as connection:
                 cut(connection)
@@ -338,7 +338,7 @@ class Visitors:
             self._crowds.log(
                 "%d connections have not authenticated yet: new connections, including the job's own, are closed "
                 "until some of them end. The most recent came from %s",
-                MOST_UNPROVEN,
+                MAX_UNAUTHENTICATED,
                 _name(self._peers.get(crowd[-1])),
             )
 

@@ -39,7 +39,7 @@ INLINE = -1
 """The slot number of a frame that is in the message itself."""
 
 
-class Offer(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class RegionOffer(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """A message that invites the receiver to open the sender's `Region`. `returned` says that it answers an offer."""
 
     process: int
@@ -62,7 +62,9 @@ class Placed(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 _ENCODER = msgspec.msgpack.Encoder()
-_DECODER: msgspec.msgpack.Decoder[Offer | Accept | Placed] = msgspec.msgpack.Decoder(Offer | Accept | Placed)
+_DECODER: msgspec.msgpack.Decoder[RegionOffer | Accept | Placed] = msgspec.msgpack.Decoder(
+    RegionOffer | Accept | Placed
+)
 
 
 class SharedTransport(WrappingTransport):
@@ -115,7 +117,7 @@ class SharedTransport(WrappingTransport):
         if not sent:
             for slot, _ in places:
                 if slot != INLINE:
-                    self._region.take_back(slot, row)
+                    self._region.release_slot(slot, row)
         return sent
 
     def receive(self, timeout: float) -> list[Arrived]:
@@ -147,7 +149,7 @@ class SharedTransport(WrappingTransport):
             self._region = None
 
     def _handle(self, sender: str, frames: list[Frame]) -> list[Frame]:
-        """Handle an `Offer`, `Accept` or `Placed`. Return the frames of the message that it carries, or [] if none.
+        """Handle a `RegionOffer`, `Accept` or `Placed`. Return the frames of the message it carries, or [].
 
         A malformed or unexpected message is returned unchanged, so that `Wire.decode` refuses it.
         """
@@ -166,12 +168,12 @@ class SharedTransport(WrappingTransport):
                     return frames if rest else [bytes(header), *payload]
 
                 # This process's own offer was echoed. Accepting it would let the sender free slots that are in use.
-                case Offer(token=token) if self._region is not None and token == self._region.token:
+                case RegionOffer(token=token) if self._region is not None and token == self._region.token:
                     return frames
-                case Offer(token=token) as offer:
+                case RegionOffer(token=token) as offer:
                     if sender not in self._views or self._views[sender].token != token:
                         self._views[sender] = SharedView(offer.process, offer.file, token)
-                    self._say(sender, Accept(self._views[sender].row))
+                    self._send_control(sender, Accept(self._views[sender].row))
 
                     # The peer may have reconnected, and must then accept this process's region again.
                     if not offer.returned:
@@ -188,7 +190,7 @@ class SharedTransport(WrappingTransport):
         return []
 
     def _offer(self, to: str, returned: bool = False) -> None:
-        """Send a peer on this host an `Offer`, creating the region on first use.
+        """Send a peer on this host a `RegionOffer`, creating the region on first use.
 
         No frames are left for the peer until it accepts. `returned` answers the peer's own offer, which proves that it
         is on this host.
@@ -201,10 +203,10 @@ class SharedTransport(WrappingTransport):
             with contextlib.suppress(OSError, AttributeError, ImportError):  # This system cannot share memory.
                 self._region = Region(self._config.limits.frame)
         if self._region is not None:
-            self._say(to, Offer(self._region.process, self._region.file, self._region.token, returned))
+            self._send_control(to, RegionOffer(self._region.process, self._region.file, self._region.token, returned))
 
-    def _say(self, to: str, note: Offer | Accept) -> None:
-        """Send an `Offer` or an `Accept` through the inner transport."""
+    def _send_control(self, to: str, note: RegionOffer | Accept) -> None:
+        """Send a `RegionOffer` or an `Accept` through the inner transport."""
         self._inner.send(to, [_ENCODER.encode(note)])
 
 

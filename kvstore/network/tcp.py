@@ -10,7 +10,7 @@ import struct
 import sys
 from typing import NamedTuple
 
-from kvstore.network.bandwidth import FAR
+from kvstore.network.bandwidth import FAR_ROUND_TRIP_SECONDS
 
 HAS_TCP_INFO = sys.platform == "linux"
 BUFFER = 128 << 10
@@ -90,7 +90,7 @@ def tune(descriptor: int) -> None:
                     connection.setsockopt(*congestion, b"cubic")
                 except OSError:  # CUBIC may be restricted to root. Reno is always allowed.
                     connection.setsockopt(*congestion, b"reno")
-        elif round_trip >= FAR:
+        elif round_trip >= FAR_ROUND_TRIP_SECONDS:
             connection.setsockopt(*congestion, b"bbr")
 
 

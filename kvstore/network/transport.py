@@ -115,7 +115,7 @@ class PacedTransport(WrappingTransport):
         """
         if to == self._exempt:
             return self._inner.send(to, frames)
-        self._out_free = self._passed(self._out_free, frames)
+        self._out_free = self._completion_time(self._out_free, frames)
         self._out.append((self._out_free, to, frames))
         return True
 
@@ -124,7 +124,7 @@ class PacedTransport(WrappingTransport):
 
         This waits up to `timeout` seconds, or until the next delayed message is due, and so may return nothing early.
         """
-        self._let_out()
+        self._send_due()
         now = self._clock()
         soonest = min([now + timeout, *(queue[0][0] for queue in (self._out, self._in) if queue)])
 
@@ -133,10 +133,10 @@ class PacedTransport(WrappingTransport):
             if sender == self._exempt:
                 passed.append((sender, frames))
                 continue
-            self._in_free = self._passed(self._in_free, frames)
+            self._in_free = self._completion_time(self._in_free, frames)
             self._in.append((self._in_free, (sender, frames)))
 
-        self._let_out()
+        self._send_due()
         while self._in and self._in[0][0] <= self._clock():
             passed.append(self._in.popleft()[1])
         return passed
@@ -156,11 +156,11 @@ class PacedTransport(WrappingTransport):
             else:
                 self._out.append((due, to, frames))
 
-    def _passed(self, free: float, frames: Sequence[Frame]) -> float:
+    def _completion_time(self, free: float, frames: Sequence[Frame]) -> float:
         """Return the time at which `frames` will have passed a direction of the link that is busy until `free`."""
         return max(free, self._clock()) + sum(map(frame_bytes, frames)) / self._rate
 
-    def _let_out(self) -> None:
+    def _send_due(self) -> None:
         """Send the delayed outgoing messages that are due."""
         while self._out and self._out[0][0] <= self._clock():
             _, to, frames = self._out.popleft()

@@ -24,7 +24,7 @@ from kvstore.errors import AddressError, ClosedError
 from kvstore.network.addresses import IPC_ANYWHERE, join_tcp, parse_ports, split_tcp
 from kvstore.network.joined import joined, separated
 from kvstore.network.links import Links
-from kvstore.network.security import Visitors, admit, identify, secret_for
+from kvstore.network.security import ConnectionMonitor, admit, identify, secret_for
 from kvstore.network.tcp import HAS_TCP_INFO
 from kvstore.network.tunnel import LinkStatus
 from kvstore.network.zmq_monitor import read_event, watch
@@ -36,7 +36,8 @@ _COPY_BELOW = 144 << 10
 HEARTBEAT = b"\0gradkv heartbeat"
 """The transport's own heartbeat message, which `receive` never returns.
 
-A dealer sends it first, so that the listener can answer while a long message is still arriving; see `Visitors.inspect`.
+A dealer sends it first, so that the listener can answer while a long message is still arriving; see
+`ConnectionMonitor.inspect`.
 """
 _LINK_EVENTS = zmq.EVENT_CONNECTED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
 _MAX_SOCKETS = 16384  # Each outgoing connection takes three sockets, with its monitor.
@@ -46,7 +47,7 @@ _RECONNECT_MS = 20
 _RECONNECT_MAX_MS = 1000
 _CONNECT_MS = 3500
 """The timeout of a connection attempt. TCP's own backoff would notice a repaired link late."""
-_LONGEST_FOLDER = 107 - len("/kvstore-12345678/socket")  # A socket's path has at most 107 bytes.
+_MAX_FOLDER_BYTES = 107 - len("/kvstore-12345678/socket")  # A socket's path has at most 107 bytes.
 _UNREACHABLE = (zmq.EHOSTUNREACH, zmq.EAGAIN)
 _NOT_LOCAL = (errno.EADDRNOTAVAIL, errno.ENODEV)
 _forks = 0
@@ -90,7 +91,7 @@ class ZmqTransport:
         self._context.set(_ZERO_COPY_RECV, 0)
         self._context.set(zmq.MAX_SOCKETS, _MAX_SOCKETS)
         self._router: zmq.Socket[bytes] | None = None
-        self._visitors: Visitors | None = None
+        self._visitors: ConnectionMonitor | None = None
         self._dealers: dict[str, zmq.Socket[bytes]] = {}
         self._links = Links(config, may_move=watch)
         self._gateway_fd = -1
@@ -123,7 +124,7 @@ class ZmqTransport:
             self._router = self._open(zmq.ROUTER)
             self._router.setsockopt(zmq.ROUTER_MANDATORY, 1)
             self._router.setsockopt(zmq.ROUTER_HANDOVER, 1)  # A reconnecting peer replaces its half-open connection.
-            self._visitors = Visitors(self._router, self._config.dead_after, self._config.longest_message)
+            self._visitors = ConnectionMonitor(self._router, self._config.dead_after, self._config.longest_message)
             self._poller.register(self._visitors.monitor)
         self._poller.used(self._router)
 
@@ -324,7 +325,7 @@ class ZmqTransport:
     def _take_rest(self, socket: zmq.Socket[bytes], sender: str, frames: list[Frame]) -> None:
         """Receive the remaining frames of a message, and append them to `frames`, up to one beyond the frame limit.
 
-        A message that came to the ROUTER is also reported to `Visitors`.
+        A message that came to the ROUTER is also reported to `ConnectionMonitor`.
         """
         limit = self._frame_limit
         more: int | bytes | bool = True
@@ -383,7 +384,7 @@ class ZmqTransport:
 
         # On Linux TCP, silence is detected from the kernel's byte counts instead of by ZeroMQ's timeout.
         counts_bytes = HAS_TCP_INFO and endpoint.startswith("tcp://")
-        self._beat(dealer, times_out=not counts_bytes)
+        self._enable_heartbeats(dealer, times_out=not counts_bytes)
 
         monitor = watch(dealer, _LINK_EVENTS)
         self._poller.register(monitor)
@@ -394,11 +395,11 @@ class ZmqTransport:
         self._dealers[name] = dealer
         self._names[dealer] = name
 
-    def _beat(self, dealer: zmq.Socket[bytes], times_out: bool) -> None:
+    def _enable_heartbeats(self, dealer: zmq.Socket[bytes], times_out: bool) -> None:
         """Make ZeroMQ's own thread send heartbeats on a DEALER.
 
         A stopped process is then cut off after `dead_after / 2`, and a busy one never. With `times_out`, ZeroMQ
-        enforces that itself. On TCP, `Links` and `Visitors` notice the silence instead. A ROUTER must not send
+        enforces that itself. On TCP, `Links` and `ConnectionMonitor` notice the silence instead. A ROUTER must not send
         heartbeats: ZeroMQ 4.3.5 aborts the process when it does so on a connection that was replaced (ROUTER_HANDOVER)
         and then reset.
         """
@@ -425,7 +426,7 @@ class ZmqTransport:
 
         The folder is in /tmp if the usual temporary directory would make the socket's path too long.
         """
-        is_long = len(tempfile.gettempdir().encode()) > _LONGEST_FOLDER
+        is_long = len(tempfile.gettempdir().encode()) > _MAX_FOLDER_BYTES
         folder = tempfile.mkdtemp(prefix="kvstore-", dir="/tmp" if is_long else None)  # Its mode is 0700.
         self._folders.append(folder)
         return f"ipc://{folder}/socket"

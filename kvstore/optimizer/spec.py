@@ -47,7 +47,7 @@ ENTRY_POINT_GROUP = "gradkv.optimizers"
 LAZY_UPDATE = "lazy_update"
 """An option of every rule, kept in `OptimizerSpec.params` only if False: all rows of a row-sparse key are updated."""
 MULTIPLIERS = "set per-key multipliers with lr_mult and wd_mult, such as wd_mult={'*_bias': 0}"
-NOT_TAKEN: Mapping[str, str] = {
+UNSUPPORTED_MXNET_OPTIONS: Mapping[str, str] = {
     "begin_num_update": "the store counts the updates; load_optimizer_states resumes from a saved count",
     "lr_scheduler": "pass a schedule by name, such as schedule={'name': 'factor', 'step': 1000, 'factor': 0.9}",
     "param_dict": MULTIPLIERS,
@@ -426,7 +426,7 @@ def make_spec(
     params = own_names(optimizer, params)  # This drops None, which means not given, as in MXNet.
     options = {name: params.pop(name) for name in params.keys() - set(struct.__struct_fields__)}
     lazy = convert_value(options.pop(LAZY_UPDATE, True), bool, LAZY_UPDATE, owner)
-    undecayed = _meet_options(options, owner)
+    undecayed = _take_mxnet_options(options, owner)
     checked = convert_parameters(struct, params | options, owner)
 
     found = None if schedule is None else make_schedule(schedule)
@@ -447,15 +447,15 @@ def make_spec(
     )
 
 
-def _meet_options(options: dict[str, object], owner: str) -> dict[str, float]:
+def _take_mxnet_options(options: dict[str, object], owner: str) -> dict[str, float]:
     """Validate MXNet's extra options and remove them from `options`. Return the `wd_mult` entries that they imply.
 
     `multi_precision` has no effect: half-precision keys always have float32 master copies. `param_idx2name` sets the
     decay to 0 for all parameters except those named ..._weight and ..._gamma, under both their names and their numbers.
-    An option in `NOT_TAKEN` raises ParameterError.
+    An option in `UNSUPPORTED_MXNET_OPTIONS` raises ParameterError.
     """
     convert_value(options.pop("multi_precision", False), bool, "multi_precision", owner)
-    for name, advice in NOT_TAKEN.items():
+    for name, advice in UNSUPPORTED_MXNET_OPTIONS.items():
         if value := options.pop(name, None):
             raise wrong_parameter(owner, name, value, f"None; {advice}")
 

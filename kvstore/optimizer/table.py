@@ -2,8 +2,8 @@
 
 Rows are updated in place, so a round costs only the rows that it touches. Untouched rows of zeros, such as fresh
 optimizer state, take no memory until they are written. Everything that leaves a table is a copy. A checkpoint that is
-written during training reads a copy-on-write view, `_Frozen`, into which the table copies each row before it first
-changes it.
+written during training reads a copy-on-write view, `_TableSnapshot`, into which the table copies each row before it
+first changes it.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def is_elementwise(rule: type[Optimizer[Any]]) -> bool:
     return issubclass(rule, ElementwiseRule) and not rule.whole
 
 
-def no_own_optimizer(key: Key) -> ConfigError:
+def no_own_optimizer_error(key: Key) -> ConfigError:
     """Return the error for `set_learning_rate` on a row-sparse key that has no optimizer of its own."""
     text = f"set_learning_rate: key {key!r} has no optimizer of its own: call set_optimizer(..., keys=[{key!r}]) first"
     return ConfigError(text, key=key)
@@ -63,7 +63,7 @@ class Table:
         self.state: State | None = None
         self._nonzero: Selection = slice(0, 0)
         """The rows that may differ from zero."""
-        self._frozen: list[weakref.ref[_Frozen]] = []
+        self._frozen: list[weakref.ref[_TableSnapshot]] = []
 
     def arrays(self) -> dict[str, NDArray]:
         """Return (rows, width) views of the values and the optimizer state, by their names in checkpoints.
@@ -182,7 +182,7 @@ class Table:
         Any thread may read them while the table changes.
         """
         arrays = self.arrays()
-        view = _Frozen({name: array for name, array in arrays.items() if name != MASTER})
+        view = _TableSnapshot({name: array for name, array in arrays.items() if name != MASTER})
         self._frozen.append(weakref.ref(view))
 
         def read(name: str, start: int, stop: int) -> NDArray:
@@ -208,7 +208,7 @@ def _cast(rows: NDArray, name: str, template: Template) -> NDArray:
         return rows.astype(template.dtype)
 
 
-class _Frozen:
+class _TableSnapshot:
     """A copy-on-write snapshot of a table's (rows, width) arrays: the live arrays plus the old content of changed rows.
 
     A lock lets another thread read it while the table is updated.

@@ -29,7 +29,7 @@ from kvstore.torch_internals import (
     preload_in_fork_server,
 )
 
-PATIENCE = 20.0
+SIGTERM_GRACE_SECONDS = 20.0
 """Seconds after SIGTERM in which training may reach a state that can be saved. Most grace periods last 30."""
 _POLL = 0.05
 """Seconds between two checks of whether the parent has exited."""
@@ -101,7 +101,9 @@ def _serve_loaders() -> None:
         if os.getppid() == server:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             own = os.getpid()
-            after_loader_sets_handlers(lambda: _install_handler(has_ended, PATIENCE) if os.getpid() == own else None)
+            after_loader_sets_handlers(
+                lambda: _install_handler(has_ended, SIGTERM_GRACE_SECONDS) if os.getpid() == own else None
+            )
 
     import_module(LOADER_SIGNALS)
     server = os.getpid()

@@ -13,10 +13,10 @@ from typing import Any
 
 from kvstore.errors import KVStoreError
 from kvstore.runtime.handle import Handle
-from kvstore.runtime.interrupts import held
+from kvstore.runtime.interrupts import defer_interrupts
 
 
-class Deliveries:
+class PendingDeviceWrites:
     """The pulls of one store whose device arrays are not written yet, oldest first. It is thread-safe.
 
     A program need not wait for a handle, because its later calls of the store write the values that have arrived by
@@ -25,11 +25,11 @@ class Deliveries:
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
-        self.pending: dict[Delivery, threading.Thread] = {}
+        self.pending: dict[DeviceWriteHandle, threading.Thread] = {}
 
-    def add(self, arrival: Handle, write: Callable[[], Any]) -> Delivery:
+    def add(self, arrival: Handle, write: Callable[[], Any]) -> DeviceWriteHandle:
         """Register a pull, and return a handle that calls `write` for its result once `arrival` has succeeded."""
-        delivery = Delivery(arrival, write, self)
+        delivery = DeviceWriteHandle(arrival, write, self)
         with self.lock:
             self.pending[delivery] = threading.current_thread()
         return delivery
@@ -43,7 +43,7 @@ class Deliveries:
                 if thread is threading.current_thread() or not thread.is_alive():
                     delivery.write()
 
-    def write_through(self, last: Delivery) -> None:
+    def write_through(self, last: DeviceWriteHandle) -> None:
         """Write the arrays of all older pulls that have arrived, and then those of `last`.
 
         In this order, an older pull cannot overwrite the values of `last` later.
@@ -54,13 +54,13 @@ class Deliveries:
                 delivery.write()
 
 
-class Delivery(Handle):
+class DeviceWriteHandle(Handle):
     """The handle of a pull into device arrays, which are written by the first thread that finds the pull done.
 
     The copy runs on that thread's stream. `arrival` is the handle of the transfer into host memory.
     """
 
-    def __init__(self, arrival: Handle, write: Callable[[], Any], deliveries: Deliveries) -> None:
+    def __init__(self, arrival: Handle, write: Callable[[], Any], deliveries: PendingDeviceWrites) -> None:
         super().__init__(arrival.what)
         self._arrival = arrival
         self._deliveries = deliveries
@@ -112,7 +112,7 @@ class Delivery(Handle):
         """If the values have arrived, write the arrays and resolve or fail this handle. The caller holds the lock."""
         if self._write is None or not self._arrival.done():
             return
-        with held():
+        with defer_interrupts():
             write = self._write
             self._forget()
             try:

@@ -60,10 +60,10 @@ class _Held:
         return error
 
 
-_holds: list[_Held] = []  # This has at most one item: the main thread's outermost `held` block.
+_holds: list[_Held] = []  # This has at most one item: the main thread's outermost `defer_interrupts` block.
 
 
-def held() -> contextlib.AbstractContextManager[None]:
+def defer_interrupts() -> contextlib.AbstractContextManager[None]:
     """Return a context that defers Ctrl-C until its end. It does nothing if nested, or outside the main thread."""
     if _holds or threading.current_thread() is not threading.main_thread():
         return contextlib.nullcontext()
@@ -73,7 +73,7 @@ def held() -> contextlib.AbstractContextManager[None]:
 
 @contextlib.contextmanager
 def interruptible() -> Iterator[None]:
-    """Let Ctrl-C interrupt this part of a `held` block. One that was already deferred is raised on entry."""
+    """Let Ctrl-C interrupt this part of a `defer_interrupts` block. A deferred one is raised on entry."""
     hold = _current()
     if hold is None:
         yield
@@ -90,7 +90,7 @@ def interruptible() -> Iterator[None]:
 
 
 def postpone(error: BaseException) -> None:
-    """Defer an exception that interrupted a wait until the `held` block ends. Outside such a block, raise it now."""
+    """Defer a wait's exception until the `defer_interrupts` block ends. Outside such a block, raise it now."""
     hold = _current()
     if hold is None:
         raise error
@@ -123,5 +123,5 @@ def report_briefly() -> None:
 
 
 def _current() -> _Held | None:
-    """Return the active `held` block, or None if there is none or this is not the main thread."""
+    """Return the active `defer_interrupts` block, or None if there is none or this is not the main thread."""
     return _holds[0] if _holds and threading.current_thread() is threading.main_thread() else None

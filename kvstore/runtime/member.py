@@ -56,8 +56,8 @@ from kvstore.runtime.transfer import Transfer
 from kvstore.shared_types import Role
 
 LEAVE_SEQUENCE = 0  # A process's other requests are numbered from 1.
-LONGEST_PAUSE = 8  # The most heartbeat intervals between two attempts to return.
-RECONNECTING = 4.0  # Seconds from the end of an outage until a remote worker's connection carries messages again.
+MAX_REJOIN_PAUSE_HEARTBEATS = 8  # The most heartbeat intervals between two attempts to return.
+RECONNECT_SECONDS = 4.0  # Seconds from the end of an outage until a remote worker's connection carries messages again.
 
 
 class MemberState(StrEnum):
@@ -87,7 +87,7 @@ def silence_limit(config: Config) -> float:
     the last heartbeat was sent before it, and the next one has to wait for a new connection.
     """
     is_remote = config.remote_workers > 0 or config.gateway
-    return config.dead_after + (3 * config.heartbeat + RECONNECTING if is_remote else 0.0)
+    return config.dead_after + (3 * config.heartbeat + RECONNECT_SECONDS if is_remote else 0.0)
 
 
 @dataclass(eq=False)
@@ -253,7 +253,7 @@ class Member:
 
         if self._answered and self._silence > silence_limit(self.config):
             self._lose_scheduler()
-        elif self.state is JOINING and self.rank is None and now >= self.waits_since + self._patience:
+        elif self.state is JOINING and self.rank is None and now >= self.waits_since + self._join_timeout:
             self.drop_out(self._join_error())
 
         is_due = now - self._sent >= self.config.heartbeat * self._pause
@@ -268,7 +268,7 @@ class Member:
 
         # Before `Start`, the job's id may be unknown. Only `Register` is read without it, so it serves as the
         # heartbeat.
-        self._pause = 1 if self.rank is None else min(2 * self._pause, LONGEST_PAUSE)
+        self._pause = 1 if self.rank is None else min(2 * self._pause, MAX_REJOIN_PAUSE_HEARTBEATS)
         return [Send(SCHEDULER, self._registration())]
 
     def _beat(self, now: float) -> Beat:
@@ -440,7 +440,7 @@ class Member:
             self.waiting_text = f"{error.text}; trying to join again"
 
     @property
-    def _patience(self) -> float:
+    def _join_timeout(self) -> float:
         """Seconds to wait for the start: `join_timeout` if it is set and the scheduler has answered, else `timeout`."""
         return (self._answered and self.config.join_timeout) or self.config.timeout
 
@@ -458,7 +458,9 @@ class Member:
             )
 
         setting = "KVSTORE_JOIN_TIMEOUT" if self._answered else "KVSTORE_TIMEOUT"
-        text = f"{self.name} could not join the job within {self._patience:g} s: {reason} ({setting} sets the limit)"
+        text = (
+            f"{self.name} could not join the job within {self._join_timeout:g} s: {reason} ({setting} sets the limit)"
+        )
         return JoinError(text, role=str(self.role), rank=self.wanted_rank, address=self.scheduler)
 
 

@@ -21,7 +21,7 @@ log = logging.getLogger("kvstore")
 
 FIRST_LOG = 30.0
 """Seconds of waiting until the first log line. The pauses between later lines double."""
-LONGEST_LOG_PAUSE = 300.0
+MAX_LOG_PAUSE_SECONDS = 300.0
 """The maximum seconds between two log lines."""
 _RANKS_SHOWN = 8
 """The most ranks that a log line lists."""
@@ -76,7 +76,7 @@ class PeerWait:
                 self._extended_at = now
 
             since = self._since(self.stall)
-            pause = min(max(self._logged_at - since, FIRST_LOG), LONGEST_LOG_PAUSE)
+            pause = min(max(self._logged_at - since, FIRST_LOG), MAX_LOG_PAUSE_SECONDS)
             if now >= max(since, self._logged_at) + pause:
                 self._logged_at = now
                 log.warning(

@@ -12,7 +12,7 @@ from kvstore.wording import describe_size
 
 log = logging.getLogger("kvstore")
 
-SHARE = 0.25
+MAX_FREE_MEMORY_SHARE = 0.25
 """The share of the remaining free memory that a process's copies may take.
 
 Each process measures again as its copies grow, so any number of processes on one host leave some memory free.
@@ -77,7 +77,7 @@ class SpareMemory:
             self._free = self._free_bytes()
             self._next_look = now + _SECONDS_BETWEEN_LOOKS
             self._used_at_look = self.used
-        return SHARE * self._free - self.used
+        return MAX_FREE_MEMORY_SHARE * self._free - self.used
 
     @property
     def is_overdrawn(self) -> bool:

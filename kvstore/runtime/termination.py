@@ -1,7 +1,8 @@
 """Delays a worker's death by SIGTERM until it has saved its work.
 
 Python runs a handler only in the main thread, which may hang in a collective with a peer that has died. So a thread
-learns of the signal through a pipe, calls the functions that were given to `Watch`, and ends the process by SIGTERM.
+learns of the signal through a pipe, calls the functions that were given to `SigtermWatch`, and ends the process by
+SIGTERM.
 
 If the program or its framework has a handler of its own, the program decides when it ends. The functions are still
 called, and its exit waits for them.
@@ -21,8 +22,7 @@ import time
 from collections.abc import Callable
 from types import FrameType
 
-from kvstore.runtime.data_loaders import PATIENCE as PATIENCE
-from kvstore.runtime.data_loaders import outlive_parent_if_loader, prepare_fork_server
+from kvstore.runtime.data_loaders import SIGTERM_GRACE_SECONDS, outlive_parent_if_loader, prepare_fork_server
 from kvstore.runtime.thread import AtExit
 
 log = logging.getLogger("kvstore")
@@ -33,7 +33,7 @@ LOOK_EVERY = 1.0
 """Seconds after which the thread checks again whose handler is installed."""
 
 
-class Stop:
+class SigtermState:
     """The state of a SIGTERM, which the saving functions and the training share.
 
     Attributes:
@@ -46,7 +46,7 @@ class Stop:
         self.has_program_ended = False
 
 
-Save = Callable[[Stop], None]
+Save = Callable[[SigtermState], None]
 """A function that saves what it can after SIGTERM, in a bounded time. It is called in the watcher's thread."""
 BEFORE_DEATH: list[Callable[[], None]] = []
 """Functions to call just before the process ends by SIGTERM, which runs no `atexit` function."""
@@ -59,7 +59,7 @@ class _Watcher:
     """
 
     def __init__(self) -> None:
-        self.stop = Stop()
+        self.stop = SigtermState()
         self.saves: list[Save] = []
         self._reader, self._writer = os.pipe()
         os.set_blocking(self._writer, False)
@@ -120,17 +120,17 @@ class _Watcher:
     def _run(self) -> None:
         """Run the watcher's thread: on SIGTERM call the saving functions, and end the process if the signal is fatal.
 
-        Saving is repeated at most every `PATIENCE` seconds. The process also ends if the main thread hangs, and so
-        never runs the installed handler.
+        Saving is repeated at most every `SIGTERM_GRACE_SECONDS`. The process also ends if the main thread
+        hangs, and so never runs the installed handler.
         """
-        has_saved_at = -PATIENCE
+        has_saved_at = -SIGTERM_GRACE_SECONDS
         is_unhandled = False
         while not self._is_closed:
             # A program's handler may put ours back before this thread wakes, so check before the signal too.
             was_installed = self.is_installed()
             if self._has_signal_come():
                 is_unhandled = was_installed and self.is_installed()
-                if time.monotonic() >= has_saved_at + PATIENCE:
+                if time.monotonic() >= has_saved_at + SIGTERM_GRACE_SECONDS:
                     self._save()
                     has_saved_at = time.monotonic()
 
@@ -162,7 +162,7 @@ class _Watcher:
 _watcher: _Watcher | None = None
 
 
-class Watch:
+class SigtermWatch:
     """The registration of a function `save` that is called after SIGTERM, until `close`.
 
     It has no effect unless the main thread creates it.
@@ -197,12 +197,12 @@ class Watch:
             watcher.uninstall()
 
 
-def outlive_leader(stop: Stop) -> None:
-    """Wait until the program ends, for at most `PATIENCE` seconds. This is the `Save` of a follower process.
+def outlive_leader(stop: SigtermState) -> None:
+    """Wait until the program ends, for at most `SIGTERM_GRACE_SECONDS`. This is the `Save` of a follower process.
 
     Such a process only serves a worker. Its program fails once that worker has saved and ended.
     """
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + SIGTERM_GRACE_SECONDS
     while not stop.has_program_ended and time.monotonic() < deadline:
         time.sleep(POLL)
 
@@ -236,7 +236,7 @@ def _forget_in_child() -> None:
     _watcher = None
     if watcher is not None:
         if watcher.is_installed():
-            outlive_parent_if_loader(PATIENCE)
+            outlive_parent_if_loader(SIGTERM_GRACE_SECONDS)
         watcher.uninstall()
 
 

@@ -25,20 +25,20 @@ from kvstore.runtime.command_file import SECOND_STAGE, CommandFile
 from kvstore.runtime.interrupts import report_briefly
 from kvstore.runtime.loop import Loop
 from kvstore.runtime.member import MemberStateMachine, silence_limit
-from kvstore.runtime.peer_wait import LONGEST_LOG_PAUSE
+from kvstore.runtime.peer_wait import MAX_LOG_PAUSE_SECONDS
 from kvstore.runtime.state_machine import SCHEDULER, Action
 from kvstore.runtime.transfer import TransferDisplay
 from kvstore.terminal import inform
 
 log = logging.getLogger("kvstore")
-SAY_EVERY = 3.0
+JOIN_STATUS_INTERVAL = 3.0
 """The interval in seconds at which `start` checks why it still waits, and logs the reason if that has changed."""
 CHECK_EVERY = 0.1  # Seconds after which the thread checks again whether it has to stop.
 LINGER = 0.005
 """The maximum seconds for which a task that may linger waits for other tasks."""
 HEAD_START = 0.3
 """Seconds that a job's Ctrl-C gets to reach workers on other machines, before they learn that this one is lost."""
-FLUSH = 2.0
+FLUSH_TIMEOUT_SECONDS = 2.0
 """Seconds that leaving the job may take. Queued messages get as long again to be sent."""
 
 Task = Callable[[float], Iterable[Action]]
@@ -121,14 +121,14 @@ class StateMachineThread(Generic[M]):
         timeout = max(self._config.timeout, self._config.join_timeout or 0.0) + 2.0
         began = said_at = time.monotonic()
         last_reason = ""
-        while not self._settled.wait(SAY_EVERY):
+        while not self._settled.wait(JOIN_STATUS_INTERVAL):
             if has_finished and member.silence_text:  # The scheduler has exited with the job's last worker.
                 raise ConfigError(SECOND_STAGE)
 
             refusal = self._why_refused()
             reason = refusal or member.waiting_text
             now = time.monotonic()
-            if reason != last_reason or now >= said_at + LONGEST_LOG_PAUSE:
+            if reason != last_reason or now >= said_at + MAX_LOG_PAUSE_SECONDS:
                 say = log.warning if refusal else inform
                 say("waiting to join the job: %s", reason)
                 last_reason = reason
@@ -178,7 +178,9 @@ class StateMachineThread(Generic[M]):
         if leave and self.state_machine.member.joined and self.state_machine.member.error is None:
             self._command.write(CommandState.FINISHED)
             self.post(self.state_machine.member.leave)
-            self._thread.join(silence_limit(self._config) if self._config.gateway else FLUSH)  # An outage may delay it.
+            self._thread.join(
+                silence_limit(self._config) if self._config.gateway else FLUSH_TIMEOUT_SECONDS
+            )  # An outage may delay it.
         elif not leave:
             if isinstance(error, KeyboardInterrupt):
                 time.sleep(HEAD_START)
@@ -187,7 +189,7 @@ class StateMachineThread(Generic[M]):
 
         self._stop.set()
         self._wake()
-        self._thread.join(FLUSH + 1.0)
+        self._thread.join(FLUSH_TIMEOUT_SECONDS + 1.0)
 
     def open(self) -> Transport:
         """Create and return the transport. The thread calls this first."""
@@ -240,7 +242,7 @@ class StateMachineThread(Generic[M]):
             is_active = loop.step(LINGER if self._is_attentive else CHECK_EVERY) or bool(self._tasks)
             if not self._settled.is_set() and (member.joined or member.error is not None):
                 self._settled.set()
-            self._work(loop)
+            self._run_tasks(loop)
             with self._handover:
                 self._is_attentive = is_active or bool(self._tasks)
 
@@ -252,10 +254,10 @@ class StateMachineThread(Generic[M]):
                     self.check_links(self.network)
 
         # Run the tasks that were posted last, such as the notice of a failure.
-        self._work(loop)
+        self._run_tasks(loop)
         display.show(None, member.name, time.monotonic())
 
-    def _work(self, loop: Loop) -> None:
+    def _run_tasks(self, loop: Loop) -> None:
         """Run all posted tasks, and carry out their actions. Consecutive lingering tasks are sent together.
 
         An exception goes to the `on_failure` handlers of the tasks in that group.
@@ -289,7 +291,7 @@ class StateMachineThread(Generic[M]):
                 flushes = self._failure is None and member.error is None and has_unsent
                 # Servers and other workers have acknowledged what they needed by now. ZeroMQ may abort the process
                 # while it waits on a connection that goes on receiving, and closes it.
-                self._transport.close(FLUSH if flushes else 0.0, to=SCHEDULER)
+                self._transport.close(FLUSH_TIMEOUT_SECONDS if flushes else 0.0, to=SCHEDULER)
         finally:
             self.state_machine.end(error)
 

@@ -34,8 +34,8 @@ from kvstore.values.keys import group_names
 
 log = logging.getLogger("kvstore")
 
-MOST = 500_000  # The most steps that one process records, which take about 100 MB.
-TOGETHER = 1e-3  # Sums of a group that are fewer seconds apart than this are shown as one.
+MAX_TRACE_STEPS = 500_000  # The most steps that one process records, which take about 100 MB.
+SUM_MERGE_GAP_SECONDS = 1e-3  # Sums of a group that are fewer seconds apart than this are shown as one.
 ENCODE = "encode"
 SEND = "send"
 WAIT = "wait"
@@ -77,11 +77,11 @@ class Trace:
         self.add(name, key, round, start)
 
     def add(self, name: str, key: Key, round: int, start: float | None = None) -> None:
-        """Record a step that ends now and began at `start`, by default also now. Steps beyond `MOST` are dropped."""
+        """Record a step from `start`, by default now, until now. Steps beyond `MAX_TRACE_STEPS` are dropped."""
         now = time.perf_counter()
-        if len(self._steps) < MOST:
+        if len(self._steps) < MAX_TRACE_STEPS:
             self._steps.append(Step(name, key, round, now if start is None else start, now))
-            if len(self._steps) == MOST:
+            if len(self._steps) == MAX_TRACE_STEPS:
                 log.warning("the trace buffer is full: the trace ends at round %d", round)
 
     def write(self, job: str, role: Role, rank: int) -> None:
@@ -118,7 +118,7 @@ def events_of(steps: Sequence[Step]) -> list[Step]:
         group = groups[step.key]
         if step.name != SUM:
             rounds[group, step.round].append(step)
-        elif sums and sums[-1][:3] == (SUM, group, step.round) and step.start - sums[-1].end < TOGETHER:
+        elif sums and sums[-1][:3] == (SUM, group, step.round) and step.start - sums[-1].end < SUM_MERGE_GAP_SECONDS:
             sums[-1] = sums[-1]._replace(end=step.end)
         else:
             sums.append(step._replace(key=group))

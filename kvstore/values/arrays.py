@@ -317,14 +317,14 @@ def sum_in_order(arrays: Sequence[Any], dtype: DType) -> Any:
     type.
     """
     first = arrays[0]
-    with current(first):
+    with device_context(first):
         total = first.astype(accumulator(dtype))
         for array in arrays[1:]:
             total += moved_to(first, array)
     return total
 
 
-def current(flat: Any) -> AbstractContextManager[object]:
+def device_context(flat: Any) -> AbstractContextManager[object]:
     """Return a context that makes a CuPy array's device the current one, and does nothing for other arrays."""
     return flat.device if type(flat) is not np.ndarray and is_cupy(flat) else _NO_DEVICE
 
@@ -335,7 +335,7 @@ def steps_on(flat: Any, steps: Iterator[_Item]) -> Iterator[_Item]:
     That includes the generator's last step, but not the time between steps.
     """
     while True:
-        with current(flat):
+        with device_context(flat):
             item = next(steps, None)
         if item is None:
             return

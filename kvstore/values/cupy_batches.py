@@ -66,7 +66,7 @@ def converted(flats: Sequence[Any], dtypes: Sequence[DType]) -> list[Any]:
     return [by_index.get(index, flat) for index, flat in enumerate(flats)]
 
 
-class Writes:
+class WriteBatch:
     """Writes values into a call's output arrays. Writes that involve CuPy are batched until `flush`."""
 
     def __init__(self) -> None:

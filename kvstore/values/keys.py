@@ -20,17 +20,17 @@ from kvstore.values.dtypes import NDArray
 from kvstore.values.rows import checked_ids, dense_of, distinct, is_row_sparse, rows_of
 
 T = TypeVar("T")
-LONGEST = 2048
+MAX_KEY_BYTES = 2048
 """The maximum length of a key, in bytes of UTF-8."""
-SHOWN = 60
+MAX_SHOWN_KEY_CHARS = 60
 """The most characters that an error shows of an invalid key, such as an array."""
-MOST_GROUPS = 12
+MAX_KEY_GROUPS = 12
 """Reports and traces show a model's keys in at most this many groups."""
 NAME_THEM = "give each mapping in a list a name, for example with dict(enumerate(parameters))"
 """The advice in errors about a list of mappings."""
 _PLAIN_KEYS = frozenset({int, str})
-_LEAST = -(2**63)
-_GREATEST = 2**63 - 1
+_MIN_INT_KEY = -(2**63)
+_MAX_INT_KEY = 2**63 - 1
 
 
 def check_key(key: object) -> Key:
@@ -44,14 +44,14 @@ def check_key(key: object) -> Key:
             size = len(key.encode())
         except UnicodeEncodeError:
             raise _refused(key, "a string that UTF-8 can encode (no lone surrogates)") from None
-        if size > LONGEST:  # A message of 1024 keys has to stay within the limit of headers.
-            raise _refused(key, f"at most {LONGEST} bytes of UTF-8, not {size} bytes")
+        if size > MAX_KEY_BYTES:  # A message of 1024 keys has to stay within the limit of headers.
+            raise _refused(key, f"at most {MAX_KEY_BYTES} bytes of UTF-8, not {size} bytes")
         return str(key)
 
     if (isinstance(key, int) and not isinstance(key, bool)) or isinstance(key, np.integer):
         number = int(key)
-        if not _LEAST <= number <= _GREATEST:
-            raise _refused(key, f"an integer from {_LEAST} to {_GREATEST} (-2**63 to 2**63 - 1)")
+        if not _MIN_INT_KEY <= number <= _MAX_INT_KEY:
+            raise _refused(key, f"an integer from {_MIN_INT_KEY} to {_MAX_INT_KEY} (-2**63 to 2**63 - 1)")
         return number
 
     advice = NAME_THEM if isinstance(key, Mapping) else "pass several keys as a list"
@@ -245,7 +245,7 @@ def per_device(key: Key, value: Any, what: str) -> list[Any]:
 
 def _refused(key: object, allowed: str) -> ParameterError:
     """Return the ParameterError for an invalid `key`. `allowed` says what was expected."""
-    shown = repr(key) if len(repr(key)) <= SHOWN else f"{repr(key)[:SHOWN]}..."
+    shown = repr(key) if len(repr(key)) <= MAX_SHOWN_KEY_CHARS else f"{repr(key)[:MAX_SHOWN_KEY_CHARS]}..."
     return ParameterError(f"{shown} cannot be a key: expected {allowed}", parameter="key", given=shown, allowed=allowed)
 
 
@@ -375,7 +375,7 @@ class KeyTable(dict[Key, K]):
 
 
 def group_names(keys: Sequence[Key]) -> list[str]:
-    """Return the name of each key's group, for reports and traces. There are at most `MOST_GROUPS` groups.
+    """Return the name of each key's group, for reports and traces. There are at most `MAX_KEY_GROUPS` groups.
 
     Keys with a common prefix form a group, like the keys of a model's layer. If that gives too many groups, as with
     numbers for names, each group is a stretch of keys in the given order.
@@ -386,9 +386,9 @@ def group_names(keys: Sequence[Key]) -> list[str]:
     # Use the longest prefixes that give few enough groups.
     for depth in range(max(map(len, parts), default=0), 0, -1):
         groups = ["".join(path[:depth]) for path in parts]
-        if len(set(groups)) <= MOST_GROUPS:
+        if len(set(groups)) <= MAX_KEY_GROUPS:
             return groups
 
-    length = max(-(-len(names) // MOST_GROUPS), 1)
+    length = max(-(-len(names) // MAX_KEY_GROUPS), 1)
     firsts = [place - place % length for place in range(len(names))]
     return [f"{names[first]} to {names[min(first + length, len(names)) - 1]}" for first in firsts]

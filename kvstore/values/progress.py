@@ -14,11 +14,11 @@ import msgspec
 from kvstore.errors import ParameterError
 from kvstore.validation import wrong_parameter
 
-MOST_NAMES = 32
+MAX_LOGGED_NAMES = 32
 """The maximum number of different names that one worker may log."""
 
 
-class Logged:
+class LoggedMetrics:
     """Accumulates the numbers that a script logs, by name, for the next report. Any thread may use it.
 
     `latest` has the last value of each name.
@@ -34,12 +34,13 @@ class Logged:
         """Record one value for each name.
 
         Raises:
-            ParameterError: A value is not a number, or there are more than `MOST_NAMES` names. Nothing is recorded.
+            ParameterError: A value is not a number, or there are more than `MAX_LOGGED_NAMES` names. Nothing is
+                recorded.
         """
         numbers = {name: _number(name, value) for name, value in values.items()}
         with self._guard:
-            if len(self.latest.keys() | numbers.keys()) > MOST_NAMES:
-                raise wrong_parameter("log", "values", list(numbers), f"at most {MOST_NAMES} names per worker")
+            if len(self.latest.keys() | numbers.keys()) > MAX_LOGGED_NAMES:
+                raise wrong_parameter("log", "values", list(numbers), f"at most {MAX_LOGGED_NAMES} names per worker")
 
             for name, number in numbers.items():
                 untold = self._untold.setdefault(name, [0.0, 0.0])
@@ -68,7 +69,7 @@ def _number(name: str, value: SupportsFloat) -> float:
 
 UserState: TypeAlias = dict[str, Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)] | float | str]
 """The type of `KVStore.user_state`."""
-MOST_BYTES = 4096
+MAX_USER_STATE_BYTES = 4096
 """The maximum size of a user's state as JSON text."""
 LAST_ROUND = "gradkv/local steps"
 """The hidden entry of the user state in which `LocalSteps` saves its position, as 'ROUND STEPS'."""
@@ -102,7 +103,7 @@ def replaced_user_state(old: Mapping[str, int | float | str], new: object) -> Us
 
 def check_user_state(state: object) -> UserState:
     """Return a copy of `state`, or raise ParameterError unless it is a small dict of finite numbers and strings."""
-    allowed = f"a dictionary from names to finite numbers and strings, of at most {MOST_BYTES} bytes as JSON"
+    allowed = f"a dictionary from names to finite numbers and strings, of at most {MAX_USER_STATE_BYTES} bytes as JSON"
 
     # Check the entries one by one first, so that the error can name the invalid one.
     for name, value in state.items() if isinstance(state, Mapping) else ():
@@ -118,6 +119,6 @@ def check_user_state(state: object) -> UserState:
         size = len(json.dumps(without_own(checked), allow_nan=False))
     except (msgspec.ValidationError, ValueError) as error:
         raise ParameterError(f"user_state must be {allowed}: {error}", parameter="user_state") from error
-    if size > MOST_BYTES:
+    if size > MAX_USER_STATE_BYTES:
         raise ParameterError(f"user_state takes {size} bytes; it must be {allowed}", parameter="user_state")
     return checked

@@ -22,7 +22,7 @@ from kvstore.values.dtypes import DTYPES, NDArray, accumulator, as_bytes_view, f
 from kvstore.values.seeded import SeededTable, table_shape
 from kvstore.values.streamed import Streamed
 
-MOST_ROWS = 2**32
+MAX_ROWS = 2**32
 """The maximum number of rows in a row-sparse key, because row numbers are sent as uint32."""
 
 
@@ -123,7 +123,7 @@ def describe_value(value: Any, key: Key, widest: int = 2**62) -> Template:
         return describe(value, key)
 
     shape = template.shape
-    if not shape or not 0 < width_of(shape) <= widest or shape[0] > MOST_ROWS:
+    if not shape or not 0 < width_of(shape) <= widest or shape[0] > MAX_ROWS:
         raise NotSupportedError(
             f"key {key!r} of shape {shape} cannot be row-sparse: that needs a shape (rows, ...) with at most 2**32 "
             f"rows of 1 to {widest} elements (chunk_elements); use a dense key",

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 
 from kvstore.shared_types import Count, Entry
 
-FEWEST_STEPS = 4
+MIN_STEPS_FOR_RATE = 4
 """The minimum number of steps of one kind from which a rate is computed."""
 BINS_PER_DOUBLING = 4
 """The resolution of the histogram of step durations."""
@@ -133,7 +133,7 @@ class ThroughputMeter:
 
         rate = pauses = 0.0
         for (samples, _), durations in self._kinds.items():
-            if (count := durations.counts.total()) >= FEWEST_STEPS:
+            if (count := durations.counts.total()) >= MIN_STEPS_FOR_RATE:
                 usual = durations.usual()
                 rate = max(rate, samples / usual)
                 pauses += sum(durations.sums.values()) - count * usual

@@ -25,8 +25,8 @@ import torch
 from torch import Tensor
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
-from kvstore.bindings.torch.ddp.buckets import Names
-from kvstore.bindings.torch.ddp.reduce.channel import Channel
+from kvstore.bindings.torch.ddp.buckets import ParameterNames
+from kvstore.bindings.torch.ddp.reduce.channel import CollectiveChannel
 from kvstore.bindings.torch.ddp.reduce.reducer import Reducer, parse_policy
 from kvstore.compression.codecs.none import NoneParams
 from kvstore.compression.encoder import KeyEncoder
@@ -85,8 +85,8 @@ class Hook:
     def __init__(self, compression: Mapping[str, Any], workers: int) -> None:
         store = torch.distributed.HashStore()
 
-        def connect(rank: int) -> Channel:
-            return Channel(torch.distributed.ProcessGroupGloo(store, rank, workers, timedelta(minutes=5)))
+        def connect(rank: int) -> CollectiveChannel:
+            return CollectiveChannel(torch.distributed.ProcessGroupGloo(store, rank, workers, timedelta(minutes=5)))
 
         self.reducers = [Reducer(parse_policy(compression), rank, workers) for rank in range(workers)]
         for rank, reducer in enumerate(self.reducers):
@@ -98,7 +98,9 @@ class Hook:
 
     def mean(self, gradients: Sequence[Gradients], step: int) -> Gradients:
         buckets = [torch.cat([gradient.flatten() for gradient in own.values()]) for own in gradients]
-        layout = [Names().gradient(name, gradient.shape, buckets[0]) for name, gradient in gradients[0].items()]
+        layout = [
+            ParameterNames().gradient(name, gradient.shape, buckets[0]) for name, gradient in gradients[0].items()
+        ]
         for job in [reducer.submit(bucket, layout) for reducer, bucket in zip(self.reducers, buckets, strict=True)]:
             job.result()
         parts = buckets[0].split([gradient.n for gradient in layout])

@@ -286,7 +286,7 @@ def main(elements: int, rounds: int, choice: str, device: str | None) -> None:
     if device:
         Console().print(device_table(device, elements, rounds))
         return
-    folder = kernels.folder_of(choice)
+    folder = kernels.backend_for(choice)
     gradient = np.random.default_rng(0).standard_normal(elements, dtype=np.float32)
     copy: NDArray[Any] = np.zeros_like(gradient)
     rows = [*cases(folder, gradient), *sign_cases(folder, gradient), *sparse_cases(folder, gradient)]

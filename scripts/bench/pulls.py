@@ -40,7 +40,7 @@ def without_lossless_pulls(kv: Any, names: list[str]) -> None:
     for name in names:
         key = kv._keys[name]
         key.lossless = None
-        key.follow(kv._settings.compression)
+        key.choose_receiver(kv._settings.compression)
     kv._traffic.plans.clear()
 
 

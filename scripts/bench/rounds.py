@@ -223,7 +223,7 @@ def main(
     results = [json.loads(found) for found in re.findall(r"result (\{.*\})", "".join(outputs))]
     worst = min(results, key=lambda result: result["share"])
     elements = sum(map(math.prod, shapes_of(options["model"], options["millions"])))
-    job = plan.Job(
+    job = plan.PlannedJob(
         workers=machines,
         elements=elements,
         step=options["step_seconds"],

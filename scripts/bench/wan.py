@@ -251,11 +251,13 @@ def exchange(
             )
             label = SYSTEMS[system] + (f", {ranks} ranks per host" if ranks > 1 else "")
             found, least = measure(job, link), limit(job, link)
-            planned = plan.Job(
+            planned = plan.PlannedJob(
                 job.workers, blocks * BLOCK_SIZE, 0, link.up * 125e3, link.rtt, link.loss, link.down * 125e3
             )
             way = next(way for way in plan.ways(planned, codecs, powersgd) if way.name == PLANNED[system])
-            predicted = f"{way.round_seconds(planned):.2f}" if job.launch == isinstance(way, plan.Launched) else ""
+            predicted = (
+                f"{way.round_seconds(planned):.2f}" if job.launch == isinstance(way, plan.LocalStepsMethod) else ""
+            )
             click.echo(
                 f"| `{profile}` | {label} | {least:.2f} | {found.seconds:.2f} | {found.seconds / least:.1f} "
                 f"| {found.start_up:.1f} | {8 * found.sent / (blocks * BLOCK_SIZE):.2f} | {predicted} |"

@@ -28,7 +28,7 @@ class _Failures:
     reason: str = ""
 
 
-class Bridges:
+class MixingMonitor:
     """Tracks the outcomes of gossip exchanges, and builds warnings about groups of workers that no longer mix.
 
     `t_thres` is the number of rounds for which the failures must have lasted.

@@ -31,8 +31,9 @@ The coordinator has no timers for lost messages. Each worker sends heartbeats, a
 repeats any message that this worker has not confirmed. If the coordinator itself dies, the workers keep their models.
 The next coordinator reads the ranks and the round from a small file (`journal.py`), and the workers register again.
 
-`Coordinator` turns the arrivals and departures of workers into phases. `Training` runs the rounds, for which `Pairings`
-chooses pairs by the speeds that workers have measured. `Gathering` arranges the final model.
+`Coordinator` turns the arrivals and departures of workers into phases. `GossipRoundCoordinator` runs the rounds, for
+which `PairingPlanner` chooses pairs by the speeds that workers have measured. `FinalModelCoordinator` arranges the
+final model.
 """
 
 from __future__ import annotations
@@ -50,14 +51,14 @@ from kvstore.network.messages import Ack, AllGather, Barrier, Beat, Exited, Mess
 from kvstore.network.messages.gossip import AskSource, Exchanging, Finish, Ready, Result, RoundEnd, Unreachable
 from kvstore.runtime.roster import SlotState
 from kvstore.runtime.state_machine import Action, Send
-from kvstore.server.gossip.journal import Journal, Known
-from kvstore.server.gossip.training import Training
-from kvstore.server.gossip.workers import Phase, Worker, Workers
+from kvstore.server.gossip.journal import Journal, JournalWorker
+from kvstore.server.gossip.training import GossipRoundCoordinator
+from kvstore.server.gossip.workers import GossipWorkerPhase, GossipWorkerSlot, GossipWorkerSlots
 from kvstore.server.scheduler import admission
 from kvstore.server.scheduler.collective import Participants
 from kvstore.server.scheduler.membership import Membership, failed
-from kvstore.server.scheduler.process import Identity, Process
-from kvstore.server.scheduler.roster import Event, Slot, SlotTable
+from kvstore.server.scheduler.process import Identity, RegisteredProcess
+from kvstore.server.scheduler.roster import Slot, SlotEvent, SlotTable
 from kvstore.shared_types import Frame, Role
 
 
@@ -70,10 +71,12 @@ class Coordinator(Membership):
     """
 
     def __init__(self, config: Config, job: str) -> None:
-        self.workers = Workers({rank: Worker(Role.WORKER, rank) for rank in range(config.num_workers)})
+        self.workers = GossipWorkerSlots(
+            {rank: GossipWorkerSlot(Role.WORKER, rank) for rank in range(config.num_workers)}
+        )
         super().__init__(structs.replace(config, num_servers=0), job, SlotTable(self.workers, servers={}))
         self.ranks = config.num_workers
-        self.training = Training(self.config, "{}", self.workers)
+        self.training = GossipRoundCoordinator(self.config, "{}", self.workers)
         self._outage = Outage()
         self._missed: dict[int, JoinError] = {}
         """For each rank that exited before all workers had joined, the error that all other workers get."""
@@ -90,7 +93,7 @@ class Coordinator(Membership):
         """
         match message:
             case AskSource() | Unreachable() | Ready() | Exchanging() | RoundEnd() | Finish():
-                slot = self.member(sender, message, now)
+                slot = self.slot_of_sender(sender, message, now)
                 if isinstance(slot, KVStoreError):
                     return [failed(sender, slot)]
                 actions = self._receive_training(self.workers[slot.rank], message, now)
@@ -117,7 +120,7 @@ class Coordinator(Membership):
             schema=self.training.schema,
             round=self.training.round,
             ranks=self.ranks,
-            workers=[_journal_entry(worker) for worker in self.workers.among()],
+            workers=[_journal_entry(worker) for worker in self.workers.live()],
             final=self.final,
         )
 
@@ -131,18 +134,18 @@ class Coordinator(Membership):
 
         for known in journal.workers:
             worker = self.workers.slot(known.rank)
-            self.table.apply(worker, Event.RESTORE, now)
+            self.table.apply(worker, SlotEvent.RESTORE, now)
             worker.identity = Identity(known.wanted_rank, known.endpoint, known.host, known.pid)
             worker.schema = known.schema
-            worker.phase = Phase.SUSPECT
+            worker.phase = GossipWorkerPhase.SUSPECT
 
         # All workers had fallen silent, so the job waits for them as for any lost worker.
         if not journal.workers:
             for worker in self.workers.values():
-                self.table.apply(worker, Event.RESTORE, now)
-                self.table.apply(worker, Event.LOSE, now)
+                self.table.apply(worker, SlotEvent.RESTORE, now)
+                self.table.apply(worker, SlotEvent.LOSE, now)
 
-        self.training = Training(self.config, journal.settings, self.workers)
+        self.training = GossipRoundCoordinator(self.config, journal.settings, self.workers)
         self.training.resume(journal, now)
 
     # --- joining ---------------------------------------------------------------------------------------------------
@@ -197,7 +200,7 @@ class Coordinator(Membership):
             if error := settings_error(admission.describe(register), register.settings, settings):
                 return self._send_away(error)
 
-        self.training = Training(self.config, settings, self.workers)
+        self.training = GossipRoundCoordinator(self.config, settings, self.workers)
         return super().start_job(now)
 
     def _send_away(self, error: KVStoreError) -> list[Action]:
@@ -206,23 +209,25 @@ class Coordinator(Membership):
         self.rendezvous.processes.clear()
         return [failed(node, error) for node in waiting]
 
-    def admit(self, process: Process, now: float) -> list[Action]:
+    def admit(self, process: RegisteredProcess, now: float) -> list[Action]:
         """Give a returning worker its old slot, and a new worker the next unused rank, whichever it requests."""
         register = process.register
         if register.job and register.rank is not None:
             return self.register_again(self.workers.slot(register.rank), process, now)
-        return self._occupy(self.workers.slot(self.ranks), Event.ADMIT, process, now)
+        return self._occupy(self.workers.slot(self.ranks), SlotEvent.ADMIT, process, now)
 
-    def register_again(self, slot: Slot, process: Process, now: float) -> list[Action]:
+    def register_again(self, slot: Slot, process: RegisteredProcess, now: float) -> list[Action]:
         """Put a worker back into its slot in the preparing phase, even if it was lost, and send it `Start`.
 
         A worker that has left gets no answer.
         """
         if slot.state is SlotState.LEFT:
             return []  # The message was in flight when the worker left.
-        return self._occupy(self.workers[slot.rank], Event.RETURN, process, now)
+        return self._occupy(self.workers[slot.rank], SlotEvent.RETURN, process, now)
 
-    def _occupy(self, worker: Worker, event: Event, process: Process, now: float) -> list[Action]:
+    def _occupy(
+        self, worker: GossipWorkerSlot, event: SlotEvent, process: RegisteredProcess, now: float
+    ) -> list[Action]:
         """Put `process` into the slot `worker` of the running job, in the preparing phase, and send it `Start`.
 
         A returning worker reports the last round in which it took part, which may advance the job's round.
@@ -236,7 +241,7 @@ class Coordinator(Membership):
             if register.round > self.training.round:  # The journal was behind, and one more round may have begun.
                 self.training.round = register.round + 1
 
-        worker.phase = Phase.PREPARING
+        worker.phase = GossipWorkerPhase.PREPARING
         worker.skipped_turns = None
         self.training.waiting.discard(worker.rank)  # It may still report how its round went.
         return self.send_start(worker, now)
@@ -251,7 +256,7 @@ class Coordinator(Membership):
             source = self.workers.source_for(self.workers[slot.rank], lost)
         except JoinError as error:
             text = "; before that, ".join(filter(None, [error.text, self._outage.text(now)]))
-            return [failed(slot.node, JoinError(text, **error.facts)), *self.remove([slot], Event.LEAVE, now)]
+            return [failed(slot.node, JoinError(text, **error.facts)), *self.remove([slot], SlotEvent.LEAVE, now)]
 
         peer = None
         if source is not None:
@@ -263,7 +268,7 @@ class Coordinator(Membership):
             rank=slot.rank,
             settings=self.training.settings_text,
             round=self.training.round,
-            num_workers=len(self.workers.among()),
+            num_workers=len(self.workers.live()),
             source=peer,
             candidates=self.workers.candidates(self.workers[slot.rank], source) if source and lost is None else [],
         )
@@ -279,11 +284,11 @@ class Coordinator(Membership):
         if self.training.round:
             return "", []
 
-        slow = [worker.rank for worker in self.workers.among() if not worker.schema]
+        slow = [worker.rank for worker in self.workers.live() if not worker.schema]
         if not slow:
             return "", []
         text = f"training starts when all workers have initialized their model; missing: worker {listed_ranks(slow)}"
-        return text, [worker.node for worker in self.workers.among(Phase.TRAINING)]
+        return text, [worker.node for worker in self.workers.live(GossipWorkerPhase.TRAINING)]
 
     # --- running ---------------------------------------------------------------------------------------------------
 
@@ -295,7 +300,7 @@ class Coordinator(Membership):
             return answer
 
         # A `Register` arrived late, after the worker's `Ready`, and the `Start` was lost.
-        if worker.phase is Phase.PREPARING and worker.schema:
+        if worker.phase is GossipWorkerPhase.PREPARING and worker.schema:
             return self.send_start(worker, now)
         return [*answer, *self.training.repeat(worker, now)]
 
@@ -306,7 +311,7 @@ class Coordinator(Membership):
         joiner's turn numbers are shifted to match the job's.
         """
         worker = self.workers[slot.rank]
-        if self.training.round and worker.phase is Phase.PREPARING:
+        if self.training.round and worker.phase is GossipWorkerPhase.PREPARING:
             return [Send(worker.node, Ack(sequences=[message.sequence]))]
 
         actions = self.update_collectives()
@@ -316,13 +321,16 @@ class Coordinator(Membership):
 
     def participants(self) -> Participants:
         """Return the live workers as participants of collectives, without preparing ones once rounds have begun."""
-        workers = self.workers.among()
+        workers = self.workers.live()
         if self.training.round:
-            workers = [worker for worker in workers if worker.phase is not Phase.PREPARING]
+            workers = [worker for worker in workers if worker.phase is not GossipWorkerPhase.PREPARING]
         return Participants({worker.rank for worker in workers})
 
     def _receive_training(
-        self, worker: Worker, message: AskSource | Unreachable | Ready | Exchanging | RoundEnd | Finish, now: float
+        self,
+        worker: GossipWorkerSlot,
+        message: AskSource | Unreachable | Ready | Exchanging | RoundEnd | Finish,
+        now: float,
     ) -> list[Action]:
         """Dispatch a gossip message from `worker` to its handler, and return the messages to send.
 
@@ -340,7 +348,7 @@ class Coordinator(Membership):
                 return self._ready(worker, message.schema, now)
             case Finish():
                 actions: list[Action] = []
-                if worker.phase is Phase.PREPARING:
+                if worker.phase is GossipWorkerPhase.PREPARING:
                     actions += self._ready(worker, message.schema, now)
                 if worker.is_live:
                     actions += training.finish(worker, message, now)
@@ -351,7 +359,7 @@ class Coordinator(Membership):
                 training.end_round(worker, message, now)
         return []
 
-    def _confirm_outage(self, worker: Worker, report: Unreachable, now: float) -> list[Action]:
+    def _confirm_outage(self, worker: GossipWorkerSlot, report: Unreachable, now: float) -> list[Action]:
         """Forward a report of an unreachable peer to all workers, if the peer was alive at two consecutive reports.
 
         At the first report, the peer may have only just woken up. At most one report is forwarded per heartbeat
@@ -370,9 +378,9 @@ class Coordinator(Membership):
         self._outage.note(report, now)
         return [Send(slot.node, report) for slot in self.table.active()]
 
-    def _ready(self, worker: Worker, schema: str, now: float) -> list[Action]:
+    def _ready(self, worker: GossipWorkerSlot, schema: str, now: float) -> list[Action]:
         """Put `worker` into the training phase, and remove the workers whose schema differs from the job's."""
-        worker.phase = Phase.TRAINING
+        worker.phase = GossipWorkerPhase.TRAINING
         strangers = self.training.ready(worker, schema)
 
         text = (
@@ -384,14 +392,14 @@ class Coordinator(Membership):
             for stranger in strangers
             if stranger.process is not None
         ]
-        return [*refused, *self.remove(strangers, Event.LEAVE, now)]
+        return [*refused, *self.remove(strangers, SlotEvent.LEAVE, now)]
 
     def _advance(self, now: float) -> list[Action]:
         """Advance the rounds and the final model of a started job, and answer collectives that this settles."""
         if not self.started:
             return []
         actions: list[Action] = [*self.training.advance(now)]
-        if self._collective.waits:  # Phases change without an event in the roster.
+        if self._collective.has_open_calls:  # Phases change without an event in the roster.
             actions += self.update_collectives()
         return actions
 
@@ -419,7 +427,7 @@ class Coordinator(Membership):
         for worker in workers:
             self.training.leave(worker)
         roster = self.roster()
-        waiting = [*self.workers.among(Phase.PREPARING), *self.training.peers_of(workers)]
+        waiting = [*self.workers.live(GossipWorkerPhase.PREPARING), *self.training.peers_of(workers)]
         return [Send(worker.node, roster) for worker in waiting]
 
     # --- inspection ------------------------------------------------------------------------------------------------
@@ -430,7 +438,7 @@ class Coordinator(Membership):
         if not self.started:
             return status
 
-        phases = {worker.rank: str(worker.phase) for worker in self.workers.among()}
+        phases = {worker.rank: str(worker.phase) for worker in self.workers.live()}
         processes = [
             structs.replace(shown, state=phases.get(shown.rank, shown.state))
             for shown in status.processes
@@ -439,10 +447,10 @@ class Coordinator(Membership):
         return structs.replace(status, processes=processes, gossip=self.training.status())
 
 
-def _journal_entry(worker: Worker) -> Known:
+def _journal_entry(worker: GossipWorkerSlot) -> JournalWorker:
     """Return the journal's record of `worker`: its rank, its identity and its schema."""
     identity = worker.identity or Identity()
-    return Known(
+    return JournalWorker(
         rank=worker.rank,
         wanted_rank=identity.wanted_rank,
         endpoint=identity.endpoint,

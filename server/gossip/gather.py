@@ -27,8 +27,8 @@ from kvstore.errors import ConfigError, KVStoreError, PeerLostError
 from kvstore.network.messages import Failed
 from kvstore.network.messages.gossip import Agreed, Finish, Gather, Result
 from kvstore.server.gossip.graph import fast_tree
-from kvstore.server.gossip.speeds import HIGHEST
-from kvstore.server.gossip.workers import Worker
+from kvstore.server.gossip.speeds import MAX_BYTES_PER_SECOND
+from kvstore.server.gossip.workers import GossipWorkerSlot
 from kvstore.shared_types import Failure, Role
 
 Answer: TypeAlias = tuple[int, Gather | Agreed | Failed]
@@ -36,7 +36,7 @@ Answer: TypeAlias = tuple[int, Gather | Agreed | Failed]
 
 
 @dataclass
-class Gathering:
+class FinalModelCoordinator:
     """Coordinates the final model: decides when an attempt begins, and when the users get its result.
 
     Attributes:
@@ -52,7 +52,7 @@ class Gathering:
     """
 
     choice: str
-    workers: Mapping[int, Worker]
+    workers: Mapping[int, GossipWorkerSlot]
     speeds: Callable[[Sequence[int]], NDArray[np.float64]] = lambda ranks: np.full((len(ranks),) * 2, np.nan)
     calls: dict[int, Finish] = field(default_factory=dict)
     results: dict[int, Result] = field(default_factory=dict)
@@ -113,7 +113,7 @@ class Gathering:
         `Agreed` once all have it. Callers are refused if no worker has that model any more. With `training`, more
         workers may still call, so the step waits for the deadline.
         """
-        if all(self._has_come(rank) for rank in self.tree):
+        if all(self._has_result(rank) for rank in self.tree):
             self.tree = {}
         if not self.calls or self.tree:
             return []
@@ -143,9 +143,9 @@ class Gathering:
             )
             return self._refuse(lacking, PeerLostError(text, role=str(Role.WORKER), rank=0, age=0.0))
         nearest = holders[int(self._links([lacking[0], *holders])[0, 1:].argmax())]
-        return self._send([nearest, *lacking], newest.round, result=newest)
+        return self._start_attempt([nearest, *lacking], newest.round, result=newest)
 
-    def _has_come(self, rank: int) -> bool:
+    def _has_result(self, rank: int) -> bool:
         """Return whether a worker of the tree has received the attempt's result, or no longer waits for it."""
         place = self.tree[rank]
         result = self.results.get(rank)
@@ -161,7 +161,7 @@ class Gathering:
         """
         round = max(self.calls[rank].round for rank in waiting)
         if self.choice == "average":
-            return self._send(waiting, round, sums=True)
+            return self._start_attempt(waiting, round, sums=True)
 
         losses = {
             rank: loss for rank in waiting if (loss := self.workers[rank].loss) is not None and math.isfinite(loss)
@@ -171,9 +171,11 @@ class Gathering:
             return self._refuse(waiting, ConfigError(text))
 
         chosen = waiting[0] if self.choice == "any" else min(losses, key=lambda rank: (losses[rank], rank))
-        return self._send([chosen, *(rank for rank in waiting if rank != chosen)], round)
+        return self._start_attempt([chosen, *(rank for rank in waiting if rank != chosen)], round)
 
-    def _send(self, ranks: Sequence[int], round: int, sums: bool = False, result: Result | None = None) -> list[Answer]:
+    def _start_attempt(
+        self, ranks: Sequence[int], round: int, sums: bool = False, result: Result | None = None
+    ) -> list[Answer]:
         """Begin the next attempt: arrange `ranks` in a tree of fast links, and return a `Gather` message for each.
 
         The first rank is the root. With `sums`, the models are summed up the tree. Otherwise the root hands down its
@@ -209,7 +211,7 @@ class Gathering:
         for place, rank in enumerate(ranks):
             nearest = self.calls[rank].nearest if rank in self.calls else None
             if nearest is not None and nearest in ranks:
-                assumed[place, ranks.index(nearest)] = HIGHEST
+                assumed[place, ranks.index(nearest)] = MAX_BYTES_PER_SECOND
         return np.where(np.isnan(speeds), np.maximum(assumed, assumed.T), speeds)
 
     def _refuse(self, ranks: Sequence[int], error: KVStoreError) -> list[Answer]:

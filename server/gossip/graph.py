@@ -14,20 +14,20 @@ _BLOCK = 64
 """The approximate maximum number of vertices that are matched at once."""
 
 
-class Purpose(IntEnum):
+class ShufflePurpose(IntEnum):
     """The use of a random order. Orders drawn in one round for different purposes are independent."""
 
     PAIRS = 1
     PROBES = 2
 
 
-def shuffled(seed: int, round: int, purpose: Purpose, count: int) -> NDArray[np.intp]:
+def shuffled(seed: int, round: int, purpose: ShufflePurpose, count: int) -> NDArray[np.intp]:
     """Return a random permutation of `range(count)` that depends only on the arguments, not on NumPy's version."""
     words = np.random.Philox(counter=[0, 0, purpose, round], key=[round_seed(seed, round), 0])
     return np.argsort(words.random_raw(count), kind="stable")
 
 
-def parts(adjacent: NDArray[np.bool_]) -> NDArray[np.intp]:
+def connected_components(adjacent: NDArray[np.bool_]) -> NDArray[np.intp]:
     """Label the connected components of a graph, given its adjacency matrix of shape (n, n).
 
     The result has shape (n,). Components are numbered 0, 1, ... in the order of their first vertices.

@@ -14,17 +14,17 @@ from typing import Literal
 
 import msgspec
 
-from kvstore.checkpoint.format import replaced
+from kvstore.checkpoint.format import atomic_write
 from kvstore.errors import CheckpointError
 from kvstore.network.messages.gossip import Result
 
-EVERY = 1.0
+JOURNAL_INTERVAL_SECONDS = 1.0
 """The seconds between two writes of the journal."""
 
 _log = logging.getLogger(__name__)
 
 
-class Known(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class JournalWorker(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The journal's record of one worker that was in the job.
 
     `wanted_rank` is the rank that it requested. `schema` is the hash of its model's structure, or '' if it had no model
@@ -51,7 +51,7 @@ class Journal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     schema: str
     round: int
     ranks: int
-    workers: list[Known]
+    workers: list[JournalWorker]
     final: Result | None = None
 
 
@@ -106,7 +106,7 @@ class JournalFile:
         self._written: Result | None = None
 
     def update(self) -> None:
-        """Write the journal if `EVERY` seconds have passed since the last time, or if the final model has changed.
+        """Write the journal if `JOURNAL_INTERVAL_SECONDS` have passed, or if the final model has changed.
 
         A failure is only logged, since the job can continue without a journal.
         """
@@ -115,12 +115,12 @@ class JournalFile:
         if now < self._next and final == self._written:
             return
 
-        self._next = now + EVERY
+        self._next = now + JOURNAL_INTERVAL_SECONDS
         self._written = final
         journal = self._note()
         if journal is not None:
             try:
-                with replaced(self._path) as file:
+                with atomic_write(self._path) as file:
                     file.write(msgspec.json.encode(journal))
             except CheckpointError as error:
                 _log.warning("%s; a restarted coordinator would recover an outdated state", error)

@@ -16,7 +16,14 @@ from numpy.typing import NDArray
 
 from kvstore.gossip.settings import GossipSettings
 from kvstore.network.messages.gossip import RoundEnd
-from kvstore.server.gossip.graph import Purpose, blocks, heaviest_matching, parts, shuffled, spanning_forest
+from kvstore.server.gossip.graph import (
+    ShufflePurpose,
+    blocks,
+    connected_components,
+    heaviest_matching,
+    shuffled,
+    spanning_forest,
+)
 from kvstore.server.gossip.speeds import SpeedBook, choose_threshold
 
 THRESHOLD_EVERY = 10
@@ -85,7 +92,7 @@ class Matcher:
             threshold: Links faster than this are preferred. It has the unit of `speeds`.
         """
         # Shuffle the members, since the matching breaks ties by their order.
-        order = shuffled(self._seed, round, Purpose.PAIRS, len(members))
+        order = shuffled(self._seed, round, ShufflePurpose.PAIRS, len(members))
         ranks = np.asarray(members, np.int64)[order]
         speeds = speeds[np.ix_(order, order)]
         speeds = np.where(np.isnan(speeds), _UNKNOWN, speeds)
@@ -93,8 +100,8 @@ class Matcher:
 
         # `labels` says which workers can reach each other, and `groups` which have met recently.
         self._met = {pair: met for pair, met in self._met.items() if met > round - self._t_thres}
-        labels = parts(speeds > 0)
-        groups = parts(self._recent(ranks))
+        labels = connected_components(speeds > 0)
+        groups = connected_components(self._recent(ranks))
         settled = np.array([self._joined[rank] <= round - self._t_thres for rank in ranks.tolist()], bool)
 
         # Match each block of a connected part separately. A block whose settled workers are in several groups
@@ -163,7 +170,7 @@ class Matcher:
         return usable * (needs[:, None] + needs + count**2 * preferred + 1)
 
 
-class Pairings:
+class PairingPlanner:
     """Plans the pairs and probes of each round for the workers in `ranks`, by feeding measured speeds to a `Matcher`.
 
     Links are preferred if they are faster than `threshold`, in bytes per second.

@@ -13,9 +13,9 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from kvstore.server.gossip.graph import Purpose, blocks, heaviest_matching, shuffled, spanning_forest
+from kvstore.server.gossip.graph import ShufflePurpose, blocks, heaviest_matching, shuffled, spanning_forest
 
-HIGHEST = 1e12
+MAX_BYTES_PER_SECOND = 1e12
 """The cap on a reported speed, in bytes per second."""
 
 STALE_AFTER = 1000
@@ -35,7 +35,7 @@ _SAMPLES = 5
 """How many of a link's latest samples enter the median."""
 _SMOOTHING = 0.3
 """The fraction of the distance to the new median by which a link's speed moves at each sample."""
-_MOST_DOUBLINGS = 6
+_MAX_BACKOFF_DOUBLINGS = 6
 """How often the wait before retrying an unreachable link is doubled at most."""
 _LINK = np.dtype([("samples", "f8", _SAMPLES), ("speed", "f8"), ("until", "i8"), ("failures", "i8")])
 """The record of one direction of a link.
@@ -85,12 +85,12 @@ class SpeedBook:
 
         link = self._links[self._places[reporter], self._places[other]]
         if speed <= 0:
-            link["until"] = round + (RETRY_AFTER << min(int(link["failures"]), _MOST_DOUBLINGS))
+            link["until"] = round + (RETRY_AFTER << min(int(link["failures"]), _MAX_BACKOFF_DOUBLINGS))
             link["failures"] += 1
             link["samples"] = link["speed"] = 0
             return
 
-        samples = [min(speed, HIGHEST), *link["samples"].tolist()][:_SAMPLES]
+        samples = [min(speed, MAX_BYTES_PER_SECOND), *link["samples"].tolist()][:_SAMPLES]
         known = sorted(sample for sample in samples if sample)
         median = known[(len(known) - 1) // 2]
         old = float(link["speed"])
@@ -122,7 +122,7 @@ class SpeedBook:
         its probes do not compete. Later, each worker tries an unknown link every `PROBE_EVERY` rounds. A worker gets no
         new task until it has reported, or `PROBE_EVERY` rounds have passed.
         """
-        ranks = [members[place] for place in shuffled(self._seed, round, Purpose.PROBES, len(members))]
+        ranks = [members[place] for place in shuffled(self._seed, round, ShufflePurpose.PROBES, len(members))]
         wanted = np.isnan(self.matrix(ranks, round))
 
         # Between the periodic probes, measure only those links of new workers that were never measured.

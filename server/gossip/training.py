@@ -23,15 +23,15 @@ from msgspec.structs import replace
 
 from kvstore.config import Config
 from kvstore.errors import ProtocolError
-from kvstore.gossip.deadlines import REMEMBERED, round_timeout
+from kvstore.gossip.deadlines import MEDIAN_WINDOW_ROUNDS, round_timeout
 from kvstore.gossip.settings import GossipSettings
 from kvstore.network.messages.gossip import Exchanging, Finish, GossipStatus, Outcome, Round, RoundEnd
 from kvstore.runtime.state_machine import Send
-from kvstore.server.gossip.bridges import Bridges
-from kvstore.server.gossip.gather import Answer, Gathering
+from kvstore.server.gossip.bridges import MixingMonitor
+from kvstore.server.gossip.gather import Answer, FinalModelCoordinator
 from kvstore.server.gossip.journal import Journal
-from kvstore.server.gossip.matching import Pairing, Pairings
-from kvstore.server.gossip.workers import Phase, Worker, Workers
+from kvstore.server.gossip.matching import Pairing, PairingPlanner
+from kvstore.server.gossip.workers import GossipWorkerPhase, GossipWorkerSlot, GossipWorkerSlots
 
 log = logging.getLogger("kvstore.server")
 
@@ -41,7 +41,7 @@ SPEEDS_SHOWN = 128
 """The largest number of workers for which the status includes the speeds between them."""
 
 
-class Training:
+class GossipRoundCoordinator:
     """Runs the rounds of a gossip job on the coordinator: pairs the training workers, and collects their reports.
 
     Attributes:
@@ -55,7 +55,7 @@ class Training:
         gathering: Coordinates the final model.
     """
 
-    def __init__(self, config: Config, settings: str, workers: Workers) -> None:
+    def __init__(self, config: Config, settings: str, workers: GossipWorkerSlots) -> None:
         self.settings_text = settings
         self.settings = msgspec.json.decode(settings, type=GossipSettings)
         self.schema = ""
@@ -64,7 +64,7 @@ class Training:
         self.waiting: set[int] = set()
         self.plan = Pairing((), ())
         self.distance: float | None = None
-        self.pairings = Pairings(self.settings)
+        self.pairings = PairingPlanner(self.settings)
 
         self._config = config
         self._workers = workers
@@ -75,10 +75,12 @@ class Training:
         self._extended: dict[int, float] = {}
         """By rank, a later deadline, which the worker has asked for because its values are in flight."""
 
-        self._bridges = Bridges(self.settings.t_thres)
-        self._taken: deque[float] = deque(maxlen=REMEMBERED)
+        self._bridges = MixingMonitor(self.settings.t_thres)
+        self._taken: deque[float] = deque(maxlen=MEDIAN_WINDOW_ROUNDS)
         """The durations of the last rounds, in seconds."""
-        self.gathering = Gathering(self.settings.final, workers, lambda ranks: self.pairings.speeds(ranks, self.round))
+        self.gathering = FinalModelCoordinator(
+            self.settings.final, workers, lambda ranks: self.pairings.speeds(ranks, self.round)
+        )
         self._failed = self._asymmetric = 0
 
     def resume(self, journal: Journal, now: float) -> None:
@@ -95,7 +97,7 @@ class Training:
 
     # --- workers join and leave ------------------------------------------------------------------------------------
 
-    def ready(self, worker: Worker, schema: str) -> list[Worker]:
+    def ready(self, worker: GossipWorkerSlot, schema: str) -> list[GossipWorkerSlot]:
         """Record that `worker` has its model, with this `schema`, and add it to the pairings.
 
         The job's schema is that of the lowest live rank. Return the workers whose schema differs from it, which must
@@ -105,22 +107,22 @@ class Training:
         self.pairings.join(worker.rank, self.round)
         if worker.open_round is not None and worker.rank not in self.waiting:
             # The worker has entered again, and first has to report how its last round went.
-            worker.phase = Phase.SUSPECT
+            worker.phase = GossipWorkerPhase.SUSPECT
 
         if self.schema:
             return [worker] if schema != self.schema else []
 
-        ready = self._workers.among()
+        ready = self._workers.live()
         self.schema = ready[0].schema
         return [other for other in ready if self.schema and other.schema not in ("", self.schema)]
 
-    def peers_of(self, workers: Iterable[Worker]) -> list[Worker]:
+    def peers_of(self, workers: Iterable[GossipWorkerSlot]) -> list[GossipWorkerSlot]:
         """Return the workers that are paired with one of `workers` in this round, and have not reported yet."""
         ranks = {worker.rank for worker in workers}
         pairs = [pair for pair in self.plan.pairs if ranks & set(pair)]
         return [self._workers[rank] for pair in pairs for rank in pair if rank not in ranks and rank in self.waiting]
 
-    def leave(self, worker: Worker) -> None:
+    def leave(self, worker: GossipWorkerSlot) -> None:
         """Remove `worker` from the current round, from the pairings, and from the making of the final model."""
         self.waiting.discard(worker.rank)
         self.pairings.leave(worker.rank)
@@ -129,19 +131,19 @@ class Training:
 
     # --- messages --------------------------------------------------------------------------------------------------
 
-    def finish(self, worker: Worker, message: Finish, now: float) -> list[Send]:
+    def finish(self, worker: GossipWorkerSlot, message: Finish, now: float) -> list[Send]:
         """Mark `worker` as done, record its loss, and pass its `Finish` on to `gathering`. Return the replies."""
-        worker.phase = Phase.DONE
+        worker.phase = GossipWorkerPhase.DONE
         worker.loss = worker.loss if message.loss is None else message.loss
         worker.undo = worker.undo and message.result is None
         return self._answer(self.gathering.finish(message, now))
 
-    def extend(self, worker: Worker, message: Exchanging, now: float) -> None:
+    def extend(self, worker: GossipWorkerSlot, message: Exchanging, now: float) -> None:
         """Extend the deadline of a worker and its peer in this round, because their values are in flight."""
         if message.round == self.round and worker.rank in self.waiting:
             self._extended[worker.rank] = now + min(message.timeout, self._config.timeout) + self._config.heartbeat
 
-    def end_round(self, worker: Worker, message: RoundEnd, now: float) -> None:
+    def end_round(self, worker: GossipWorkerSlot, message: RoundEnd, now: float) -> None:
         """Record a worker's report on the last round that it was sent, and make a suspect worker train again.
 
         A duplicate is ignored. A worker that reports a completed exchange after the round has ended must undo it.
@@ -168,14 +170,14 @@ class Training:
             self._taken.append(now - worker.sent_at)  # The report is late, so the next rounds may take longer.
             worker.undo = message.outcome is Outcome.DONE  # Its peer had to undo the exchange.
 
-        if worker.phase is Phase.SUSPECT:
-            worker.phase = Phase.TRAINING
+        if worker.phase is GossipWorkerPhase.SUSPECT:
+            worker.phase = GossipWorkerPhase.TRAINING
 
-    def repeat(self, worker: Worker, now: float) -> list[Send]:
+    def repeat(self, worker: GossipWorkerSlot, now: float) -> list[Send]:
         """Return the `Round` or `Gather` to send again at a worker's heartbeat, since it or its answer may be lost."""
         return self._repeat_round(worker, now) + self._answer(self.gathering.repeat(worker.rank))
 
-    def _repeat_round(self, worker: Worker, now: float) -> list[Send]:
+    def _repeat_round(self, worker: GossipWorkerSlot, now: float) -> list[Send]:
         """Return a worker's unanswered `Round` to send again, once two heartbeat intervals have passed.
 
         The copy has no peer if the round is over for this worker, or if its peer has disconnected. A worker that sat
@@ -183,7 +185,9 @@ class Training:
         """
         if worker.open_round is None:
             # A worker that sat out the last round of the job still has to learn of it. `rounds` is 0 without a limit.
-            missed = worker.phase is Phase.TRAINING and 0 < self.settings.rounds <= self.round > worker.round
+            missed = (
+                worker.phase is GossipWorkerPhase.TRAINING and 0 < self.settings.rounds <= self.round > worker.round
+            )
             return [self._send_round(worker, now)] if missed else []
 
         if now - worker.sent_at < 2 * self._config.heartbeat:
@@ -209,8 +213,8 @@ class Training:
 
         if not (self.gathering.calls or self.gathering.tree):
             return sends
-        having = [worker for worker in self._workers.among() if worker.has_model]
-        training = any(worker.phase is not Phase.DONE or worker.open_round for worker in having)
+        having = [worker for worker in self._workers.live() if worker.has_model]
+        training = any(worker.phase is not GossipWorkerPhase.DONE or worker.open_round for worker in having)
         return sends + self._answer(self.gathering.settle(training, now))
 
     def _wait(self, seconds: dict[int, float], now: float) -> None:
@@ -238,8 +242,8 @@ class Training:
         This also updates the link speeds and the statistics, and warns of groups of workers that do not mix.
         """
         for rank in self.waiting:
-            if self._workers[rank].phase is Phase.TRAINING:
-                self._workers[rank].phase = Phase.SUSPECT
+            if self._workers[rank].phase is GossipWorkerPhase.TRAINING:
+                self._workers[rank].phase = GossipWorkerPhase.SUSPECT
         if self._ends and not self.waiting:
             self._taken.append(now - self._begun)
         self.in_progress = False
@@ -273,10 +277,10 @@ class Training:
 
         No round begins without a training worker or a schema, or after the job's last round.
         """
-        members = self._workers.among(Phase.TRAINING)
+        members = self._workers.live(GossipWorkerPhase.TRAINING)
         if not members or not self.schema or 0 < self.settings.rounds <= self.round:
             return []
-        if self.round == 0 and any(not worker.schema for worker in self._workers.among()):
+        if self.round == 0 and any(not worker.schema for worker in self._workers.live()):
             return []  # The first round waits for all workers.
 
         self.round += 1
@@ -292,7 +296,9 @@ class Training:
         self._wait({worker.rank: worker.open_round.timeout + beat for worker in members if worker.open_round}, now)
         return sends
 
-    def _send_round(self, worker: Worker, now: float, peer: int | None = None, probe: int | None = None) -> Send:
+    def _send_round(
+        self, worker: GossipWorkerSlot, now: float, peer: int | None = None, probe: int | None = None
+    ) -> Send:
         """Build a worker's `Round` message, and record it as the worker's open round.
 
         The worker is to exchange with rank `peer`, and to measure its speed to rank `probe`. Either may be None.
@@ -320,7 +326,7 @@ class Training:
 
     def status(self) -> GossipStatus:
         """Return the job's gossip figures: the round, its pairs, the link speeds (-1 if unknown) and failure counts."""
-        training = [worker.rank for worker in self._workers.among(Phase.TRAINING, Phase.SUSPECT)]
+        training = [worker.rank for worker in self._workers.live(GossipWorkerPhase.TRAINING, GossipWorkerPhase.SUSPECT)]
 
         # The other workers have yet to come back with a model.
         ranks = [rank for rank in training if rank in self.pairings.ranks]

@@ -10,11 +10,11 @@ from kvstore.network.messages.gossip import Peer, Round
 from kvstore.server.scheduler.roster import Slot
 from kvstore.shared_types import Role
 
-MOST_CANDIDATES = 32
+MAX_SOURCE_CANDIDATES = 32
 """The most other workers with which a worker compares the source of its first model. Each costs a connection."""
 
 
-class Phase(StrEnum):
+class GossipWorkerPhase(StrEnum):
     """The stage of a gossip worker, as `coordinator.py` explains. The values appear in `ProcessStatus`."""
 
     PREPARING = "preparing"
@@ -24,7 +24,7 @@ class Phase(StrEnum):
 
 
 @dataclass(kw_only=True, eq=False)
-class Worker(Slot):
+class GossipWorkerSlot(Slot):
     """The coordinator's slot for one gossip worker, with its phase and its state in the rounds.
 
     Attributes:
@@ -41,7 +41,7 @@ class Worker(Slot):
         unanswered: By peer's rank, the `checks` of its last `Unreachable` about a peer that was sending heartbeats.
     """
 
-    phase: Phase = Phase.PREPARING
+    phase: GossipWorkerPhase = GossipWorkerPhase.PREPARING
     schema: str = ""
     size: int = 0
     open_round: Round | None = None
@@ -64,31 +64,31 @@ class Worker(Slot):
         return Peer(self.rank, self.endpoint)
 
 
-class Workers(dict[int, Worker]):
+class GossipWorkerSlots(dict[int, GossipWorkerSlot]):
     """The worker slots of the coordinator's roster, by rank."""
 
-    def slot(self, rank: int) -> Worker:
+    def slot(self, rank: int) -> GossipWorkerSlot:
         """Return the slot of a rank, and add a vacant one if the rank is new."""
-        return self.setdefault(rank, Worker(Role.WORKER, rank))
+        return self.setdefault(rank, GossipWorkerSlot(Role.WORKER, rank))
 
-    def among(self, *phases: Phase) -> list[Worker]:
+    def live(self, *phases: GossipWorkerPhase) -> list[GossipWorkerSlot]:
         """Return the live workers, sorted by rank. If `phases` are given, return only those in one of them."""
         workers = [self[rank] for rank in sorted(self)]
         return [worker for worker in workers if worker.is_live and (not phases or worker.phase in phases)]
 
-    def candidates(self, worker: Worker, source: Worker) -> list[Peer]:
-        """Return the peers from which `worker` may get its first model: `source`, and up to `MOST_CANDIDATES` others.
+    def candidates(self, worker: GossipWorkerSlot, source: GossipWorkerSlot) -> list[Peer]:
+        """Return the peers from which `worker` may get its first model: `source`, and a limited number of others.
 
         The others have lower ranks than `worker`, so that no workers wait for each other in a cycle.
         """
         others = [
             other
-            for other in self.among()
+            for other in self.live()
             if other.rank < worker.rank and other is not source and other.has_model >= source.has_model
         ]
-        return [found.peer for found in (source, *others[-MOST_CANDIDATES:])]
+        return [found.peer for found in (source, *others[-MAX_SOURCE_CANDIDATES:])]
 
-    def source_for(self, worker: Worker, lost: int | None = None) -> Worker | None:
+    def source_for(self, worker: GossipWorkerSlot, lost: int | None = None) -> GossipWorkerSlot | None:
         """Return the worker from which `worker` gets its first model, or None if it needs no source.
 
         It needs none if it has a model, or if it is rank 0 and no worker has one yet.
@@ -103,10 +103,10 @@ class Workers(dict[int, Worker]):
         if worker.has_model:
             return None
 
-        live = {source.rank: source for source in self.among()}
+        live = {source.rank: source for source in self.live()}
         having = [source for source in live.values() if source.has_model]
         if having:
-            slow = (Phase.PREPARING, Phase.SUSPECT)
+            slow = (GossipWorkerPhase.PREPARING, GossipWorkerPhase.SUSPECT)
             return min(having, key=lambda found: (found.rank == lost, found.phase in slow, found.served, found.rank))
 
         if worker.rank == 0:

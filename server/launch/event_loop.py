@@ -21,13 +21,13 @@ import msgspec
 from kvstore.config import ENVIRONMENT
 from kvstore.errors import JoinError
 from kvstore.launchers.link import SchedulerLink
-from kvstore.launchers.supervised import Answer
+from kvstore.launchers.supervised import SupervisorReply
 from kvstore.network.messages import Exited, LauncherHeartbeat, Status
-from kvstore.server.launch.processes.children import TICK, Children, say
+from kvstore.server.launch.processes.children import TICK, ChildProcesses, say
 from kvstore.server.launch.processes.exits import Exit
-from kvstore.server.launch.processes.output import Process, Sink
-from kvstore.server.launch.remote.gateway import Gateway
-from kvstore.server.launch.supervision import SCHEDULER, Action, Dismiss, Phase, Restart, Say, Signal, Supervision
+from kvstore.server.launch.processes.output import ProcessSlot, Sink
+from kvstore.server.launch.remote.gateway import LauncherGateway
+from kvstore.server.launch.supervision import SCHEDULER, Action, Dismiss, JobPhase, Restart, Say, Signal, Supervision
 from kvstore.shared_types import MUST_RESTART, Failure, Role
 
 if TYPE_CHECKING:
@@ -41,13 +41,13 @@ ROSTER_TIMEOUT = 3.0
 """Seconds that the scheduler gets to answer a request for the roster. This is longer than it takes to exit."""
 HEARTBEAT_EVERY = 1.0
 """Seconds after which an unchanged heartbeat is repeated, in case the scheduler has been replaced."""
-HANDOVER = 0.5
+HANDOVER_TIMEOUT = 0.5
 """Seconds that the scheduler gets to confirm the loss of this machine's servers, before they are stopped."""
 STOPPING = "stopping the job: "
 
 
 @dataclass(frozen=True, kw_only=True)
-class Resources:
+class SupervisorResources:
     """The objects that the supervisor keeps across restarts of its job, and lends to each `EventLoop`.
 
     Attributes:
@@ -64,7 +64,7 @@ class Resources:
     err: Sink
     signals: list[int]
     connect: Callable[[str, str], SchedulerLink]
-    gateway: Gateway | None
+    gateway: LauncherGateway | None
     adapter: Connection | None
     ssh: SshWorkers | None
 
@@ -72,14 +72,14 @@ class Resources:
 class EventLoop:
     """Runs one job, from the start of its scheduler until all of its processes have exited."""
 
-    def __init__(self, supervision: Supervision, resources: Resources) -> None:
+    def __init__(self, supervision: Supervision, resources: SupervisorResources) -> None:
         self._supervision = supervision
         self._plan = supervision.plan
         self._remote = supervision.remote
         self._resources = resources
         self._gateway = resources.gateway
         self._ssh = resources.ssh
-        self._children = Children(self._plan, resources.out, resources.err)
+        self._children = ChildProcesses(self._plan, resources.out, resources.err)
         self._link: SchedulerLink | None = None
         self._scheduler_port = self._plan.port
         self._roster_due = 0.0
@@ -104,7 +104,7 @@ class EventLoop:
             else:
                 self._start_others(scheduler_endpoint)
 
-            while supervision.phase is not Phase.OVER:
+            while supervision.phase is not JobPhase.OVER:
                 self._children.wait(TICK)
                 self._poll()
 
@@ -126,7 +126,7 @@ class EventLoop:
 
     # --- starting ----------------------------------------------------------------------------------------------------
 
-    def _start(self, process: Process) -> None:
+    def _start(self, process: ProcessSlot) -> None:
         """Start `process` on this machine and tell the `Supervision`. If it cannot be started, fail the job.
 
         The scheduler, and a server behind a gateway, later report their endpoints to `_on_endpoint`.
@@ -142,7 +142,7 @@ class EventLoop:
         else:
             self._supervision.started(process, time.monotonic())
 
-    def _on_endpoint(self, process: Process, endpoint: str) -> None:
+    def _on_endpoint(self, process: ProcessSlot, endpoint: str) -> None:
         """Handle the endpoint that the scheduler or a server has reported, and register its port with the gateway.
 
         When the job's first scheduler reports, this also prints the start message, invites the remote workers, and
@@ -167,7 +167,7 @@ class EventLoop:
         # Behind a gateway, users need only the gateway's port.
         where = f"; scheduler at {self._plan.host}:{port}" if self._gateway is None else ""
         self._say(self._plan.summary + where)
-        if self._gateway is not None and self._supervision.phase is Phase.STARTING:
+        if self._gateway is not None and self._supervision.phase is JobPhase.STARTING:
             self._invite_remote_workers()
         self._start_others(endpoint)
 
@@ -187,9 +187,9 @@ class EventLoop:
         If the job is stopped meanwhile, the remaining steps are skipped.
         """
         for process in self._plan.others:
-            if self._supervision.phase is Phase.STARTING:  # Otherwise the job is being stopped.
+            if self._supervision.phase is JobPhase.STARTING:  # Otherwise the job is being stopped.
                 self._start(process)
-        if self._supervision.phase is not Phase.STARTING:
+        if self._supervision.phase is not JobPhase.STARTING:
             return
 
         self._link = self._resources.connect(scheduler_endpoint, self._plan.job)
@@ -264,7 +264,7 @@ class EventLoop:
         # Among simultaneous exits, a killed process is the cause, rather than one that complained about it.
         return sorted(exits, key=lambda exit: exit.code)
 
-    def _still_saves(self, process: Process) -> bool:
+    def _still_saves(self, process: ProcessSlot) -> bool:
         """Return whether `process` is a worker whose process group still runs in the grace period after a signal.
 
         SIGTERM kills a shell script at once, while the program that it has started may still be saving.
@@ -272,7 +272,7 @@ class EventLoop:
         is_in_grace = time.monotonic() < self._supervision.saves_until
         return is_in_grace and process.role is Role.WORKER and self._children.group_runs(process)
 
-    def _poll_remote_workers(self, gateway: Gateway, now: float) -> None:
+    def _poll_remote_workers(self, gateway: LauncherGateway, now: float) -> None:
         """Serve the `join` processes, print their news, handle the exits of their workers, and poll the ssh workers.
 
         While the job is elastic or has a checkpoint to send, this also refreshes the roster every `ROSTER_EVERY`
@@ -392,7 +392,7 @@ class EventLoop:
             failure = Failure.of(JoinError("the job is over"))
 
         with suppress(OSError):  # The adapter has died, which `_on_adapter` detects.
-            adapter.send_bytes(msgspec.json.encode(Answer(settings, failure)))
+            adapter.send_bytes(msgspec.json.encode(SupervisorReply(settings, failure)))
 
     # --- actions -----------------------------------------------------------------------------------------------------
 
@@ -427,7 +427,7 @@ class EventLoop:
         """Print a line for the user to the supervisor's stderr."""
         say(self._resources.err, text)
 
-    def _hurries(self) -> bool:
+    def _should_hurry(self) -> bool:
         """Return whether the user has pressed Ctrl-C, so that the cleanup should stop waiting for processes.
 
         A SIGINT from an adapter does not count, because it asks only for the shutdown that is already in progress.
@@ -442,7 +442,7 @@ class EventLoop:
         """
         supervision = self._supervision
         if self._plan.share is not None and self._link is not None and supervision.exit_code:
-            self._link.ask(HANDOVER)  # An answer shows that the scheduler has announced which servers are lost.
+            self._link.ask(HANDOVER_TIMEOUT)  # An answer shows that the scheduler has announced which servers are lost.
         if self._gateway is not None:
             for process in supervision.alive:
                 self._gateway.remove(process)
@@ -461,8 +461,8 @@ class EventLoop:
         kill_after = max(self._plan.kill_after, supervision.saves_until - time.monotonic())
 
         # The phase is not OVER if an exception is propagating.
-        if supervision.kills or supervision.phase is not Phase.OVER:
+        if supervision.kills or supervision.phase is not JobPhase.OVER:
             kill_after = 0.0
-        self._children.close(kill_after, hurries=self._hurries)
+        self._children.close(kill_after, hurries=self._should_hurry)
         if self._link is not None:
             self._link.close()

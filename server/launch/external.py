@@ -1,6 +1,6 @@
 """The main module of the supervisor's process, in a job whose workers are run by torchrun, Slurm or Ray.
 
-`kvstore.launchers.supervised` starts it, with the descriptor of a connection and a `Share` as its arguments.
+`kvstore.launchers.supervised` starts it, with the descriptor of a connection and a `SupervisorShare` as its arguments.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import msgspec
 
 from kvstore.config import REQUIRED_FOR_GOSSIP, read_config, set_log_level
 from kvstore.errors import KVStoreError
-from kvstore.launchers.supervised import Answer, Share
+from kvstore.launchers.supervised import SupervisorReply, SupervisorShare
 from kvstore.server.launch.plan import plan_of
 from kvstore.server.launch.processes.log_file import piped_log_files
 from kvstore.server.launch.supervisor import supervise
@@ -29,7 +29,7 @@ def main(descriptor: str, share: str) -> int:
 
     Args:
         descriptor: The file descriptor of the connection to the adapter, in decimal.
-        share: The `Share` as JSON, which says which processes run on this machine.
+        share: The `SupervisorShare` as JSON, which says which processes run on this machine.
     """
     with piped_log_files(), Connection(int(descriptor)) as adapter:
         try:
@@ -41,7 +41,7 @@ def main(descriptor: str, share: str) -> int:
 
             plan = plan_of(
                 config,
-                share=msgspec.json.decode(share, type=Share),
+                share=msgspec.json.decode(share, type=SupervisorShare),
                 command=(),
                 job=config.job,
                 prefixed=False,
@@ -53,7 +53,7 @@ def main(descriptor: str, share: str) -> int:
             )
             return supervise(plan, adapter=adapter)
         except KVStoreError as error:
-            adapter.send_bytes(msgspec.json.encode(Answer(failure=Failure.of(error))))
+            adapter.send_bytes(msgspec.json.encode(SupervisorReply(failure=Failure.of(error))))
             return 1
 
 

@@ -1,4 +1,4 @@
-"""`gradkv launch`: turns the command's options into a `Plan` and supervises it, including the workers."""
+"""`gradkv launch`: turns the command's options into a `LaunchPlan` and supervises it, including the workers."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ from msgspec import structs
 
 from kvstore.checkpoint.drafts import try_folder
 from kvstore.compression.kernels import threads
-from kvstore.config import ENVIRONMENT, LONGEST, Config, checked_level, environment_of, read_config
+from kvstore.config import ENVIRONMENT, MAX_POSITIVE_SETTING, Config, checked_level, environment_of, read_config
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.network import addresses
 from kvstore.runtime.member import silence_limit
 from kvstore.server.cli_tools import set_up_log
 from kvstore.server.launch import supervisor
 from kvstore.server.launch.command import split_command
-from kvstore.server.launch.plan import SET_BY_LAUNCHER, Plan, plan_of, variables
+from kvstore.server.launch.plan import SET_BY_LAUNCHER, LaunchPlan, plan_of, variables
 from kvstore.server.launch.processes.gpus import Gpus, find_gpus
 from kvstore.server.launch.remote import stored_secret
 from kvstore.server.launch.remote.address import PublicAddress, is_unspecified, local_address, split_address
 from kvstore.server.launch.ssh.options import placement_of, ssh_workers, tunnels
 from kvstore.server.observe.web import LOOPBACK
-from kvstore.server.process import STOPPED
+from kvstore.server.process import SIGNAL_EXIT_BASE
 from kvstore.server.tables import remark
 from kvstore.terminal import always_show_messages
 
@@ -51,7 +51,7 @@ NO_CHECKPOINTS = (
 
 
 def launch(options: Mapping[str, Any]) -> int:
-    """Validate the options of `gradkv launch`, build the `Plan`, run the job to its end, and return its exit code.
+    """Validate the options of `gradkv launch`, build the `LaunchPlan`, run the job, and return its exit code.
 
     After a failure, it prints the checkpoint from which the next launch would resume.
 
@@ -68,7 +68,7 @@ def launch(options: Mapping[str, Any]) -> int:
     # Read the settings from the options and the environment, without the variables that the launcher sets itself.
     env = environment_of(**{name: options[name] for name in _FOR_ALL}) | variables(options["env"], os.environ)
     if options["grace"] is not None:
-        env |= environment_of(grace=min(options["grace"], LONGEST))  # The option allows `inf`.
+        env |= environment_of(grace=min(options["grace"], MAX_POSITIVE_SETTING))  # The option allows `inf`.
     dropped = set(SET_BY_LAUNCHER)
     if ENVIRONMENT["job"] not in os.environ:
         dropped -= {ENVIRONMENT["min_workers"], ENVIRONMENT["max_workers"]}
@@ -163,7 +163,7 @@ def launch(options: Mapping[str, Any]) -> int:
     return code
 
 
-def _supervise(plan: Plan, make_ssh: Callable[[Plan], SshWorkers] | None) -> int:
+def _supervise(plan: LaunchPlan, make_ssh: Callable[[LaunchPlan], SshWorkers] | None) -> int:
     """Run the job under the supervisor, print its closing line if it succeeds, and return its exit code.
 
     `make_ssh` creates the workers that are started over ssh, if there are any. They are closed before the closing line
@@ -187,7 +187,7 @@ def _supervise(plan: Plan, make_ssh: Callable[[Plan], SshWorkers] | None) -> int
 
 
 def _local_steps(options: Mapping[str, Any]) -> str:
-    """Return the encoded `--local-steps-option` settings for `Plan.local_steps`, or "" without `--local-steps`.
+    """Return the encoded `--local-steps-option` settings for `LaunchPlan.local_steps`, or "" without `--local-steps`.
 
     Raises `ConfigError` for such settings without `--local-steps`, and for `--local-steps` with `--gossip`.
     """
@@ -205,7 +205,7 @@ def _local_steps(options: Mapping[str, Any]) -> str:
 
 
 def _addresses(given: str | None, port: int, config: Config, is_tunneled: bool = False) -> dict[str, Any]:
-    """Return the keyword arguments of `Plan` that follow from `--host` (`given`) and `--port`.
+    """Return the keyword arguments of `LaunchPlan` that follow from `--host` (`given`) and `--port`.
 
     Without remote workers, they are the scheduler's `host` and `port`. With remote workers, there is only `public`: the
     address that they dial, and the one on which the gateway listens. If their traffic is tunneled through ssh
@@ -293,7 +293,7 @@ def _try_checkpoint_dir(directory: Path, must_exist: bool) -> None:
         ) from error
 
 
-def _with_temporary_checkpoints(plan: Plan, run: Callable[[Plan], int]) -> int:
+def _with_temporary_checkpoints(plan: LaunchPlan, run: Callable[[LaunchPlan], int]) -> int:
     """Call `run` with a temporary checkpoint directory added to `plan`, and return its exit code.
 
     This serves a job that has restarts but no `--checkpoint-dir`. The directory is deleted afterward, unless it holds a
@@ -304,14 +304,14 @@ def _with_temporary_checkpoints(plan: Plan, run: Callable[[Plan], int]) -> int:
     try:
         code = run(replace(plan, env={**plan.env, **environment_of(snapshot_dir=directory)}, keeps_checkpoints=False))
     finally:
-        if code not in (0, STOPPED + signal.SIGINT) and (found := _latest_round(directory)):
+        if code not in (0, SIGNAL_EXIT_BASE + signal.SIGINT) and (found := _latest_round(directory)):
             _say(f"--resume {directory} resumes from round {found}")
         else:
             shutil.rmtree(directory, ignore_errors=True)
     return code
 
 
-def _with_stored_secret(plan: Plan, run: Callable[[Plan], int]) -> int:
+def _with_stored_secret(plan: LaunchPlan, run: Callable[[LaunchPlan], int]) -> int:
     """Call `run` with the secret that is stored in the checkpoint directory, and return its exit code.
 
     A resumed job thus keeps its token, so that every waiting `join` can connect. If no secret is stored, the plan's new

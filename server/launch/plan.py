@@ -14,27 +14,29 @@ from typing import Any
 
 from kvstore.config import ENVIRONMENT, Config, environment_of
 from kvstore.errors import ConfigError
-from kvstore.launchers.supervised import Share
+from kvstore.launchers.supervised import SupervisorShare
 from kvstore.runtime.member import silence_limit
 from kvstore.server.launch.command import hint_for
 from kvstore.server.launch.processes.gpus import Gpus
-from kvstore.server.launch.processes.output import Process, counted
+from kvstore.server.launch.processes.output import ProcessSlot, counted
 from kvstore.server.launch.remote.address import PublicAddress
 from kvstore.server.launch.remote.token import write_token
-from kvstore.server.observe.web import HANDED_OVER, LOOPBACK, Address
+from kvstore.server.observe.web import DASHBOARD_VARIABLE, LOOPBACK, DashboardAddress
 from kvstore.server.process import MALLOC_ENVIRONMENT
 from kvstore.shared_types import Role
 
-START = 30.0
+MIN_START_TIMEOUT = 30.0
 """The minimum time in seconds that the scheduler gets to report its address."""
 JOIN_TIMEOUT = "900"
 """The default KVSTORE_JOIN_TIMEOUT with remote workers: the seconds that users have to start them."""
 _OF_JOB = ("root_uri", "root_port", "num_workers", "num_servers", "min_workers", "job", "gateway", "local_steps")
 _OF_ELASTIC_JOB = ("max_workers", "initial_workers")
 _OF_PROCESS = ("role", "worker_id", "server_id", "local_rank")
-SET_BY_LAUNCHER = (HANDED_OVER, *(ENVIRONMENT[name] for name in (*_OF_JOB, *_OF_ELASTIC_JOB, *_OF_PROCESS)))
+SET_BY_LAUNCHER = (DASHBOARD_VARIABLE, *(ENVIRONMENT[name] for name in (*_OF_JOB, *_OF_ELASTIC_JOB, *_OF_PROCESS)))
 """Variables that the launcher sets itself."""
-_REACHING_OUT = tuple(ENVIRONMENT[name] for name in ("node_host", "interface", "bind_host", "gateway_port"))
+_EXTERNAL_LISTEN_VARIABLES = tuple(
+    ENVIRONMENT[name] for name in ("node_host", "interface", "bind_host", "gateway_port")
+)
 """The environment variables with which a process would listen on an address other than loopback."""
 THREADS = ("OMP_NUM_THREADS", "NUMBA_NUM_THREADS")
 """The variables that limit a process's compute threads. PyTorch, OpenBLAS and MKL read the first.
@@ -55,7 +57,7 @@ def new_job() -> str:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class LaunchPlan:
     """The settings of one launch on this machine: which processes to start, their environment, and the timeouts.
 
     The options of `gradkv launch` explain `workers`, `servers`, `remote_workers`, `gossip`, `min_workers`, `restarts`
@@ -122,15 +124,15 @@ class Plan:
     notice: float = 0.0
     drain: float = 8.0
     kill_after: float = 5.0
-    start_timeout: float = START
+    start_timeout: float = MIN_START_TIMEOUT
     prefixed: bool = True
     hides_token: bool = False
     keeps_checkpoints: bool = True
     dashboard: int | None = None
-    page: Address | None = None
+    page: DashboardAddress | None = None
     resume: str = ""
     may_be_relaunched: bool = False
-    share: Share | None = None
+    share: SupervisorShare | None = None
     scheduler: tuple[str, ...] = (sys.executable, "-m", "kvstore.server", "scheduler")
     server: tuple[str, ...] = (sys.executable, "-m", "kvstore.server", "server")
     job: str = field(default_factory=new_job)
@@ -168,10 +170,12 @@ class Plan:
             raise ConfigError(f"command {self.command[0]!r} was not found, or is not executable{hint}")
 
     @property
-    def others(self) -> list[Process]:
+    def others(self) -> list[ProcessSlot]:
         """This machine's servers and workers, that is, all its processes but the scheduler, in their starting order."""
-        servers = [Process(Role.SERVER, rank) for rank in (self.share.servers if self.share else range(self.servers))]
-        return servers + [Process(Role.WORKER, rank) for rank in range(self.local_workers)]
+        servers = [
+            ProcessSlot(Role.SERVER, rank) for rank in (self.share.servers if self.share else range(self.servers))
+        ]
+        return servers + [ProcessSlot(Role.WORKER, rank) for rank in range(self.local_workers)]
 
     @property
     def local_workers(self) -> int:
@@ -211,7 +215,7 @@ class Plan:
         started = ((self.local_workers, "worker"), (len(self.others) - self.local_workers, "server"))
         return f"starting {' and '.join(counted(number, what) for number, what in started if number) or 'the job'}"
 
-    def argv(self, process: Process) -> list[str]:
+    def argv(self, process: ProcessSlot) -> list[str]:
         """Return the command line of `process`, which depends only on its role."""
         match process.role:
             case Role.SCHEDULER:
@@ -221,7 +225,7 @@ class Plan:
             case Role.WORKER:
                 return list(self.command)
 
-    def environment(self, process: Process, root_port: int, inherited: Mapping[str, str]) -> dict[str, str]:
+    def environment(self, process: ProcessSlot, root_port: int, inherited: Mapping[str, str]) -> dict[str, str]:
         """Return the complete environment of `process`, in a job whose scheduler listens at `root_port`.
 
         From lowest to highest precedence, it has: defaults for malloc and threads, `inherited` without the launcher's
@@ -252,7 +256,7 @@ class Plan:
         if process.role is not Role.SCHEDULER:
             job |= environment_of(**{f"{process.role}_id": process.rank})
         else:
-            job |= {HANDED_OVER: self.page.text} if self.page else environment_of(dashboard="off")
+            job |= {DASHBOARD_VARIABLE: self.page.text} if self.page else environment_of(dashboard="off")
 
         defaults = {**MALLOC_ENVIRONMENT, "PYTHONUNBUFFERED": "1"}
         if process.role is Role.WORKER:
@@ -268,7 +272,7 @@ class Plan:
             job |= environment_of(local_steps=self.local_steps)
         return _with_sitecustomize(given | job) if process.role is Role.WORKER else given | job
 
-    def _behind_gateway(self, process: Process, given: dict[str, str]) -> dict[str, str]:
+    def _behind_gateway(self, process: ProcessSlot, given: dict[str, str]) -> dict[str, str]:
         """Return the environment `given`, adjusted for a local process of a job that has remote workers.
 
         The process uses no proxy and listens only on loopback. Gossip workers are the exception, since their peers
@@ -276,7 +280,7 @@ class Plan:
         """
         given.pop(ENVIRONMENT["proxy"], None)
         if not (self.gossip and process.role is Role.WORKER):
-            return {name: value for name, value in given.items() if name not in _REACHING_OUT}
+            return {name: value for name, value in given.items() if name not in _EXTERNAL_LISTEN_VARIABLES}
 
         if any(given.get(ENVIRONMENT[name]) for name in ("node_host", "interface")):
             return given
@@ -289,7 +293,7 @@ class Plan:
 
     def remote_environment(self, inherited: Mapping[str, str]) -> dict[str, str]:
         """Return a worker's environment with the job's public address, from which the join token is made."""
-        worker = self.environment(Process(Role.WORKER, 0), self.public.dialed_port, inherited)
+        worker = self.environment(ProcessSlot(Role.WORKER, 0), self.public.dialed_port, inherited)
         return worker | environment_of(root_uri=self.public.host)
 
     def invitation(self, inherited: Mapping[str, str], over_ssh: bool = False) -> str:
@@ -325,8 +329,8 @@ class Plan:
         return f"each worker uses {counted(int(chosen[name]), 'thread')}; set {name} to change this"
 
 
-def plan_of(config: Config, env: Mapping[str, str] | None = None, **fields: Any) -> Plan:
-    """Return a `Plan` with `fields` and `env`, plus the settings of `config` that are common to all launchers.
+def plan_of(config: Config, env: Mapping[str, str] | None = None, **fields: Any) -> LaunchPlan:
+    """Return a `LaunchPlan` with `fields` and `env`, plus the settings of `config` that are common to all launchers.
 
     Those are the settings for checkpoints, restarts, imports, the dashboard and the timeouts. Without a checkpoint
     directory, a `resume` path that is not a file serves as one.
@@ -338,7 +342,7 @@ def plan_of(config: Config, env: Mapping[str, str] | None = None, **fields: Any)
     if not fields["gossip"]:
         env |= environment_of(snapshot_dir=directory or None, snapshot_every=config.snapshot_every or None)
 
-    return Plan(
+    return LaunchPlan(
         env=env,
         resume=resume,
         min_workers=config.min_workers,
@@ -347,7 +351,7 @@ def plan_of(config: Config, env: Mapping[str, str] | None = None, **fields: Any)
         dashboard=config.dashboard_port,
         grace=config.timeout if config.grace is None else config.grace,
         signal_grace=config.signal_grace,
-        start_timeout=max(START, config.join_timeout or 0.0),
+        start_timeout=max(MIN_START_TIMEOUT, config.join_timeout or 0.0),
         notice=silence_limit(config) + 2 * config.heartbeat,
         **fields,
     )

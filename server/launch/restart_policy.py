@@ -17,8 +17,8 @@ Once the training of an elastic job has finished, only a script that finished it
 A remote worker's failure alone neither stops the job nor sets its exit code, since users can start another `join`.
 Nobody would do that for a worker that was started through ssh, so `ssh/workers.py` adds that case.
 
-If the workers belong to torchrun, Slurm or Ray (`Plan.share`), only the scheduler is replaced. The loss of a server
-fails the workers, and their launcher restarts the job.
+If the workers belong to torchrun, Slurm or Ray (`LaunchPlan.share`), only the scheduler is replaced. The loss of a
+server fails the workers, and their launcher restarts the job.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from kvstore.runtime.roster import SlotState
-from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.plan import LaunchPlan
 from kvstore.server.launch.processes.exits import Exit
-from kvstore.server.launch.processes.output import Process
+from kvstore.server.launch.processes.output import ProcessSlot
 from kvstore.server.launch.roster_view import RosterView
 from kvstore.shared_types import MUST_RESTART, Role
 
 WRONG_SETTINGS = 2
 """Exit code of a server or scheduler that refused its options or settings. A replacement would refuse them too."""
-SAME_FAILURE = 3.0
+SAME_FAILURE_SECONDS = 3.0
 """A worker that failed at most this many seconds before a server or the scheduler has failed because of it."""
 ALL_LOST = "all workers were lost"
 FAILED_AFTER_TRAINING = "the training has finished, but the scripts have failed after it: see their errors"
@@ -101,7 +101,7 @@ Decision = Continue | Replace | RestartJob | StopJob
 
 
 @dataclass(frozen=True, kw_only=True)
-class Situation:
+class JobSituation:
     """The state of the job at the moment of an exit, on which `RestartPolicy` bases its decision.
 
     Attributes:
@@ -117,8 +117,8 @@ class Situation:
 
     now: float
     roster: RosterView
-    alive: Sequence[Process]
-    suspended: Sequence[Process]
+    alive: Sequence[ProcessSlot]
+    suspended: Sequence[ProcessSlot]
     remote_workers_run: bool
     is_draining: bool
     worker_0_vacated: bool
@@ -132,7 +132,7 @@ class Situation:
 class RestartPolicy:
     """Decides what follows from each exit, and counts the restarts that are left."""
 
-    def __init__(self, plan: Plan, restarts_left: int) -> None:
+    def __init__(self, plan: LaunchPlan, restarts_left: int) -> None:
         self._plan = plan
         self.restarts_left = restarts_left
         self._workers_replaced_at: list[float] = []
@@ -141,7 +141,7 @@ class RestartPolicy:
         self._failed_starts: Counter[str] = Counter()
         """For each `join`, by its node, the replacements of workers that failed before they had joined."""
 
-    def decide(self, exit: Exit, job: Situation) -> Decision:
+    def decide(self, exit: Exit, job: JobSituation) -> Decision:
         """Return the decision on the exit of a process in a running job, by the rules in the module docstring.
 
         A decision to replace a process or to restart the job usually uses one of `restarts_left`.
@@ -195,7 +195,7 @@ class RestartPolicy:
 
     # --- scheduler and servers ---------------------------------------------------------------------------------------
 
-    def _scheduler_exited(self, exit: Exit, job: Situation) -> Decision:
+    def _scheduler_exited(self, exit: Exit, job: JobSituation) -> Decision:
         """Decide on the scheduler's exit.
 
         The code `MUST_RESTART` asks for a restart of the job. Code 0 is a normal end, unless the scheduler gave up on
@@ -230,7 +230,7 @@ class RestartPolicy:
         awaited_remote_workers = plan.remote_workers > 0 and plan.servers > 0 and plan.tolerates_lost_workers
         return roster.all_workers_lost and (bool(roster.lost_servers) or awaited_remote_workers)
 
-    def _server_exited(self, exit: Exit, job: Situation) -> Decision:
+    def _server_exited(self, exit: Exit, job: JobSituation) -> Decision:
         """Decide on a server's exit.
 
         The job continues after a clean exit, and stops at once if the server rejected its settings before the start.
@@ -243,7 +243,7 @@ class RestartPolicy:
             return StopJob(f"{exit} before the job had started: see its error", 0.0)
         return self._service_lost(exit, job, _with_root_cause(str(exit), exit, job))
 
-    def _service_lost(self, exit: Exit, job: Situation, reason: str) -> Decision:
+    def _service_lost(self, exit: Exit, job: JobSituation, reason: str) -> Decision:
         """Decide on the loss of a server or the scheduler: restart the job if it can, or else stop it with advice."""
         if not _is_recoverable(exit, job):
             return self.stop(exit, reason)
@@ -257,7 +257,7 @@ class RestartPolicy:
 
     # --- workers -----------------------------------------------------------------------------------------------------
 
-    def _worker_exited(self, exit: Exit, job: Situation) -> Decision:
+    def _worker_exited(self, exit: Exit, job: JobSituation) -> Decision:
         """Decide on the exit of a local or remote worker.
 
         The job stops if the exit shows that it cannot start, or if it needed the failed worker and tolerates no losses.
@@ -265,7 +265,7 @@ class RestartPolicy:
         replaced while restarts remain, or the job continues without it.
         """
         plan = self._plan
-        is_missed = self._is_missed(exit, job.roster)
+        is_missed = self._is_still_needed(exit, job.roster)
 
         # For the other workers, a user can start another `join`.
         is_ours = not exit.is_remote or exit.ssh_rank is not None
@@ -320,7 +320,7 @@ class RestartPolicy:
             return Continue(f"{reason}; the training has finished without it")
         return Continue(failure=reason)
 
-    def _refused(self, exit: Exit, job: Situation, is_ours: bool) -> Decision:
+    def _refused(self, exit: Exit, job: JobSituation, is_ours: bool) -> Decision:
         """Decide on a worker that the job has refused for its settings, model or data. It is never replaced.
 
         The job stops if no worker runs any more and one that the launcher has started (`is_ours`) was refused. It also
@@ -360,7 +360,7 @@ class RestartPolicy:
         self._failed_starts[exit.node] += 1
         return Replace(f"{reason} before it had joined; starting a replacement")
 
-    def _is_missed(self, exit: Exit, roster: RosterView) -> bool:
+    def _is_still_needed(self, exit: Exit, roster: RosterView) -> bool:
         """Return whether the job still needed this worker, so that a replacement or a restart would be of use."""
         rank = exit.process.rank
         if roster.state_of(rank) == SlotState.LEFT:
@@ -376,7 +376,7 @@ class RestartPolicy:
             return bool(roster.lost_servers) and roster.all_workers_lost
         return True
 
-    def _halts_job(self, exit: Exit, job: Situation) -> bool:
+    def _halts_job(self, exit: Exit, job: JobSituation) -> bool:
         """Return whether a worker's failure calls for a restart of the whole job, rather than a replacement.
 
         That is so if a server is lost, if the worker failed while a server or the scheduler was suspended, or if it was
@@ -390,7 +390,7 @@ class RestartPolicy:
             return any(process.role is not Role.WORKER for process in job.suspended)
         return not self._others_train(job)
 
-    def _continue_without(self, exit: Exit, job: Situation, reason: str) -> Decision:
+    def _continue_without(self, exit: Exit, job: JobSituation, reason: str) -> Decision:
         """Decide on a failed worker that is not replaced, in a job that tolerates lost workers.
 
         The job continues, unless fewer than `min_workers` remain. The launch still fails at its end, except in an
@@ -411,7 +411,7 @@ class RestartPolicy:
             return Continue(message)
         return Continue(message, failure=reason)
 
-    def _others_train(self, job: Situation) -> bool:
+    def _others_train(self, job: JobSituation) -> bool:
         """Return whether a local worker still runs, or the job has slots for remote workers."""
         return job.count(Role.WORKER) > 0 or self._plan.remote_workers > 0
 
@@ -431,7 +431,7 @@ class RestartPolicy:
         is_requested = exit.process.role is Role.SCHEDULER and exit.code == MUST_RESTART
         # One failure costs one restart, so refund those that were spent on the workers that it made fail.
         for replaced_at in self._workers_replaced_at:
-            if is_requested or now - replaced_at <= SAME_FAILURE:
+            if is_requested or now - replaced_at <= SAME_FAILURE_SECONDS:
                 self.restarts_left += 1
 
         can_restart = self._plan.share is None and (is_requested or bool(self._plan.checkpoint_dir))
@@ -472,12 +472,12 @@ class RestartPolicy:
         return ". With --checkpoint-dir DIR and --max-restarts N, the job resumes from its last checkpoint"
 
 
-def _is_recoverable(exit: Exit, job: Situation) -> bool:
+def _is_recoverable(exit: Exit, job: JobSituation) -> bool:
     """Return whether new servers or a new scheduler could help: the job is not draining, and the settings are valid."""
     return not job.is_draining and exit.code != WRONG_SETTINGS
 
 
-def _with_root_cause(text: str, exit: Exit, job: Situation) -> str:
+def _with_root_cause(text: str, exit: Exit, job: JobSituation) -> str:
     """Return `text`, preceded by the suspended processes or unreachable servers that may have caused the exit.
 
     A process that failed for lack of them is not to blame. If there are none, `text` is returned unchanged.

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from kvstore.launchers.link import LAST
 from kvstore.network.messages import ProcessStatus, Status
 from kvstore.runtime.roster import SlotState
-from kvstore.server.launch.processes.output import Process
+from kvstore.server.launch.processes.output import ProcessSlot
 from kvstore.shared_types import Role
 from kvstore.values.tally import Tally
 from kvstore.values.throughput import Throughput
@@ -74,10 +74,10 @@ class RosterView:
         return {slot.rank: slot for slot in self.slots if slot.role is Role.WORKER and slot.state == state}
 
     @property
-    def lost_servers(self) -> list[Process]:
+    def lost_servers(self) -> list[ProcessSlot]:
         """The servers that the roster lists as lost. Their processes may still run, behind a link that is down."""
         lost = [slot for slot in self.slots if slot.state == SlotState.LOST]
-        return [Process(slot.role, slot.rank) for slot in lost if slot.role is Role.SERVER]
+        return [ProcessSlot(slot.role, slot.rank) for slot in lost if slot.role is Role.SERVER]
 
     @property
     def has_finished(self) -> bool:

@@ -25,9 +25,9 @@ from kvstore.network.messages import Exited, LauncherHeartbeat, Status
 from kvstore.network.messages.launch import CommandState
 from kvstore.runtime.roster import SlotState
 from kvstore.server.grace import EXPLAIN_AFTER
-from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.plan import LaunchPlan
 from kvstore.server.launch.processes.exits import Exit, describe_loss, shell_code
-from kvstore.server.launch.processes.output import Process, counted
+from kvstore.server.launch.processes.output import ProcessSlot, counted
 from kvstore.server.launch.remote.workers import RemoteWorkers
 from kvstore.server.launch.restart_policy import (
     ALL_LOST,
@@ -37,24 +37,24 @@ from kvstore.server.launch.restart_policy import (
     REFUSED,
     Continue,
     Decision,
+    JobSituation,
     Replace,
     RestartJob,
     RestartPolicy,
-    Situation,
     StopJob,
 )
 from kvstore.server.launch.roster_view import RosterView
 from kvstore.server.observe.shares import shares_text
-from kvstore.server.process import STOPPED
+from kvstore.server.process import SIGNAL_EXIT_BASE
 from kvstore.shared_types import Role
 from kvstore.values.throughput import multiple_of_fastest
 
-SCHEDULER = Process(Role.SCHEDULER, 0)
-AWAITS_OUTCOME = 30.0
+SCHEDULER = ProcessSlot(Role.SCHEDULER, 0)
+OUTCOME_WAIT_SECONDS = 30.0
 """Seconds for which the `join` of a finished Trainer stays to show the job's result, while the others save."""
 
 
-class Phase(Enum):
+class JobPhase(Enum):
     """A phase of a supervised job, from its start to its end. The module docstring describes each one."""
 
     STARTING = auto()
@@ -126,14 +126,14 @@ class Supervision:
         kills: Whether the remaining processes are to be killed at once, without a SIGTERM first.
     """
 
-    def __init__(self, plan: Plan, restarts_left: int, remote: RemoteWorkers) -> None:
+    def __init__(self, plan: LaunchPlan, restarts_left: int, remote: RemoteWorkers) -> None:
         self.plan = plan
         self.policy = RestartPolicy(plan, restarts_left)
         self.remote = remote
-        self.phase = Phase.STARTING
+        self.phase = JobPhase.STARTING
         self.roster = RosterView()
         self.roster_before_stop = self.roster
-        self.alive: list[Process] = []
+        self.alive: list[ProcessSlot] = []
         self.local_states: dict[int, CommandState] = {}
         self.exit_code = 0
         self.verdict = ""
@@ -160,18 +160,18 @@ class Supervision:
 
     # --- events ------------------------------------------------------------------------------------------------------
 
-    def started(self, process: Process, now: float) -> None:
+    def started(self, process: ProcessSlot, now: float) -> None:
         """Record that `process` runs on this machine.
 
         The scheduler's start begins the timeout for reporting its address.
         """
         self.alive.append(process)
-        if self.phase is Phase.STARTING and process == SCHEDULER:
+        if self.phase is JobPhase.STARTING and process == SCHEDULER:
             self._deadline = now + self.plan.start_timeout
 
     def all_started(self) -> None:
         """Enter the RUNNING phase, since all of this machine's processes have been started."""
-        self._enter(Phase.RUNNING)
+        self._enter(JobPhase.RUNNING)
 
     def update_roster(self, status: Status | None) -> None:
         """Update the roster from the scheduler's `status`, which is None if the scheduler did not answer."""
@@ -179,7 +179,7 @@ class Supervision:
         if not self.is_stopped:
             self.roster_before_stop = self.roster
 
-    def exited(self, exit: Exit, now: float, suspended: Sequence[Process] = ()) -> list[Action]:
+    def exited(self, exit: Exit, now: float, suspended: Sequence[ProcessSlot] = ()) -> list[Action]:
         """Handle the exit of a local or remote process: apply the restart policy, and return the actions to perform.
 
         The actions may report the exit to the scheduler, start a replacement, print messages, and dismiss a remote
@@ -228,7 +228,7 @@ class Supervision:
         if exit.is_remote and not self._needs_join(exit):
             has_finished = exit.code == 0 and self.roster.state_of(process.rank) == SlotState.LEFT
             if has_finished and self.plan.local_steps and exit.ssh_rank is None:
-                self._dismiss_at[exit] = now + AWAITS_OUTCOME
+                self._dismiss_at[exit] = now + OUTCOME_WAIT_SECONDS
             else:
                 actions.append(Dismiss(exit, remark, code))
         return actions + self.tick(now)
@@ -240,27 +240,27 @@ class Supervision:
         Only SIGINT ends a grace period early, because SIGTERM is often repeated. A SIGINT after an earlier signal kills
         the job.
         """
-        if number == signal.SIGINT and self.plan.share is not None:  # It comes from `Supervised.stop`.
+        if number == signal.SIGINT and self.plan.share is not None:  # It comes from `SupervisorHandle.stop`.
             return self.abandoned(signal.SIGTERM)
 
         self._signals.add(number)
-        if number == signal.SIGINT and self.phase is Phase.GRACE:
+        if number == signal.SIGINT and self.phase is JobPhase.GRACE:
             self._end()
             if self.is_interrupted:  # This is the second interruption.
                 self.kills = True
                 return [Say("killing the job")]
             return []
 
-        if self.is_interrupted or (self.phase is Phase.OVER and not self.restarts_job):
+        if self.is_interrupted or (self.phase is JobPhase.OVER and not self.restarts_job):
             return []
         self.is_interrupted = True
         self.restarts_job = False
-        if self.phase is not Phase.GRACE:  # Otherwise the failure counts, since it came first.
-            self._set_verdict(f"stopped by {signal.Signals(number).name}", STOPPED + number)
+        if self.phase is not JobPhase.GRACE:  # Otherwise the failure counts, since it came first.
+            self._set_verdict(f"stopped by {signal.Signals(number).name}", SIGNAL_EXIT_BASE + number)
             if self.plan.share is not None:
                 self.closing_message = ""  # the workers' launcher reports that
 
-        if self.phase is Phase.OVER:
+        if self.phase is JobPhase.OVER:
             return []
         self._enter_grace(now, self.plan.grace if self.plan.signal_grace is None else self.plan.signal_grace)
         if number in (signal.SIGTERM, signal.SIGHUP):
@@ -285,13 +285,13 @@ class Supervision:
         The returned actions report this machine's servers as exited, so that workers on other machines fail without
         waiting for a timeout.
         """
-        if self.phase is Phase.OVER:
+        if self.phase is JobPhase.OVER:
             return []
 
         self.kills = number == signal.SIGKILL
         self.saves_until = -math.inf
-        self.exit_code = self.exit_code or STOPPED + number
-        self._enter(Phase.OVER)
+        self.exit_code = self.exit_code or SIGNAL_EXIT_BASE + number
+        self._enter(JobPhase.OVER)
 
         servers = [process for process in self.alive if process.role is Role.SERVER]
         return [Exited(role=server.role, rank=server.rank, code=-number) for server in servers]
@@ -328,20 +328,20 @@ class Supervision:
 
         if not self.alive:
             self._end()
-        elif self.phase is Phase.STARTING:
+        elif self.phase is JobPhase.STARTING:
             self._tick_starting(now)
-        elif self.phase is Phase.RUNNING:
+        elif self.phase is JobPhase.RUNNING:
             self._tick_running(now)
-        elif self.phase is Phase.DRAINING:
+        elif self.phase is JobPhase.DRAINING:
             return self._tick_draining(now)
-        elif self.phase is Phase.GRACE:
+        elif self.phase is JobPhase.GRACE:
             return self._tick_grace(now)
         return []
 
     # --- derived from the roster and the processes -------------------------------------------------------------------
 
     @property
-    def local_workers(self) -> list[Process]:
+    def local_workers(self) -> list[ProcessSlot]:
         """The worker processes that run on this machine."""
         return [process for process in self.alive if process.role is Role.WORKER]
 
@@ -370,12 +370,12 @@ class Supervision:
     @property
     def takes_workers(self) -> bool:
         """Whether a replacement worker can still join this job."""
-        return self.phase is Phase.RUNNING and not self.roster.lost_servers and not self.roster.is_final
+        return self.phase is JobPhase.RUNNING and not self.roster.lost_servers and not self.roster.is_final
 
     @property
     def may_never_start(self) -> bool:
         """Whether the job's start waits for a worker whose command has ended, and that nobody will start again."""
-        is_waiting = self.phase in (Phase.RUNNING, Phase.DRAINING) and not self.roster.has_started
+        is_waiting = self.phase in (JobPhase.RUNNING, JobPhase.DRAINING) and not self.roster.has_started
         return is_waiting and bool(self._without_store)
 
     @property
@@ -485,20 +485,20 @@ class Supervision:
 
     # --- exits -------------------------------------------------------------------------------------------------------
 
-    def _decide(self, exit: Exit, now: float, suspended: Sequence[Process]) -> Decision:
+    def _decide(self, exit: Exit, now: float, suspended: Sequence[ProcessSlot]) -> Decision:
         """Return the restart policy's decision on `exit`. Once the job is being stopped, it is always `Continue`."""
-        if self.phase is Phase.STARTING:
+        if self.phase is JobPhase.STARTING:
             return self.policy.decide_at_start(exit)
-        if self.phase in (Phase.GRACE, Phase.OVER):
+        if self.phase in (JobPhase.GRACE, JobPhase.OVER):
             return Continue()  # Only the first failure counts.
 
-        situation = Situation(
+        situation = JobSituation(
             now=now,
             roster=self.roster,
             alive=self.alive,
             suspended=suspended,
             remote_workers_run=self.remote.running > 0,
-            is_draining=self.phase is Phase.DRAINING,
+            is_draining=self.phase is JobPhase.DRAINING,
             worker_0_vacated=any(earlier.vacates and earlier.process.rank == 0 for earlier in self._exits),
             refused=self.ranks_in(CommandState.REFUSED),
         )
@@ -532,7 +532,7 @@ class Supervision:
 
     def _is_reported(self, exit: Exit) -> bool:
         """Return whether to report an exit to the scheduler, which then need not wait for missed heartbeats."""
-        if self.phase is Phase.STARTING or (self.plan.has_scheduler and SCHEDULER not in self.alive):
+        if self.phase is JobPhase.STARTING or (self.plan.has_scheduler and SCHEDULER not in self.alive):
             return False
         if not exit.is_remote:
             return True
@@ -590,25 +590,25 @@ class Supervision:
         if plan.share is not None:
             # Only the scheduler knows when another launcher's workers have left, and then it exits.
             if any(exit.process == SCHEDULER for exit in self._exits):
-                self._enter(Phase.DRAINING, now + plan.drain)
+                self._enter(JobPhase.DRAINING, now + plan.drain)
             return
 
         if self._all_workers_finished():
-            self._enter(Phase.DRAINING, now + plan.drain)
+            self._enter(JobPhase.DRAINING, now + plan.drain)
             return
         if plan.is_elastic and self.roster.failed_after_training and not self.running_ranks:
             self.fail(FAILED_AFTER_TRAINING, now)  # A joiner would run the same script.
             return
         if self._only_lost_workers_remain():
-            self._enter(Phase.DRAINING, now + plan.grace)
+            self._enter(JobPhase.DRAINING, now + plan.grace)
             return
 
         if plan.is_elastic or self.local_workers or not plan.local_workers:
             return  # Joiners may continue without the local workers.
         if plan.remote_workers:
-            self._enter(Phase.DRAINING)  # The deadline is set when the remote workers have finished too.
+            self._enter(JobPhase.DRAINING)  # The deadline is set when the remote workers have finished too.
         else:
-            self._enter(Phase.DRAINING, now + plan.drain)
+            self._enter(JobPhase.DRAINING, now + plan.drain)
 
     def _tick_draining(self, now: float) -> list[Action]:
         """Set the drain deadline once all workers have finished, and end the job with a message when it has passed."""
@@ -699,7 +699,7 @@ class Supervision:
 
     def _enter_grace(self, now: float, grace: float) -> None:
         """Mark the job as stopped, and enter the GRACE phase for `grace` seconds."""
-        self._enter(Phase.GRACE, now + grace)
+        self._enter(JobPhase.GRACE, now + grace)
         self._explain_at = now + EXPLAIN_AFTER
         self.is_stopped = True
 
@@ -709,7 +709,7 @@ class Supervision:
         Unless it has a verdict already, the job fails if it continued after a failure, if it has remote workers and
         lost all workers, or if it trained less than it should have.
         """
-        self._enter(Phase.OVER)
+        self._enter(JobPhase.OVER)
         if self.plan.remote_workers and self.roster.all_workers_lost:
             refused = self.ranks_in(CommandState.REFUSED)
             self.fail_at_end(f"worker {min(refused)} {REFUSED}" if refused else ALL_LOST, 1)
@@ -718,6 +718,6 @@ class Supervision:
         if self._first_failure is not None and not self.verdict:
             self._set_verdict(*self._first_failure)
 
-    def _enter(self, phase: Phase, deadline: float = math.inf) -> None:
+    def _enter(self, phase: JobPhase, deadline: float = math.inf) -> None:
         self.phase = phase
         self._deadline = deadline

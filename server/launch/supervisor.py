@@ -23,15 +23,15 @@ from kvstore.launchers.link import SchedulerLink
 from kvstore.launchers.machine import this_machine
 from kvstore.network.addresses import scheduler_endpoint
 from kvstore.runtime.member import silence_limit
-from kvstore.server.launch.event_loop import STOPPING, EventLoop, Resources
-from kvstore.server.launch.plan import Plan, new_job
+from kvstore.server.launch.event_loop import STOPPING, EventLoop, SupervisorResources
+from kvstore.server.launch.plan import LaunchPlan, new_job
 from kvstore.server.launch.processes.children import say
 from kvstore.server.launch.processes.output import Sink
-from kvstore.server.launch.remote.gateway import Gateway
+from kvstore.server.launch.remote.gateway import LauncherGateway
 from kvstore.server.launch.remote.token import write_token
 from kvstore.server.launch.remote.workers import RemoteWorkers
 from kvstore.server.launch.supervision import SCHEDULER, Supervision
-from kvstore.server.observe.web import Address
+from kvstore.server.observe.web import DashboardAddress
 from kvstore.server.process import caught_signals
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ _ONLY_ON_WORKERS = "The model is only where your command has saved it, on the ma
 
 
 def supervise(
-    plan: Plan,
+    plan: LaunchPlan,
     *,
     out: int = 1,
     err: int = 2,
@@ -61,7 +61,7 @@ def supervise(
         out: The file descriptor for the processes' stdout.
         err: The file descriptor for their stderr, and for the supervisor's own messages.
         connect: Opens a link to the scheduler, given its endpoint and the job id. The default uses the job's settings.
-        adapter: The connection to `Supervised`, for a plan with a `share`.
+        adapter: The connection to `SupervisorHandle`, for a plan with a `share`.
         ssh: Starts the remote workers, which users start otherwise. The caller closes it.
         on_success: Called with the closing line of a job that has trained to its end.
 
@@ -90,15 +90,15 @@ def supervise(
         # Open the gateway's and the dashboard's ports once, so that they stay the same across restarts.
         gateway = None
         if plan.remote_workers:
-            gateway = stack.enter_context(closing(Gateway(plan.public, config, remote)))
+            gateway = stack.enter_context(closing(LauncherGateway(plan.public, config, remote)))
             plan = replace(plan, public=gateway.address)
             gateway.join_server.token = write_token(plan.remote_environment(os.environ))
         if plan.has_scheduler and plan.dashboard is not None:
-            page = stack.enter_context(Address.at(plan.dashboard))
+            page = stack.enter_context(DashboardAddress.at(plan.dashboard))
             say(messages, f"dashboard at {page.url}")
             plan = replace(plan, page=page)
 
-        resources = Resources(
+        resources = SupervisorResources(
             out=Sink(out),
             err=messages,
             signals=stack.enter_context(caught_signals()),
@@ -135,7 +135,7 @@ def supervise(
         return supervision.exit_code
 
 
-def _place_of_model(plan: Plan) -> str:
+def _place_of_model(plan: LaunchPlan) -> str:
     """Return a sentence that says how to export the trained model, or '' if no final model is stored."""
     if plan.checkpoint_dir and plan.keeps_checkpoints:
         # This import is deferred because it loads NumPy.
@@ -146,7 +146,7 @@ def _place_of_model(plan: Plan) -> str:
     return ""
 
 
-def _with_checkpoint(plan: Plan, err: Sink) -> Plan:
+def _with_checkpoint(plan: LaunchPlan, err: Sink) -> LaunchPlan:
     """Return the plan with the checkpoint directory and the checkpoint to resume from set in its `env`.
 
     If there is such a checkpoint, this says so on `err`, and claims this machine's checkpoints for the job
@@ -166,7 +166,7 @@ def _with_checkpoint(plan: Plan, err: Sink) -> Plan:
     return replace(plan, env={**plan.env, **environment_of(snapshot_dir=start.directory, resume=start.resume)})
 
 
-def _plan_of_restart(plan: Plan, remote: RemoteWorkers, err: Sink) -> Plan:
+def _plan_of_restart(plan: LaunchPlan, remote: RemoteWorkers, err: Sink) -> LaunchPlan:
     """Return the plan for restarting the job: with a new job id, and resuming from the latest checkpoint.
 
     An elastic job restarts with the workers that are present, but waits for at least `min_workers`.
@@ -183,7 +183,9 @@ def _plan_of_restart(plan: Plan, remote: RemoteWorkers, err: Sink) -> Plan:
     return plan
 
 
-def _end_remote_workers(gateway: Gateway, supervision: Supervision, resources: Resources, has_crashed: bool) -> None:
+def _end_remote_workers(
+    gateway: LauncherGateway, supervision: Supervision, resources: SupervisorResources, has_crashed: bool
+) -> None:
     """Send the launch's result to every `join`, and print the workers that the job has lost.
 
     If this machine may be rebooting, each `join` is told to wait for the next launch instead. `has_crashed` means that

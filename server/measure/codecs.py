@@ -26,7 +26,7 @@ from kvstore.compression.registry import known_names, label, make_codec, parse_p
 from kvstore.compression.sent_share import share_of
 from kvstore.compression.two_stages import encodes_twice
 from kvstore.errors import ArrayError
-from kvstore.server.measure.coding import UNCOMPRESSED, Coding, Pull, lossless_pull
+from kvstore.server.measure.coding import UNCOMPRESSED, CodecCost, PullCost, lossless_pull
 from kvstore.server.tables import console, table
 from kvstore.units import AmbiguousError, read_rate
 from kvstore.validation import wrong_parameter
@@ -36,16 +36,16 @@ _FASTEST = 1e15
 """The highest bandwidth that is accepted, in bytes per second."""
 LATE_ROUND = 1_000_001
 """The round number that is measured. It comes after all warm-ups, and is one in which `SentShare` counts."""
-PAYS = 0.95
+MAX_PAYING_TIME_SHARE = 0.95
 """Compression pays if its round takes at most this fraction of an uncompressed round's time."""
 DEFAULT_WORKERS = 2
 
-ACCURATE = 0.1
+MAX_ACCURATE_NMSE = 0.1
 """The NMSE up to which a codec counts as accurate, in a single push and without error feedback."""
 
 
 @dataclass(frozen=True)
-class Figure:
+class CodecMeasurement:
     """The measurements of one codec setting over all arrays.
 
     Times are the CPU time of the calling thread, which other processes disturb little.
@@ -73,8 +73,8 @@ class Figure:
     raw_bytes: int = 0
     unfit: str = ""
     error: str = ""
-    pull: Figure | None = None
-    traits: Coding = UNCOMPRESSED
+    pull: CodecMeasurement | None = None
+    traits: CodecCost = UNCOMPRESSED
 
     @property
     def usable(self) -> bool:
@@ -86,15 +86,15 @@ class Figure:
         """The NMSE of a push plus that of the `pull` codec. Lossless pulls add no error."""
         return self.nmse + (self.pull.nmse if self.pull else 0.0)
 
-    def coding(self) -> Coding:
-        """Return the codec's `Coding`: its traits, with the size and times of a push per byte of the arrays."""
+    def coding(self) -> CodecCost:
+        """Return the codec's `CodecCost`: its traits, with the size and times of a push per byte of the arrays."""
         if not self.raw_bytes:
             return self.traits
         amounts = self.sent_bytes, self.encode_seconds, self.decode_seconds
         share, encode, decode = (amount / self.raw_bytes for amount in amounts)
         return replace(self.traits, share=share, encode=encode, decode=decode)
 
-    def predict_pull(self, bandwidth: float, workers: int = DEFAULT_WORKERS) -> Pull:
+    def predict_pull(self, bandwidth: float, workers: int = DEFAULT_WORKERS) -> PullCost:
         """Predict the form, size and decoding time of a pull, by the `pull` codec or else losslessly.
 
         `bandwidth` is in bytes per second.
@@ -102,7 +102,7 @@ class Figure:
         if self.pull is None:
             return lossless_pull(self.coding(), workers, bandwidth)
         coding = self.pull.coding()
-        return Pull("codec", coding.share, coding.decode)
+        return PullCost("codec", coding.share, coding.decode)
 
     def round_seconds(self, bandwidth: float, workers: int = DEFAULT_WORKERS) -> float:
         """Predict the seconds of a push followed by a pull, each limited by its slowest stage.
@@ -187,8 +187,8 @@ def resnet50_shapes() -> Iterator[tuple[int, ...]]:
 
 def measure_all(
     arrays: Sequence[Floats], params: Sequence[Params], repeats: int = 3, tell: Callable[[str], object] = lambda _: None
-) -> list[Figure]:
-    """Warm up and measure each codec setting in `params`, and return one `Figure` for each.
+) -> list[CodecMeasurement]:
+    """Warm up and measure each codec setting in `params`, and return one `CodecMeasurement` for each.
 
     `tell` is called with a progress message before each. If a codec raises, its figure holds the error.
     """
@@ -199,11 +199,11 @@ def measure_all(
             warm_up(CompressionPolicy(codec))  # Otherwise a single repeat would time the loading of kernels.
             figures.append(measure(arrays, codec, repeats))
         except Exception as error:  # Third-party codecs are measured too, and one that fails must not hide the rest.
-            figures.append(Figure(label(codec), error=f"{type(error).__name__}: {error}"))
+            figures.append(CodecMeasurement(label(codec), error=f"{type(error).__name__}: {error}"))
     return figures
 
 
-def measure(arrays: Sequence[Floats], params: Params, repeats: int = 3) -> Figure:
+def measure(arrays: Sequence[Floats], params: Params, repeats: int = 3) -> CodecMeasurement:
     """Encode and decode `arrays` as a store does, and return the codec's size, error and times.
 
     The times are the best of `repeats` runs. A `pull` codec in `params` is measured in the same way.
@@ -218,7 +218,7 @@ def measure(arrays: Sequence[Floats], params: Params, repeats: int = 3) -> Figur
     error = _squares(out - x.reshape(-1) for out, x in zip(decoded, arrays, strict=True))
     sent = sum(chunk.nbytes for chunks in encoded for chunk in chunks)
     n = sum(x.size for x in arrays)
-    return Figure(
+    return CodecMeasurement(
         name=label(params),
         bits=8 * sent / n,
         nmse=error / (_squares(arrays) or 1.0),
@@ -232,14 +232,14 @@ def measure(arrays: Sequence[Floats], params: Params, repeats: int = 3) -> Figur
     )
 
 
-def _traits(encoders: Sequence[KeyEncoder], params: Params) -> Coding:
-    """Return a codec's `Coding` with only its traits set, such as its density and whether the hook supports it.
+def _traits(encoders: Sequence[KeyEncoder], params: Params) -> CodecCost:
+    """Return a codec's `CodecCost` with only its traits set, such as its density and whether the hook supports it.
 
     The size and times keep their defaults. The density comes from the `encoders`, which must have encoded their arrays
     already.
     """
     codec = make_codec(params)
-    return Coding(
+    return CodecCost(
         suits_hook=not codec.accumulates and codec.residual_decay == 1,
         two_stages=encodes_twice(codec),
         # Sparse increments add up to a dense sum on the server.
@@ -308,28 +308,31 @@ def default_codecs() -> list[Params]:
     return list(map(parse_codec, ["auto", *known_names()]))
 
 
-def best_first(figures: Iterable[Figure], bandwidth: float, workers: int = DEFAULT_WORKERS) -> list[Figure]:
+def best_first(
+    figures: Iterable[CodecMeasurement], bandwidth: float, workers: int = DEFAULT_WORKERS
+) -> list[CodecMeasurement]:
     """Return the figures sorted by predicted round time. Unfit codecs follow the others, and failed ones are last."""
 
-    def rank(figure: Figure) -> tuple[bool, bool, float, str]:
+    def rank(figure: CodecMeasurement) -> tuple[bool, bool, float, str]:
         """Return the sort key of `figure`: whether it failed, whether it is unfit, its round time, and its name."""
         return bool(figure.error), bool(figure.unfit), figure.round_seconds(bandwidth, workers), figure.name
 
     return sorted(figures, key=rank)
 
 
-def verdict(figures: Sequence[Figure], bandwidth: float, workers: int = DEFAULT_WORKERS) -> str:
+def verdict(figures: Sequence[CodecMeasurement], bandwidth: float, workers: int = DEFAULT_WORKERS) -> str:
     """Return a sentence on whether compression pays at `bandwidth`, and which codec gives the shortest round.
 
-    If that codec's NMSE exceeds `ACCURATE`, the best accurate codec is named too. `figures` must include "none".
+    If that codec's NMSE exceeds `MAX_ACCURATE_NMSE`, the best accurate codec is named too. `figures` must include
+    "none".
     """
     raw = next(figure for figure in figures if figure.name == "none").round_seconds(bandwidth, workers)
     ordered = best_first(figures, bandwidth, workers)
     best = ordered[0]
-    accurate = next(figure for figure in ordered if figure.usable and figure.round_nmse <= ACCURATE)
+    accurate = next(figure for figure in ordered if figure.usable and figure.round_nmse <= MAX_ACCURATE_NMSE)
     share, accurate_share = (figure.round_seconds(bandwidth, workers) / raw for figure in (best, accurate))
 
-    if share > PAYS:
+    if share > MAX_PAYING_TIME_SHARE:
         return (
             f"Compression does not help at this bandwidth: a round takes {raw * 1e3:.1f} ms uncompressed, and "
             f"{best.round_seconds(bandwidth, workers) * 1e3:.1f} ms with the best codec."
@@ -338,11 +341,15 @@ def verdict(figures: Sequence[Figure], bandwidth: float, workers: int = DEFAULT_
     text = f"Compression helps at this bandwidth: {best.name} takes {share:.0%} of the uncompressed {raw * 1e3:.1f} ms"
     if accurate is best:
         return f"{text}."
-    of_accurate = f"{accurate.name} takes {accurate_share:.0%}" if accurate_share <= PAYS else "no codec helps"
-    return f"{text}; among codecs with an NMSE up to {ACCURATE}, {of_accurate}."
+    of_accurate = (
+        f"{accurate.name} takes {accurate_share:.0%}" if accurate_share <= MAX_PAYING_TIME_SHARE else "no codec helps"
+    )
+    return f"{text}; among codecs with an NMSE up to {MAX_ACCURATE_NMSE}, {of_accurate}."
 
 
-def print_bench(figures: Sequence[Figure], bandwidth: float, asked: str, workers: int = DEFAULT_WORKERS) -> None:
+def print_bench(
+    figures: Sequence[CodecMeasurement], bandwidth: float, asked: str, workers: int = DEFAULT_WORKERS
+) -> None:
     """Print a table with a row for each codec, best first, followed by any problems and the verdict.
 
     `bandwidth` is in bytes per second, and `asked` is the same rate as the user wrote it.
@@ -375,7 +382,7 @@ def print_bench(figures: Sequence[Figure], bandwidth: float, asked: str, workers
     console().print(shown, legend, *remarks, verdict(figures, bandwidth, workers), sep="\n")
 
 
-def bench_json(figures: Sequence[Figure], bandwidth: float, workers: int = DEFAULT_WORKERS) -> str:
+def bench_json(figures: Sequence[CodecMeasurement], bandwidth: float, workers: int = DEFAULT_WORKERS) -> str:
     """Return the benchmark as JSON: the figures, best first, with their predictions, and the verdict."""
     rows = [_json_row(figure, bandwidth, workers) for figure in best_first(figures, bandwidth, workers)]
     summary = verdict(figures, bandwidth, workers)
@@ -384,7 +391,7 @@ def bench_json(figures: Sequence[Figure], bandwidth: float, workers: int = DEFAU
     ).decode()
 
 
-def _json_row(figure: Figure, bandwidth: float, workers: int) -> dict[str, object]:
+def _json_row(figure: CodecMeasurement, bandwidth: float, workers: int) -> dict[str, object]:
     """Return one codec's measurements as a dictionary for JSON, with its predicted pull and round time."""
     measured = {name: value for name, value in vars(figure).items() if name not in ("pull", "traits")}
     pull = figure.predict_pull(bandwidth, workers)

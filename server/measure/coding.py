@@ -8,10 +8,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from kvstore.compression.levels import MOST_LEVELS, packed_bytes
+from kvstore.compression.levels import MAX_LEVELS, packed_bytes
 from kvstore.distributed.pull_costs import COPYING_SECONDS_PER_BYTE, CPU_WEIGHT
 
-HANDLING = 1.5
+HANDLING_FACTOR = 1.5
 """The CPU time of a round per second spent in its codec. The rest goes to messages, checks and cache misses."""
 SPARSE_ELEMENT_BYTES = 5
 """Bytes for a non-zero element of a sparse sum: its float32 value, and the distance from the previous one."""
@@ -27,7 +27,7 @@ class GpuTimes(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Coding:
+class CodecCost:
     """The measured cost of a codec in bytes and time, with the traits that predictions depend on.
 
     The default instance describes uncompressed gradients.
@@ -56,10 +56,10 @@ class Coding:
     gpu: GpuTimes | None = None
 
 
-UNCOMPRESSED = Coding()
+UNCOMPRESSED = CodecCost()
 
 
-class Pull(NamedTuple):
+class PullCost(NamedTuple):
     """The predicted form and cost of the pull in which a worker receives a round's result.
 
     Attributes:
@@ -73,28 +73,28 @@ class Pull(NamedTuple):
     decode: float
 
 
-def lossless_pull(push: Coding, workers: int, rate: float) -> Pull:
+def lossless_pull(push: CodecCost, workers: int, rate: float) -> PullCost:
     """Predict the form in which a server on another host sends the exact sum of the workers' pushes.
 
     Like the store, this takes the form that costs least: its time on a link of `rate` bytes per second, plus the
     worker's weighted CPU time. The part of a transfer that is the CPU's copying counts as no saving, so the fastest
     links get plain values. The prediction leaves out the checksum of the result.
     """
-    forms = [Pull("plain", 1.0, 0.0)]
+    forms = [PullCost("plain", 1.0, 0.0)]
     saved_per_byte = 1 / rate - COPYING_SECONDS_PER_BYTE
     if saved_per_byte <= 0:
         return forms[0]
 
     levels = 2 * workers + 1
-    if push.has_levels and levels <= MOST_LEVELS:
-        forms.append(Pull("levels", packed_bytes(_LEVEL_SAMPLE, levels) / (4 * _LEVEL_SAMPLE), push.decode))
+    if push.has_levels and levels <= MAX_LEVELS:
+        forms.append(PullCost("levels", packed_bytes(_LEVEL_SAMPLE, levels) / (4 * _LEVEL_SAMPLE), push.decode))
 
     # The workers are taken to select their elements independently. Where they agree, the sum is shorter.
     density_of_sum = 1 - (1 - push.density) ** workers
-    forms.append(Pull("sparse", density_of_sum * SPARSE_ELEMENT_BYTES / 4, push.decode))
+    forms.append(PullCost("sparse", density_of_sum * SPARSE_ELEMENT_BYTES / 4, push.decode))
 
     # A worker has its own payload already, but must decode that one too.
     if push.decodes_on_workers:
-        forms.append(Pull("payloads", (workers - 1) * push.share, workers * push.decode))
+        forms.append(PullCost("payloads", (workers - 1) * push.share, workers * push.decode))
 
     return min(forms, key=lambda pull: pull.share * saved_per_byte + CPU_WEIGHT * pull.decode)

@@ -13,14 +13,14 @@ from numpy.typing import NDArray
 from kvstore.compression.policy import CompressionPolicy, warm_up
 from kvstore.local_steps.outer.default_scaled_merge import scaled_merge
 from kvstore.server.measure.codecs import measure, parse_codec
-from kvstore.server.measure.coding import UNCOMPRESSED, Coding
+from kvstore.server.measure.coding import UNCOMPRESSED, CodecCost
 from kvstore.server.measure.every_step import POWERSGD_RANK
 
 _LARGE_SHAPE = (16384, 1024)
 """The shape of a float32 array of 64 MiB, which exceeds most caches."""
 
 
-def measure_codec(text: str, workers: int) -> tuple[Coding, Coding]:
+def measure_codec(text: str, workers: int) -> tuple[CodecCost, CodecCost]:
     """Measure a codec setting such as 'qsgd,bits=8', and return the costs of its pushes and of its pulls.
 
     It is measured as `bench-codec` does, on two million normal numbers. Without a `pull` codec, the second result is

@@ -14,10 +14,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kvstore.compression.registry import codec_fields
-from kvstore.network.bandwidth import FAR
+from kvstore.network.bandwidth import FAR_ROUND_TRIP_SECONDS
 from kvstore.network.tunnel.stream import MAX_CONNECTIONS
-from kvstore.server.measure.coding import HANDLING, UNCOMPRESSED, Coding, lossless_pull
-from kvstore.server.measure.job import Job
+from kvstore.server.measure.coding import HANDLING_FACTOR, UNCOMPRESSED, CodecCost, lossless_pull
+from kvstore.server.measure.job import PlannedJob
 from kvstore.server.observe.traffic import gigabytes_per_hour
 
 BACKWARD = 2 / 3
@@ -45,7 +45,7 @@ _WRAPPED = "DistributedOptimizer(optimizer, model.named_parameters()"
 
 
 @dataclass(frozen=True)
-class Way:
+class EveryStepMethod:
     """A training method that exchanges gradients in every step, with its costs per round.
 
     Attributes:
@@ -81,23 +81,23 @@ class Way:
         """The name as users see it."""
         return self.name.replace(", raw", ", uncompressed")
 
-    def round_seconds(self, job: Job) -> float:
+    def round_seconds(self, job: PlannedJob) -> float:
         """Predict the seconds of an exchange that overlaps with nothing: the transfer, plus the codec's time."""
         return self._transfer_seconds(job) + self.computing + self.gpu_computing
 
-    def seconds(self, job: Job) -> float:
+    def seconds(self, job: PlannedJob) -> float:
         """Predict the seconds of a training step: its computation, plus the exchange that `backward` does not hide."""
         hidden = job.step / job.accumulation * BACKWARD * (1 - self.gathered)  # Only the last batch sends gradients.
         never_hidden = self.gathered * self._transfer_seconds(job) + self._competing_seconds(job)
         return job.step + max(self.round_seconds(job) - hidden, never_hidden)
 
-    def _transfer_seconds(self, job: Job) -> float:
+    def _transfer_seconds(self, job: PlannedJob) -> float:
         """Predict a round's seconds on the network, limited by the link or by TCP's window, plus TCP's delays."""
         by_link = self.uneven * self.bytes / job.rate + self.trips * job.latency
         by_window = self.bytes / job.throughput(self.connections)
         return max(by_link, by_window) + job.tcp_delay(self.bytes, self.connections)
 
-    def _competing_seconds(self, job: Job) -> float:
+    def _competing_seconds(self, job: PlannedJob) -> float:
         """Predict the seconds for which a round occupies the processor that trains.
 
         On a CPU, that is the codec and all copies. A GPU copies so fast that only the codec counts.
@@ -107,30 +107,30 @@ class Way:
         copied = (GRADIENT_COPIES + self.passes) * 4 * job.elements + LINK_COPIES * self.bytes
         return self.computing + copied * job.copy_seconds
 
-    def speedup(self, job: Job) -> float:
+    def speedup(self, job: PlannedJob) -> float:
         """Predict the throughput as a multiple of one machine's."""
         return job.machines * job.step / self.seconds(job)
 
-    def traffic(self, job: Job) -> str:
+    def traffic(self, job: PlannedJob) -> str:
         """Return the predicted data that each machine sends, as text in gigabytes per hour."""
         return gigabytes_per_hour(self.bytes, self.seconds(job))
 
 
-def plain_ddp(job: Job) -> Way:
+def plain_ddp(job: PlannedJob) -> EveryStepMethod:
     """Return the costs of DistributedDataParallel without a hook, which runs a ring all-reduce for each bucket."""
     sent, trips = job.ring(4 * job.elements)
     bucket = _bucket_share(job)
-    return Way("DistributedDataParallel", "no code change", sent, trips / bucket, gathered=bucket)
+    return EveryStepMethod("DistributedDataParallel", "no code change", sent, trips / bucket, gathered=bucket)
 
 
-def fp16_hook(job: Job) -> Way:
+def fp16_hook(job: PlannedJob) -> EveryStepMethod:
     """Return the costs of PyTorch's `fp16_compress_hook`: DDP's all-reduces with half of the bytes."""
     sent, trips = job.ring(2 * job.elements)
     bucket = _bucket_share(job)
-    return Way("fp16 hook", "", sent, trips / bucket, gathered=bucket, for_comparison=True, passes=2)
+    return EveryStepMethod("fp16 hook", "", sent, trips / bucket, gathered=bucket, for_comparison=True, passes=2)
 
 
-def codec_hook(job: Job, codec: str, push: Coding) -> Way:
+def codec_hook(job: PlannedJob, codec: str, push: CodecCost) -> EveryStepMethod:
     """Return the costs of gradkv's DDP hook with the setting `codec`, such as 'qsgd,bits=8', measured as `push`.
 
     If the codec runs on a GPU, so does all of its decoding. Each stage exchanges sizes and then payloads, for one
@@ -140,7 +140,7 @@ def codec_hook(job: Job, codec: str, push: Coding) -> Way:
     n = job.machines
     size = 4 * job.elements
     bucket = _bucket_share(job)
-    is_far = job.latency >= FAR
+    is_far = job.latency >= FAR_ROUND_TRIP_SECONDS
     times = push.gpu or push
 
     if n > 2 and push.two_stages:  # Each machine sums a share, and encodes that again.
@@ -151,9 +151,9 @@ def codec_hook(job: Job, codec: str, push: Coding) -> Way:
         stages = 1
         sent = (n - 1) * size * push.share
         coding = times.encode + n * times.decode
-    seconds = HANDLING * size * coding / job.per_machine
+    seconds = HANDLING_FACTOR * size * coding / job.per_machine
 
-    return Way(
+    return EveryStepMethod(
         f"codec_hook, {codec}",
         f"model.register_comm_hook(None, codec_hook({codec_fields(codec)}))",
         sent,
@@ -167,7 +167,9 @@ def codec_hook(job: Job, codec: str, push: Coding) -> Way:
     )
 
 
-def servers(job: Job, codec: str | None = None, push: Coding = UNCOMPRESSED, pull: Coding = UNCOMPRESSED) -> Way:
+def servers(
+    job: PlannedJob, codec: str | None = None, push: CodecCost = UNCOMPRESSED, pull: CodecCost = UNCOMPRESSED
+) -> EveryStepMethod:
     """Return the costs of `DistributedOptimizer` with a server on each machine.
 
     `codec` is the setting's text, and `push` and `pull` are its measurements. Without a `pull` codec, pulls are
@@ -194,29 +196,29 @@ def servers(job: Job, codec: str | None = None, push: Coding = UNCOMPRESSED, pul
     worker = ((0.0 if push.gpu else push.encode) + pull_decode) / job.per_machine
     on_gpu = push.gpu.encode / job.per_machine if push.gpu else 0.0
 
-    return Way(
+    return EveryStepMethod(
         f"servers, {codec or 'raw'}",
         f"{_WRAPPED}, compression_params={codec_fields(codec)})" if codec else f"{_WRAPPED})",
         remote * size * (push.share + pull_share),
         trips=2.0,
-        computing=HANDLING * size * (worker + server),
-        gpu_computing=HANDLING * size * on_gpu,
+        computing=HANDLING_FACTOR * size * (worker + server),
+        gpu_computing=HANDLING_FACTOR * size * on_gpu,
         connections=_connections(job),
         for_horovod=push.suits_hook,
     )
 
 
-def _bucket_share(job: Job) -> float:
+def _bucket_share(job: PlannedJob) -> float:
     """Return the share of the gradients that fits into one of DDP's buckets."""
     return BUCKET / max(4 * job.elements, BUCKET)
 
 
-def _connections(job: Job) -> int:
+def _connections(job: PlannedJob) -> int:
     """Return the number of connections of a machine under gradkv's methods, which open many to a distant host."""
-    return (job.machines - 1) * (MAX_CONNECTIONS if job.latency >= FAR else 1)
+    return (job.machines - 1) * (MAX_CONNECTIONS if job.latency >= FAR_ROUND_TRIP_SECONDS else 1)
 
 
-def powersgd_hook(job: Job, seconds_per_byte: float) -> Way:
+def powersgd_hook(job: PlannedJob, seconds_per_byte: float) -> EveryStepMethod:
     """Return the costs of PyTorch's PowerSGD hook, whose computing takes `seconds_per_byte` of the gradients.
 
     It runs three ring all-reduces after the backward pass: of the vectors, and of the two factors. The factors' size
@@ -227,5 +229,7 @@ def powersgd_hook(job: Job, seconds_per_byte: float) -> Way:
     width = 2 * job.elements ** (1 / 3)
     sent, ring_trips = job.ring(size * min(POWERSGD_RANK * 16 / (12 * width), 1.0))
     trips = 3 * ring_trips
-    computing = HANDLING * size * seconds_per_byte
-    return Way(f"PowerSGD hook, rank {POWERSGD_RANK}", "", sent, trips, computing, gathered=1.0, for_comparison=True)
+    computing = HANDLING_FACTOR * size * seconds_per_byte
+    return EveryStepMethod(
+        f"PowerSGD hook, rank {POWERSGD_RANK}", "", sent, trips, computing, gathered=1.0, for_comparison=True
+    )

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from kvstore.config import Config
 from kvstore.errors import KVStoreError
-from kvstore.gossip.deadlines import REMEMBERED, predict
+from kvstore.gossip.deadlines import MEDIAN_WINDOW_ROUNDS, predict
 from kvstore.gossip.mask import masks
 from kvstore.gossip.settings import GossipSettings
 from kvstore.server.gossip.matching import Matcher
@@ -35,7 +35,7 @@ SAMPLE = 2000
 
 VALUE_BYTES = 4
 
-NEAR = 0.01
+CONSENSUS_DISTANCE = 0.01
 """The fraction of the initial mean squared distance that counts as consensus. Models are then ten times nearer."""
 
 OVERTIME = 20
@@ -64,7 +64,7 @@ _LOOKS = {
 
 
 @dataclass(frozen=True)
-class Trace:
+class SchemeResult:
     """The results of simulating one scheme for a number of rounds.
 
     Attributes:
@@ -97,21 +97,21 @@ class Trace:
         return float(self.seconds[reached[0]]) if reached.size else np.inf
 
 
-def compared(
+def compare_schemes(
     schemes: Sequence[Scheme], speeds: Matrix, settings: GossipSettings, rounds: int, elements: int
-) -> list[Trace]:
+) -> list[SchemeResult]:
     """Simulate each scheme for `rounds`, or for longer if it may yet be the first to reach consensus.
 
     A scheme with fast rounds may need many more of them, and still win by the clock. So a scheme without consensus is
     simulated again, for as much time as the winner took, or the longest run if there is no winner.
     """
     traces = [simulate(scheme, speeds, settings, rounds, elements) for scheme in schemes]
-    to_beat = min(trace.time_to(NEAR) for trace in traces)
+    to_beat = min(trace.time_to(CONSENSUS_DISTANCE) for trace in traces)
     if np.isinf(to_beat):
         to_beat = max(trace.seconds[-1] for trace in traces)
     return [
         simulate(trace.scheme, speeds, settings, rounds, elements, to_beat)
-        if np.isinf(trace.time_to(NEAR)) and trace.seconds[-1] < to_beat
+        if np.isinf(trace.time_to(CONSENSUS_DISTANCE)) and trace.seconds[-1] < to_beat
         else trace
         for trace in traces
     ]
@@ -119,8 +119,8 @@ def compared(
 
 def simulate(
     scheme: Scheme, speeds: Matrix, settings: GossipSettings, rounds: int, elements: int, until: float = 0.0
-) -> Trace:
-    """Simulate the averaging of random models under one scheme, and return its `Trace`.
+) -> SchemeResult:
+    """Simulate the averaging of random models under one scheme, and return its `SchemeResult`.
 
     Args:
         scheme: How workers are paired.
@@ -142,7 +142,7 @@ def simulate(
     slowest = []
     mean = []
     reconnects = failed = 0
-    taken: deque[float] = deque(maxlen=REMEMBERED)
+    taken: deque[float] = deque(maxlen=MEDIAN_WINDOW_ROUNDS)
 
     for round, (partners, reconnect) in enumerate(exchanges(scheme, speeds, settings, OVERTIME * rounds), 1):
         links = speeds[workers, partners]
@@ -165,14 +165,16 @@ def simulate(
         distance.append(_distance(models))
         seconds.append(seconds[-1] + duration)
         taken.append(duration)
-        if round >= rounds and (distance[-1] <= NEAR or seconds[-1] >= until):
+        if round >= rounds and (distance[-1] <= CONSENSUS_DISTANCE or seconds[-1] >= until):
             break
 
     mixing /= len(slowest)
     squared = mixing @ mixing if scheme is Scheme.RING else mixing  # A matrix that averages pairs is its own square.
     rho = float(np.linalg.eigvalsh(squared)[-2])
     share = reconnects / len(slowest)
-    return Trace(scheme, rho, np.array(slowest), np.array(mean), share, np.array(distance), np.array(seconds), failed)
+    return SchemeResult(
+        scheme, rho, np.array(slowest), np.array(mean), share, np.array(distance), np.array(seconds), failed
+    )
 
 
 def _exchange(speeds: NDArray[np.float64], size: float, taken: Sequence[float]) -> tuple[NDArray[np.bool_], float]:
@@ -253,7 +255,7 @@ def _distance(models: Matrix) -> float:
     return float(models.var(axis=0).mean())
 
 
-def print_traces(traces: Sequence[Trace], title: str) -> None:
+def print_traces(traces: Sequence[SchemeResult], title: str) -> None:
     """Print a table with a row for each scheme, followed by remarks.
 
     A row has rho, the mean speed of the links used, the mean and harmonic mean of each round's slowest link, the share
@@ -263,7 +265,7 @@ def print_traces(traces: Sequence[Trace], title: str) -> None:
     shown = table(title, ("pairing",), columns)
     for trace in traces:
         speeds = (f"{speed:.3g}" for speed in (trace.mean.mean(), trace.slowest.mean(), trace.harmonic))
-        seconds = trace.time_to(NEAR)
+        seconds = trace.time_to(CONSENSUS_DISTANCE)
         together = _duration(seconds) if np.isfinite(seconds) else f"over {_duration(trace.seconds[-1])}"
         shown.add_row(trace.scheme, f"{trace.rho:.3f}", *speeds, f"{trace.reconnects:.1%}", together)
 
@@ -277,13 +279,13 @@ def print_traces(traces: Sequence[Trace], title: str) -> None:
         console().print(remark)
 
 
-def _remarks(traces: Sequence[Trace]) -> Iterator[str]:
+def _remarks(traces: Sequence[SchemeResult]) -> Iterator[str]:
     """Yield sentences about facts that the table omits: extra rounds, undecided results and failed exchanges."""
     fewest = min(len(trace.slowest) for trace in traces)
-    best = min(trace.time_to(NEAR) for trace in traces)
+    best = min(trace.time_to(CONSENSUS_DISTANCE) for trace in traces)
     for trace in traces:
         rounds = len(trace.slowest)
-        if np.isfinite(trace.time_to(NEAR)):
+        if np.isfinite(trace.time_to(CONSENSUS_DISTANCE)):
             if rounds > fewest:
                 yield f"{trace.scheme} needed {rounds:,} rounds; it was given as much time as the others."
         elif trace.seconds[-1] < best:
@@ -301,7 +303,7 @@ def _duration(seconds: float) -> str:
 
 
 def import_figure() -> Any:
-    """Import and return matplotlib's `Figure` class, which draws without a display.
+    """Import and return matplotlib's `CodecMeasurement` class, which draws without a display.
 
     Raises:
         KVStoreError: matplotlib is not installed.
@@ -313,7 +315,7 @@ def import_figure() -> Any:
     return Figure
 
 
-def plot(traces: Sequence[Trace], title: str, path: Path) -> None:
+def plot(traces: Sequence[SchemeResult], title: str, path: Path) -> None:
     """Plot each scheme's consensus distance over time, and the distribution of its slowest links, to `path`.
 
     The file is a PNG of 1440 x 605 pixels.
@@ -321,7 +323,7 @@ def plot(traces: Sequence[Trace], title: str, path: Path) -> None:
     figure = import_figure()(figsize=(10, 4.2), layout="constrained")
     over_time, links = figure.subplots(1, 2)
     for trace in traces:
-        shown = (trace.distance >= NEAR / 10) & (trace.seconds > 0)
+        shown = (trace.distance >= CONSENSUS_DISTANCE / 10) & (trace.seconds > 0)
         over_time.plot(
             trace.seconds[shown], trace.distance[shown], label=trace.scheme, linewidth=2, **_LOOKS[trace.scheme]
         )
@@ -329,7 +331,7 @@ def plot(traces: Sequence[Trace], title: str, path: Path) -> None:
         links.plot(np.sort(trace.slowest), share, label=trace.scheme, linewidth=2, **_LOOKS[trace.scheme])
 
     figure.suptitle(title)
-    over_time.axhline(NEAR, color="grey", linewidth=0.8)
+    over_time.axhline(CONSENSUS_DISTANCE, color="grey", linewidth=0.8)
     over_time.set(title="Consensus distance", xscale="log", yscale="log")
     over_time.set(xlabel="time (s, logarithmic)", ylabel="mean squared distance from the mean model")
     links.set(title="Slowest link of each round", xlabel="bandwidth (MB/s)", ylabel="cumulative share of rounds (%)")

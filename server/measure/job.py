@@ -12,12 +12,12 @@ PACKET = 1448
 """Bytes of payload in a TCP packet."""
 FIRST_WINDOW = 10 * PACKET
 """Bytes in flight on a TCP connection after a pause."""
-LARGEST_WINDOW = 3e6
+MAX_WINDOW_BYTES = 3e6
 """The maximum bytes in flight on a TCP connection, with the buffers of a stock Linux."""
 
 
 @dataclass(frozen=True)
-class Job:
+class PlannedJob:
     """A description of a model and the machines' links, for which `gradkv plan` makes its predictions.
 
     Attributes:
@@ -77,13 +77,13 @@ class Job:
     def window(self) -> float:
         """The bytes that a CUBIC connection sustains per round trip at this loss rate.
 
-        It is the greater of CUBIC's and Reno's mean windows, and at most `LARGEST_WINDOW`.
+        It is the greater of CUBIC's and Reno's mean windows, and at most `MAX_WINDOW_BYTES`.
         """
         if not self.loss:
-            return LARGEST_WINDOW
+            return MAX_WINDOW_BYTES
         cubic = 1.054 * math.pow(self.latency / self.loss, 0.75)
         reno = 1.22 / math.sqrt(self.loss)
-        return min(PACKET * max(cubic, reno), LARGEST_WINDOW)
+        return min(PACKET * max(cubic, reno), MAX_WINDOW_BYTES)
 
     def throughput(self, connections: int) -> float:
         """Return the payload bytes per second over `connections`, limited by the link and by TCP's window."""

@@ -8,18 +8,18 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from kvstore.checkpoint.placement import Placement
+from kvstore.checkpoint.placement import MachinePlacement
 from kvstore.compression.registry import codec_fields
 from kvstore.distributed.session.lane import FAR_MESSAGES
 from kvstore.local_steps.footprint import Footprint
 from kvstore.local_steps.timing.agreement import Agreement
-from kvstore.local_steps.timing.auto_length_rule import STALENESS_DIVISOR, Costs, LengthRule, longest_delay
-from kvstore.network.bandwidth import FAR
+from kvstore.local_steps.timing.auto_length_rule import STALENESS_DIVISOR, LengthRule, RoundCosts, longest_delay
+from kvstore.network.bandwidth import FAR_ROUND_TRIP_SECONDS
 from kvstore.network.tunnel.stream import MAX_CONNECTIONS
-from kvstore.server.measure.coding import HANDLING, Coding
+from kvstore.server.measure.coding import HANDLING_FACTOR, CodecCost
 from kvstore.server.measure.cpu_times import measure_merge
-from kvstore.server.measure.every_step import Way
-from kvstore.server.measure.job import Job
+from kvstore.server.measure.every_step import EveryStepMethod
+from kvstore.server.measure.job import PlannedJob
 from kvstore.server.measure.speedup import describe_speedup, speedup_range
 from kvstore.server.observe.traffic import gigabytes_per_hour
 from kvstore.wording import describe_size
@@ -32,7 +32,7 @@ BLOCKED_PER_PARAMETER = 6e-9
 
 
 @dataclass(frozen=True)
-class Launched:
+class LocalStepsMethod:
     """The training method of local steps under `gradkv launch` with `sync_every="auto"`, for predictions.
 
     Attributes:
@@ -42,8 +42,8 @@ class Launched:
     """
 
     codec: str
-    push: Coding
-    pull: Coding
+    push: CodecCost
+    pull: CodecCost
 
     @property
     def name(self) -> str:
@@ -63,15 +63,15 @@ class Launched:
             f"LocalSteps(model, optimizer=optimizer, sync_every='auto'{argument}) in your own loop"
         )
 
-    def round_seconds(self, job: Job) -> float:
+    def round_seconds(self, job: PlannedJob) -> float:
         """Predict the seconds of an exchange of the whole model."""
         return launched_round(job, self.push, self.pull)
 
-    def length(self, job: Job) -> int:
+    def length(self, job: PlannedJob) -> int:
         """Predict the number of optimizer steps in a round."""
         return launched_length(job, self.round_seconds(job))
 
-    def period(self, job: Job) -> float:
+    def period(self, job: PlannedJob) -> float:
         """Predict the seconds from one round to the next: steps, copies, and the exchange that no delay hides."""
         exchange = self.round_seconds(job)
         step = job.step / job.parts
@@ -79,20 +79,20 @@ class Launched:
         hidden = (STALENESS_DIVISOR if agreed.split_at else 1) * longest_delay(agreed.length_after) * step
         return agreed.length_after * step + BLOCKED_PER_PARAMETER * job.elements + max(exchange - hidden, 0.0)
 
-    def seconds(self, job: Job) -> float:
+    def seconds(self, job: PlannedJob) -> float:
         """Predict the mean seconds of one step of the script, with its whole accumulation and its share of a round."""
         return self.period(job) / self.length(job) * job.parts
 
-    def speedup(self, job: Job) -> float:
+    def speedup(self, job: PlannedJob) -> float:
         """Estimate how many times sooner than one machine the job reaches a loss: the middle of `speedup_range`."""
         return sum(speedup_range(job.machines, self.length(job), job.parts)) / 2
 
-    def traffic(self, job: Job) -> str:
+    def traffic(self, job: PlannedJob) -> str:
         """Return the predicted data that the first machine sends, as text in gigabytes per hour."""
         return gigabytes_per_hour((job.machines - 1) * 4 * job.elements * self.pull.share, self.period(job))
 
 
-def launched_round(job: Job, push: Coding, pull: Coding) -> float:
+def launched_round(job: PlannedJob, push: CodecCost, pull: CodecCost) -> float:
     """Predict the seconds of an exchange of local steps, where the first machine has a worker and all servers.
 
     A chunk's result is sent as soon as all workers have pushed that chunk, so the two directions and the computing
@@ -104,26 +104,26 @@ def launched_round(job: Job, push: Coding, pull: Coding) -> float:
     download = job.download or job.bandwidth
     push_rate = min(upload, (job.first_bandwidth or download) / remote)
     pull_rate = min(download, (job.first_bandwidth or upload) / remote)
-    connections = MAX_CONNECTIONS if job.latency >= FAR else 1
+    connections = MAX_CONNECTIONS if job.latency >= FAR_ROUND_TRIP_SECONDS else 1
 
     def transfer(share: float, rate: float) -> float:
         """Predict the seconds to send `share` times the model's float32 size at `rate` bytes per second."""
-        way = Way("", "", size * share, trips=1, connections=connections)
+        way = EveryStepMethod("", "", size * share, trips=1, connections=connections)
         return way.round_seconds(replace(job, bandwidth=rate, download=None))
 
     shorter, longer = sorted([transfer(push.share, push_rate), transfer(pull.share, pull_rate)])
     coding = (push.gpu or push).encode + job.machines * push.decode + pull.encode + 2 * pull.decode
-    computing = HANDLING * size * (coding + measure_merge())
+    computing = HANDLING_FACTOR * size * (coding + measure_merge())
     return max(UNDERUSE * longer + shorter / FAR_MESSAGES, computing) + 2 * job.latency
 
 
-def launch_verdict(job: Job, name: str, push: Coding, pull: Coding) -> str:
+def launch_verdict(job: PlannedJob, name: str, push: CodecCost, pull: CodecCost) -> str:
     """Return the paragraphs of `gradkv plan` that predict local steps with the codec `name`.
 
     They give the utilization, the exchange's time, whether the first machine's link limits it, the round length and the
     traffic. For the default codec they also give the speed-up.
     """
-    way = Launched(name, push, pull)
+    way = LocalStepsMethod(name, push, pull)
     seconds = way.round_seconds(job)
     length = way.length(job)
     text = (
@@ -147,9 +147,12 @@ def launch_verdict(job: Job, name: str, push: Coding, pull: Coding) -> str:
     return f"{text}\n\n{describe_speedup(job.machines, length, job.parts)}"
 
 
-def describe_needs(job: Job) -> str:
+def describe_needs(job: PlannedJob) -> str:
     """Return a paragraph on the host memory and disk space that local steps with a checkpoint directory need."""
-    places = Placement(folder=Path()), Placement(servers=0, folder=Path(), has_joined=True, keeps_copy=True)
+    places = (
+        MachinePlacement(folder=Path()),
+        MachinePlacement(servers=0, folder=Path(), has_joined=True, keeps_copy=True),
+    )
     first, joined = (Footprint(round(job.elements), 4, place, has_fragments=True) for place in places)
     return (
         f"With a checkpoint directory and AdamW in float32, local steps need up to {describe_size(first.memory)} of "
@@ -158,15 +161,15 @@ def describe_needs(job: Job) -> str:
     )
 
 
-def launched_length(job: Job, exchange_seconds: float) -> int:
+def launched_length(job: PlannedJob, exchange_seconds: float) -> int:
     """Predict the number of optimizer steps in a round, by the rule of `sync_every="auto"`."""
     return _agreement(job, exchange_seconds).length_after
 
 
-def _agreement(job: Job, exchange_seconds: float) -> Agreement:
+def _agreement(job: PlannedJob, exchange_seconds: float) -> Agreement:
     """Apply the rule of `sync_every="auto"` to the job's predicted costs, and return its decision on the rounds."""
     rule = LengthRule(may_split=True, parts=job.parts)
-    costs = Costs(
+    costs = RoundCosts(
         flight=exchange_seconds / job.step,
         overhead=BLOCKED_PER_PARAMETER * job.elements / job.step,
         flight_seconds=exchange_seconds,

@@ -10,28 +10,28 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from kvstore.network.bandwidth import FAR
+from kvstore.network.bandwidth import FAR_ROUND_TRIP_SECONDS
 from kvstore.server.measure.codecs import parse_bandwidth, parse_codec
-from kvstore.server.measure.coding import HANDLING, Coding, GpuTimes
+from kvstore.server.measure.coding import HANDLING_FACTOR, CodecCost, GpuTimes
 from kvstore.server.measure.cpu_times import measure_codec, measure_merge, measure_powersgd
 from kvstore.server.measure.every_step import (
     BACKWARD,
     BUCKET,
     POWERSGD_RANK,
     UNEVEN,
-    Way,
+    EveryStepMethod,
     codec_hook,
     fp16_hook,
     plain_ddp,
     powersgd_hook,
     servers,
 )
-from kvstore.server.measure.job import FIRST_WINDOW, LARGEST_WINDOW, PACKET, Job
+from kvstore.server.measure.job import FIRST_WINDOW, MAX_WINDOW_BYTES, PACKET, PlannedJob
 from kvstore.server.measure.launched import (
     BLOCKED_PER_PARAMETER,
     DEFAULT_CODEC,
     UNDERUSE,
-    Launched,
+    LocalStepsMethod,
     describe_needs,
     launch_verdict,
     launched_length,
@@ -50,19 +50,19 @@ __all__ = [
     "BUSY",
     "DEFAULT_CODEC",
     "FIRST_WINDOW",
-    "HANDLING",
+    "HANDLING_FACTOR",
     "HEADERS",
-    "LARGEST_WINDOW",
+    "MAX_WINDOW_BYTES",
     "PACKET",
     "POWERSGD_RANK",
     "RULE",
     "UNDERUSE",
     "UNEVEN",
-    "Coding",
-    "Job",
-    "Launched",
+    "CodecCost",
+    "EveryStepMethod",
+    "LocalStepsMethod",
     "Method",
-    "Way",
+    "PlannedJob",
     "best_first",
     "describe_codec_times",
     "describe_needs",
@@ -91,13 +91,14 @@ BUSY = 0.9
 """The utilization from which even distant machines keep plain DDP."""
 THRESHOLDS = (
     f"On a local network, plan recommends the simplest method that reaches {ABOUT_AS_FAST:.0%} of the best speed-up: "
-    f"plain DDP, then codec_hook, then local steps. If a round trip takes {FAR * 1000:g} ms or more, it recommends "
+    f"plain DDP, then codec_hook, then local steps. If a round trip takes {FAR_ROUND_TRIP_SECONDS * 1000:g} ms "
+    "or more, it recommends "
     f"local steps, unless plain DDP computes for {BUSY:.0%} of the time."
 )
 """How `recommended` applies the `RULE`. The quick start has the same sentences."""
 
-Method = Way | Launched
-Codings = Mapping[str, tuple[Coding, Coding]]
+Method = EveryStepMethod | LocalStepsMethod
+Codings = Mapping[str, tuple[CodecCost, CodecCost]]
 """The measured costs of pushes and of pulls, by codec setting, such as 'qsgd,bits=8'."""
 
 
@@ -132,7 +133,7 @@ def measure_codecs(texts: Sequence[str], workers: int, gpu: GpuTimes | None = No
     return codecs
 
 
-def ways(job: Job, codecs: Codings, powersgd: float = 0.0) -> list[Method]:
+def ways(job: PlannedJob, codecs: Codings, powersgd: float = 0.0) -> list[Method]:
     """Return all training methods that are compared, plain DDP first.
 
     They are PyTorch's hooks and uncompressed servers, and for each codec the hook (if the codec suits it), servers and
@@ -142,22 +143,22 @@ def ways(job: Job, codecs: Codings, powersgd: float = 0.0) -> list[Method]:
     for name, (push, pull) in codecs.items():
         if push.suits_hook:
             found.append(codec_hook(job, name, push))
-        found += [servers(job, name, push, pull), Launched(name, push, pull)]
+        found += [servers(job, name, push, pull), LocalStepsMethod(name, push, pull)]
     return found
 
 
-def best_first(found: Sequence[Method], job: Job) -> list[Method]:
+def best_first(found: Sequence[Method], job: PlannedJob) -> list[Method]:
     """Return the methods sorted by predicted step time. In a tie, local steps come last."""
-    return sorted(found, key=lambda way: (round(way.seconds(job), 4), isinstance(way, Launched)))
+    return sorted(found, key=lambda way: (round(way.seconds(job), 4), isinstance(way, LocalStepsMethod)))
 
 
-def _best_for_every_step(found: Sequence[Method], job: Job) -> Way:
+def _best_for_every_step(found: Sequence[Method], job: PlannedJob) -> EveryStepMethod:
     """Return the fastest method that exchanges gradients in every step and may be recommended."""
-    offered = (way for way in found if isinstance(way, Way) and not (way.for_comparison or way.for_horovod))
+    offered = (way for way in found if isinstance(way, EveryStepMethod) and not (way.for_comparison or way.for_horovod))
     return min(offered, key=lambda way: way.seconds(job))
 
 
-def _candidates(found: Sequence[Method], job: Job) -> list[Method]:
+def _candidates(found: Sequence[Method], job: PlannedJob) -> list[Method]:
     """Return the methods that may be recommended, simplest first: plain DDP, the fastest hook, and local steps.
 
     Among the codecs for local steps, the one with the shortest rounds wins, because workers drift apart in long ones.
@@ -165,12 +166,12 @@ def _candidates(found: Sequence[Method], job: Job) -> list[Method]:
     candidates = [found[0]]
     if (exact := _best_for_every_step(found, job)) is not found[0]:
         candidates.append(exact)
-    if local := [way for way in found if isinstance(way, Launched)]:
+    if local := [way for way in found if isinstance(way, LocalStepsMethod)]:
         candidates.append(min(local, key=lambda way: (way.length(job), way.seconds(job))))
     return candidates
 
 
-def recommended(found: Sequence[Method], job: Job) -> Method:
+def recommended(found: Sequence[Method], job: PlannedJob) -> Method:
     """Return the simplest method that is about as fast as any, as `THRESHOLDS` describes.
 
     Methods are compared by their speed-up over one machine, not by utilization: local steps keep machines busy, but
@@ -180,21 +181,21 @@ def recommended(found: Sequence[Method], job: Job) -> Method:
     candidates = _candidates(found, job)
     ddp = candidates[0]
     last = candidates[-1]
-    if job.latency >= FAR and isinstance(last, Launched):
+    if job.latency >= FAR_ROUND_TRIP_SECONDS and isinstance(last, LocalStepsMethod):
         return ddp if job.step / ddp.seconds(job) >= BUSY else last
 
     best = max(way.speedup(job) for way in candidates)
     return next(way for way in candidates if way.speedup(job) >= ABOUT_AS_FAST * best)
 
 
-def verdict(found: Sequence[Method], job: Job) -> str:
+def verdict(found: Sequence[Method], job: PlannedJob) -> str:
     """Return the paragraph that recommends a method and says how to switch it on.
 
     For a method that exchanges in every step, it adds the utilization and the speed-up. For local steps, it says why
     such a method would be worse.
     """
     way = recommended(found, job)
-    if isinstance(way, Way):
+    if isinstance(way, EveryStepMethod):
         text = (
             f"Recommended: {way.title}: {way.code}. Workers then compute {percent(job.step / way.seconds(job))} of "
             f"the time, for {way.speedup(job):.1f} times the throughput of one machine."
@@ -212,7 +213,7 @@ def verdict(found: Sequence[Method], job: Job) -> str:
     return f"{text} Synchronizing every step, {_bottleneck(exact, job)} would limit utilization to {percent(use)}."
 
 
-def _bottleneck(way: Way, job: Job) -> str:
+def _bottleneck(way: EveryStepMethod, job: PlannedJob) -> str:
     """Return the name of a round's largest part: bandwidth, latency, or encoding and decoding."""
     sending = way.bytes / job.rate
     computing = way.computing + way.gpu_computing
@@ -222,7 +223,7 @@ def _bottleneck(way: Way, job: Job) -> str:
     return max(parts, key=parts.__getitem__)
 
 
-def describe_codec_times(job: Job, has_gpu_times: bool) -> str:
+def describe_codec_times(job: PlannedJob, has_gpu_times: bool) -> str:
     """Return a paragraph on the processors on which the predictions assume that training and the codecs run."""
     if job.trains_on_cpu:
         return "Codec times were measured on this CPU. Training is assumed to share the CPU, so they add to each step."
@@ -238,7 +239,7 @@ def describe_codec_times(job: Job, has_gpu_times: bool) -> str:
     )
 
 
-def _link(job: Job) -> str:
+def _link(job: PlannedJob) -> str:
     """Describe the job's links, as in '100 Mbit/s and 1 ms', with any different download rate and packet loss."""
     rates = f"{job.bandwidth * 8 / 1e6:g} Mbit/s"
     if job.download not in (None, job.bandwidth):
@@ -246,7 +247,7 @@ def _link(job: Job) -> str:
     return f"{rates} and {job.latency * 1000:g} ms" + (f" with {job.loss * 100:g}% packet loss" if job.loss else "")
 
 
-def print_plan(job: Job, found: Sequence[Method]) -> None:
+def print_plan(job: PlannedJob, found: Sequence[Method]) -> None:
     """Print the job's assumptions, a table with each method's predictions, some notes, and the recommendation."""
     count = f"{job.elements / 1e9:g} billion" if job.elements >= 1e9 else f"{job.elements / 1e6:g} million"
     machines = f" on {job.machines} machines" if job.per_machine > 1 else ""

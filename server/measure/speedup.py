@@ -20,9 +20,9 @@ SPREAD = 0.25
 """The fraction by which timed runs differ from the estimate at most."""
 POOR_EFFICIENCY = 0.5
 """The efficiency below which a job takes more than twice the GPU hours of one machine."""
-MOST_MACHINES = 8
+MAX_TIMED_MACHINES = 8
 """The largest number of machines in a timed run. Beyond it, the estimate is extrapolated."""
-LONGEST_ROUND = 30
+MAX_TIMED_ROUND_STEPS = 30
 """The longest round in a timed run, in steps."""
 
 
@@ -32,7 +32,7 @@ def speedup_range(machines: int, length: int, parts: float) -> tuple[float, floa
     A round has `length` optimizer steps, and `parts` of them make up one step of the script.
     """
     fewest = parts * math.pow(machines / parts, UNDIVIDED_EXPONENT)
-    longer = length / LengthRule().allowed(1)
+    longer = length / LengthRule().round_up_length(1)
     worst, best = (1 + GAIN * (worth_of(count, longer) - 1) for count in (fewest, machines))
     return (1 - SPREAD) * worst, min((1 + SPREAD) * best, machines)
 
@@ -48,8 +48,11 @@ def describe_speedup(machines: int, length: int, parts: float) -> str:
         "equally fast machines. This estimate comes from emulated runs of small models, and your task may differ."
     )
 
-    if machines > MOST_MACHINES or length > LONGEST_ROUND:
-        text += f" It is extrapolated: those had at most {MOST_MACHINES} machines and rounds of {LONGEST_ROUND} steps."
+    if machines > MAX_TIMED_MACHINES or length > MAX_TIMED_ROUND_STEPS:
+        text += (
+            f" It is extrapolated: those had at most {MAX_TIMED_MACHINES} machines "
+            f"and rounds of {MAX_TIMED_ROUND_STEPS} steps."
+        )
     if parts < machines:
         text += (
             " Expect the low end with a large batch at one machine's best learning rate, and the high end with a small "

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from kvstore.network.messages import ProcessStatus, Status
 from kvstore.network.report import Report
 from kvstore.server.observe.shared_link import shared_link_warning
-from kvstore.server.observe.shares import Spent, has_slow_link, holding_back, spent
+from kvstore.server.observe.shares import TimeShares, find_stragglers, has_slow_link, spent
 from kvstore.shared_types import Role
 from kvstore.values.magnitude import LeftOut
 
@@ -22,13 +22,13 @@ LATE = 5.0
 """A push is late after this many seconds, or after `ROUNDS` rounds if those take longer."""
 SILENT = 10.0
 """Seconds without a heartbeat after which a worker is called late."""
-OUT = ("lost", "left", "vacant")
+GONE_STATES = ("lost", "left", "vacant")
 """The states of workers that are no longer in the job."""
 BUCKETS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0)
 """The upper bounds, in seconds, of the buckets in the histogram of round durations."""
 PACE = "rounds a minute"
 """The name of the curve of rounds per minute."""
-MOST = 600
+MAX_CURVE_POINTS = 600
 """The maximum number of points in a curve. Beyond it, neighbouring points are merged in pairs."""
 NO_STATUS = Status(sequence=0, role=Role.SCHEDULER, rank=0, job="", num_workers=0, num_servers=0)
 """A job without processes, which is shown until the scheduler's first status has arrived."""
@@ -44,7 +44,7 @@ class Point(NamedTuple):
 
 
 class Curve:
-    """A time series over a whole job, which is downsampled to at most `MOST` points however long the job runs."""
+    """A time series over a whole job, downsampled to at most `MAX_CURVE_POINTS` however long the job runs."""
 
     def __init__(self) -> None:
         self.points: list[Point] = []
@@ -55,8 +55,8 @@ class Curve:
     def add(self, seconds: float, values: Sequence[float]) -> None:
         """Add the mean and range of `values`, which workers reported at time `seconds`. There must be at least one.
 
-        Samples are buffered until they make up a point. If the curve grows beyond `MOST` points, its resolution is
-        halved.
+        Samples are buffered until they make up a point. If the curve grows beyond `MAX_CURVE_POINTS` points, its
+        resolution is halved.
         """
         finite = [value for value in values if math.isfinite(value)] or [math.nan]
         self._latest.append(Point(seconds, sum(values) / len(values), min(finite), max(finite)))
@@ -65,7 +65,7 @@ class Curve:
 
         self.points.append(_as_one(self._latest))
         self._latest.clear()
-        if len(self.points) > MOST:
+        if len(self.points) > MAX_CURVE_POINTS:
             self.points = [_as_one(self.points[place : place + 2]) for place in range(0, len(self.points), 2)]
             self._merged *= 2
 
@@ -103,7 +103,7 @@ class _Sample(NamedTuple):
     reports: Mapping[int, Report]
 
 
-class History:
+class JobHistory:
     """Accumulates a job's statuses, and derives recent rates, curves and warnings from them.
 
     Times are seconds on any monotonic clock.
@@ -183,7 +183,7 @@ class History:
         return [process for process in self.status.processes if process.role is Role.WORKER]
 
     @property
-    def together(self) -> bool:
+    def is_synchronous(self) -> bool:
         """Whether training is synchronous, which it is unless a server has reported stale pushes."""
         return not any(process.report and process.report.staleness for process in self.status.processes)
 
@@ -198,15 +198,15 @@ class History:
 
     @property
     def contributors(self) -> int:
-        """The number of workers that have begun a round recently, within `_patience` seconds.
+        """The number of workers that have begun a round recently, within `_late_after_seconds` seconds.
 
         Reports are too far apart to count the workers of a single round.
         """
         began = [self.moved[rank] for rank, report in self.reports.items() if report.round]
-        return sum(self.now - moved <= self._patience for moved in began)
+        return sum(self.now - moved <= self._late_after_seconds for moved in began)
 
     @property
-    def _patience(self) -> float:
+    def _late_after_seconds(self) -> float:
         """The seconds after which a push is late: the time of `ROUNDS` recent rounds, and at least `LATE`."""
         if len(self._samples) < 2:
             return LATE
@@ -214,13 +214,13 @@ class History:
         last = self._samples[-1]
         return max(LATE, ROUNDS * (last.now - first.now) / (last.round - first.round))
 
-    def spent(self) -> dict[int, Spent]:
+    def spent(self) -> dict[int, TimeShares]:
         """Return how each live worker has divided its time during the recent window of rounds, by rank."""
         if not self._samples:
             return {}
-        there = {worker.rank for worker in self.workers if worker.state not in OUT}
+        there = {worker.rank for worker in self.workers if worker.state not in GONE_STATES}
         latest = {rank: report for rank, report in self._samples[-1].reports.items() if rank in there}
-        return spent(self._samples[0].reports, latest, together=self.together)
+        return spent(self._samples[0].reports, latest, together=self.is_synchronous)
 
     def shared_link_warning(self) -> str | None:
         """Return a warning if the first machine's link has limited the job in the recent window, or else None."""
@@ -231,7 +231,9 @@ class History:
     @property
     def live_reports(self) -> dict[int, Report]:
         """The latest reports of the workers that are still in the job, by rank."""
-        return {worker.rank: worker.report for worker in self.workers if worker.report and worker.state not in OUT}
+        return {
+            worker.rank: worker.report for worker in self.workers if worker.report and worker.state not in GONE_STATES
+        }
 
     def bytes_per_second(self, rank: int) -> tuple[float, float]:
         """Return the bytes per second that worker `rank` has recently sent and received, or zeros if unknown."""
@@ -272,7 +274,7 @@ class History:
         balanced = {rank for rank, report in self.reports.items() if report.takes_fewer_steps}
         shares = {rank: share for rank, share in self.spent().items() if rank not in balanced}
         remarks = {}
-        for rank, lost in holding_back(shares).items():
+        for rank, lost in find_stragglers(shares).items():
             first = self._samples[0].reports[rank]
             last = self._samples[-1].reports[rank]
             cause = "slow link" if has_slow_link(rank, shares, lost, first, last) else "straggler"
@@ -280,7 +282,7 @@ class History:
 
         # A remark about a worker's current state replaces one about its speed.
         newest = max(self.moved.values(), default=self.now)
-        patience = self._patience
+        patience = self._late_after_seconds
         for worker in self.workers:
             rank = worker.rank
             report = worker.report
@@ -296,7 +298,7 @@ class History:
                 remarks[rank] = "on standby, since its steps would delay the rounds"
             elif report.only_zeros:
                 remarks[rank] = "contributes nothing: its gradients are all zero"
-            elif self.together and report.round < self.round and self.now - newest > patience:
+            elif self.is_synchronous and report.round < self.round and self.now - newest > patience:
                 remarks[rank] = f"the others have waited {self.now - newest:.0f} s for its push of round {self.round}"
             elif report.round < self.round and self.now - self.moved[rank] > max(WINDOW, 10 * patience):
                 remarks[rank] = f"contributes nothing: no push for {self.now - self.moved[rank]:.0f} s"

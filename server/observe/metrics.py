@@ -15,15 +15,15 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 
 from kvstore import __version__
 from kvstore.network.report import Report
-from kvstore.server.observe.history import BUCKETS, OUT, SILENT, History
+from kvstore.server.observe.history import BUCKETS, GONE_STATES, SILENT, JobHistory
 
 STALE = (0, 1, 2, 4, 8, 16, 32, 64, 128, 256, 512)
 """The upper bounds of the buckets in the histogram of asynchronous pushes' staleness, in updates."""
 ACTIVITIES = ("computing", "encoding", "network", "waiting")
-"""The labels of the fields of `Spent`."""
+"""The labels of the fields of `TimeShares`."""
 
 
-def metrics_text(history: History) -> bytes:
+def metrics_text(history: JobHistory) -> bytes:
     """Return all of the job's metrics in Prometheus' text format, as the body of the response to `/metrics`."""
     release = _gauge("gradkv_build_info", "Version of gradkv", "version", {__version__: 1})
     metrics = [release, *_of_rounds(history), *_of_workers(history), *_of_compression(history.reports)]
@@ -32,7 +32,7 @@ def metrics_text(history: History) -> bytes:
     return bytes(generate_latest(registry))
 
 
-def _of_rounds(history: History) -> Iterator[Metric]:
+def _of_rounds(history: JobHistory) -> Iterator[Metric]:
     """Yield the metrics about rounds: their count, durations and contributors, and the staleness of pushes."""
     yield CounterMetricFamily("gradkv_rounds", "Rounds started", history.round)
     text = "Time between consecutive rounds"
@@ -49,7 +49,7 @@ def _of_rounds(history: History) -> Iterator[Metric]:
     yield _histogram("gradkv_staleness_rounds", "Staleness of asynchronous pushes, in updates", STALE, counts, total)
 
 
-def _of_workers(history: History) -> Iterator[Metric]:
+def _of_workers(history: JobHistory) -> Iterator[Metric]:
     """Yield the metrics about workers: counts by state, and each one's faulty rounds, waiting and time shares."""
     states = {"live": 0, "joining": 0, "late": 0, "dead": 0}
     for worker in history.workers:
@@ -57,7 +57,7 @@ def _of_workers(history: History) -> Iterator[Metric]:
             states["dead"] += 1
         elif worker.state == "joining":
             states["joining"] += 1
-        elif worker.state not in OUT:
+        elif worker.state not in GONE_STATES:
             states["late" if worker.age > SILENT else "live"] += 1
     yield _gauge("gradkv_workers", "Workers by state", "state", states)
 
@@ -77,7 +77,7 @@ def _of_workers(history: History) -> Iterator[Metric]:
     yield shares
 
 
-def _of_script(history: History) -> Iterator[Metric]:
+def _of_script(history: JobHistory) -> Iterator[Metric]:
     """Yield the metrics about values passed to `kv.log`: the latest ones, and the counts of non-finite ones.
 
     The logged names are label values, so any text is safe in them.

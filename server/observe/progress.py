@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-from kvstore.server.observe.history import PACE, History
+from kvstore.server.observe.history import PACE, JobHistory
 from kvstore.server.observe.pulls import PullNote
 from kvstore.server.observe.shares import NOTABLE_SHARE
 from kvstore.server.observe.traffic import TrafficNote
-from kvstore.server.observe.view import View, view_of
+from kvstore.server.observe.view import JobView, view_of
 from kvstore.server.tables import plain
 
-FIRST = 15.0
+FIRST_PAUSE_SECONDS = 15.0
 """Seconds from the first round to the first progress line. Each later pause is twice the previous one."""
-MOST = 300.0
+MAX_PAUSE_SECONDS = 300.0
 """The maximum seconds between two progress lines."""
 WIDTH = 66
 """The maximum columns of a progress line, which leaves room for the prefix that `launch` adds."""
 
 
-def progress(view: View) -> str:
+def progress(view: JobView) -> str:
     """Return a one-line summary of the job: its round, pace, communication and waiting shares, and logged values.
 
     Parts that do not fit into `WIDTH` columns are omitted.
@@ -33,12 +33,12 @@ def progress(view: View) -> str:
     return line
 
 
-class Progress:
+class ProgressReporter:
     """Decides which progress lines and warnings to print, and remembers which it has printed already."""
 
     def __init__(self) -> None:
         self._due = 0.0
-        self._pause = FIRST
+        self._pause = FIRST_PAUSE_SECONDS
         self._named: set[int] = set()
         self._alerted: set[str] = set()
         self._left_out: dict[int, int] = {}
@@ -47,7 +47,7 @@ class Progress:
         self._traffic = TrafficNote()
         self._pulls = PullNote()
 
-    def lines(self, history: History) -> list[str]:
+    def lines(self, history: JobHistory) -> list[str]:
         """Return the lines to print now: new joiners, new warnings, and the progress line if it is due.
 
         The first NaN under each logged name is announced immediately. So is a faulty worker, and again whenever the
@@ -74,7 +74,7 @@ class Progress:
 
         return self._joiners(history) + alerts + self._periodic(history)
 
-    def _joiners(self, history: History) -> list[str]:
+    def _joiners(self, history: JobHistory) -> list[str]:
         """Return a line for each joiner that has begun to train since the last call.
 
         A joiner prints that too, but only on its own machine.
@@ -87,7 +87,7 @@ class Progress:
             if step not in (None, before.get(rank))
         ]
 
-    def _periodic(self, history: History) -> list[str]:
+    def _periodic(self, history: JobHistory) -> list[str]:
         """Return the progress line and up to three new remarks about workers if they are due, or else [].
 
         The pause between lines doubles each time. A worker is named only once, until it has no remark any more.
@@ -98,7 +98,7 @@ class Progress:
         if history.now < self._due:
             return []
 
-        self._pause = min(2 * self._pause, MOST)
+        self._pause = min(2 * self._pause, MAX_PAUSE_SECONDS)
         self._due = history.now + self._pause
         view = view_of(history)
         news = [f"worker {rank}: {text}" for rank, text in view.remarks if rank not in self._named]

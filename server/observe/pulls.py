@@ -6,15 +6,15 @@ from collections.abc import Mapping
 
 from kvstore.network.report import Report
 
-LEAST_ROUNDS = 2
+MIN_PERIOD_ROUNDS = 2
 """The minimum number of rounds in a period over which reports are compared."""
-LEAST_SECONDS = 1.0
+MIN_PERIOD_SECONDS = 1.0
 """The minimum length of such a period in seconds."""
 PERIODS = 3
 """The number of consecutive periods that must show large pulls, since the first lossless pulls are uncompressed."""
-LEAST_SHARE = 0.4
+MIN_WAITING_SHARE = 0.4
 """The minimum fraction of its time that every worker waits after its pushes have arrived. A straggler would not."""
-LEAST_BYTES = 256 << 10
+MIN_PULL_BYTES = 256 << 10
 """The minimum bytes of a round's pulls. Smaller ones wait for round trips, which compression does not shorten."""
 
 LOSSY_PULL_SIZE = 2.2 / 32
@@ -52,13 +52,13 @@ class PullNote:
         self._since = reports
         limited = [pair for pair in pairs if _gains_from_lossy_pulls(*pair)]
         share = min(_waiting_share(*pair) for pair in pairs)
-        self._periods = self._periods + 1 if limited and share >= LEAST_SHARE else 0
+        self._periods = self._periods + 1 if limited and share >= MIN_WAITING_SHARE else 0
         return _describe(*limited[0], share) if self._periods == PERIODS else None
 
 
 def _spans_period(first: Report, last: Report) -> bool:
-    """Return whether two reports of a worker are at least `LEAST_ROUNDS` rounds and `LEAST_SECONDS` apart."""
-    return last.round - first.round >= LEAST_ROUNDS and last.seconds - first.seconds >= LEAST_SECONDS
+    """Return whether two reports of a worker are at least `MIN_PERIOD_ROUNDS` rounds and `MIN_PERIOD_SECONDS` apart."""
+    return last.round - first.round >= MIN_PERIOD_ROUNDS and last.seconds - first.seconds >= MIN_PERIOD_SECONDS
 
 
 def _remote_pulls(first: Report, last: Report) -> tuple[int, int]:
@@ -74,7 +74,7 @@ def _gains_from_lossy_pulls(first: Report, last: Report) -> bool:
     raw_sent = last.raw_bytes - first.raw_bytes
     if not last.is_remote or not 0 < sent < MAX_PUSH_SIZE * raw_sent:
         return False
-    if raw_pulled <= 0 or pulled < max(MIN_PULL_SIZE * raw_pulled, LEAST_BYTES * (last.round - first.round)):
+    if raw_pulled <= 0 or pulled < max(MIN_PULL_SIZE * raw_pulled, MIN_PULL_BYTES * (last.round - first.round)):
         return False
 
     # Sizes are fractions of the uncompressed size. Keys that are exempt from compression would be pulled as they are.

@@ -13,13 +13,13 @@ from urllib.parse import parse_qs, urlsplit
 
 import msgspec
 
-from kvstore.server.observe.history import History
+from kvstore.server.observe.history import JobHistory
 from kvstore.server.observe.view import view_of
 
 PAGE = Path(__file__).with_name("page.html")
 
 
-class Answer(NamedTuple):
+class HttpResponse(NamedTuple):
     """An HTTP response: its body, content type and status."""
 
     body: bytes
@@ -27,7 +27,7 @@ class Answer(NamedTuple):
     status: HTTPStatus = HTTPStatus.OK
 
 
-def respond(history: History, path: str, token: str) -> Answer:
+def respond(history: JobHistory, path: str, token: str) -> HttpResponse:
     """Return the response to a request for `path`, which includes the query.
 
     `/` is the dashboard's page, `/data` the job's view as JSON, and `/metrics` is for Prometheus. Every path but
@@ -36,25 +36,25 @@ def respond(history: History, path: str, token: str) -> Answer:
     try:
         asked = urlsplit(path)
     except ValueError as error:
-        return Answer(f"Invalid URL: {error}".encode(), status=HTTPStatus.BAD_REQUEST)
+        return HttpResponse(f"Invalid URL: {error}".encode(), status=HTTPStatus.BAD_REQUEST)
 
     if asked.path == "/metrics":
         from kvstore.server.observe.metrics import metrics_text
 
-        return Answer(metrics_text(history), "text/plain; version=0.0.4; charset=utf-8")
+        return HttpResponse(metrics_text(history), "text/plain; version=0.0.4; charset=utf-8")
 
     shown_token = parse_qs(asked.query).get("token", [""])[0]
     if not secrets.compare_digest(shown_token.encode(), token.encode()):
-        return Answer(
+        return HttpResponse(
             b"Missing or wrong token. Open the full URL that the launcher printed.", status=HTTPStatus.FORBIDDEN
         )
 
     match asked.path:
         case "/":
-            return Answer(PAGE.read_bytes(), "text/html; charset=utf-8")
+            return HttpResponse(PAGE.read_bytes(), "text/html; charset=utf-8")
         case "/data":
-            return Answer(msgspec.json.encode(view_of(history)), "application/json")
-    return Answer(b"Not found. Available: /, /data and /metrics.", status=HTTPStatus.NOT_FOUND)
+            return HttpResponse(msgspec.json.encode(view_of(history)), "application/json")
+    return HttpResponse(b"Not found. Available: /, /data and /metrics.", status=HTTPStatus.NOT_FOUND)
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -63,7 +63,7 @@ class Handler(BaseHTTPRequestHandler):
     `respond` returns the response for a path.
     """
 
-    def __init__(self, connection: socket.socket, respond: Callable[[str], Answer]) -> None:
+    def __init__(self, connection: socket.socket, respond: Callable[[str], HttpResponse]) -> None:
         self._respond = respond
         super().__init__(connection, connection.getpeername(), cast(Any, None))
 

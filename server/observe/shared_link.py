@@ -19,11 +19,11 @@ EXCHANGE_SLOWDOWN = 2.5
 
 A push and its pull may follow each other, so even a worker alone can take twice the time of one direction.
 """
-LEAST_SECONDS = 3.0
+MIN_EXCHANGE_SECONDS = 3.0
 """The minimum mean seconds of an exchange. Shorter ones are slowed as much by round trips and TCP's slow start."""
-LEAST_SHARE = 0.15
+MIN_EXCHANGE_SHARE = 0.15
 """The minimum fraction of the time spent in exchanges. With less, a faster link would change little."""
-LEAST_EXCHANGES = 2
+MIN_EXCHANGES = 2
 """The minimum number of exchanges that each worker must have made between the reports."""
 
 
@@ -48,11 +48,11 @@ def shared_link_warning(before: Mapping[int, Report], now: Mapping[int, Report])
 
         first = before.get(rank, Report())
         exchanges = last.exchanges.count - first.exchanges.count
-        if exchanges < LEAST_EXCHANGES:
+        if exchanges < MIN_EXCHANGES:
             return None
         seconds = last.exchanges.seconds - first.exchanges.seconds
         size = last.exchanges.bytes - first.exchanges.bytes
-        if seconds < max(LEAST_SECONDS * exchanges, LEAST_SHARE * (last.seconds - first.seconds)):
+        if seconds < max(MIN_EXCHANGE_SECONDS * exchanges, MIN_EXCHANGE_SHARE * (last.seconds - first.seconds)):
             return None
 
         throughputs.append(size / seconds)

@@ -21,7 +21,7 @@ NOTABLE_SHARE = 0.1
 """The fraction of their time that the other workers must lose to a worker before it is named."""
 
 
-class Spent(NamedTuple):
+class TimeShares(NamedTuple):
     """The fractions of a worker's time spent computing, encoding, on the network and waiting for other workers.
 
     They add up to 1.
@@ -33,7 +33,7 @@ class Spent(NamedTuple):
     waiting: float
 
 
-def spent(before: Mapping[int, Report], now: Mapping[int, Report], *, together: bool = True) -> dict[int, Spent]:
+def spent(before: Mapping[int, Report], now: Mapping[int, Report], *, together: bool = True) -> dict[int, TimeShares]:
     """Return how each worker divided its time between its reports in `before` and `now`, by rank.
 
     A worker without two different reports is omitted. `together` means that training is synchronous. Otherwise workers
@@ -59,11 +59,11 @@ def spent(before: Mapping[int, Report], now: Mapping[int, Report], *, together: 
     shares = {}
     for rank, (encoded, waited, pushed) in waits.items():
         waiting = waited - pushed - network if together else 0.0
-        shares[rank] = Spent(1.0 - encoded - waited, encoded, waited - waiting, waiting)
+        shares[rank] = TimeShares(1.0 - encoded - waited, encoded, waited - waiting, waiting)
     return shares
 
 
-def holding_back(shares: Mapping[int, Spent]) -> dict[int, float]:
+def find_stragglers(shares: Mapping[int, TimeShares]) -> dict[int, float]:
     """Return the stragglers' ranks, each with the mean fraction of their time that the other workers wait.
 
     A straggler hardly waits itself, while the others wait for at least `NOTABLE_SHARE` of their time.
@@ -82,7 +82,7 @@ def holding_back(shares: Mapping[int, Spent]) -> dict[int, float]:
     return slow if len(slow) <= max(len(shares) // 4, 1) else {}
 
 
-def has_slow_link(rank: int, shares: Mapping[int, Spent], lost: float, first: Report, last: Report) -> bool:
+def has_slow_link(rank: int, shares: Mapping[int, TimeShares], lost: float, first: Report, last: Report) -> bool:
     """Return whether worker `rank`'s link explains most of `lost`, the time share that the others wait for it.
 
     A busy CPU makes transfers slow too. So between the worker's reports `first` and `last`, its pushes must also have

@@ -15,21 +15,21 @@ from kvstore.config import Config
 from kvstore.errors import KVStoreError
 from kvstore.network.addresses import scheduler_endpoint
 from kvstore.server.launch.processes.output import counted
-from kvstore.server.observe.history import NO_STATUS, PACE, History, Point
+from kvstore.server.observe.history import NO_STATUS, PACE, JobHistory, Point
 from kvstore.server.observe.progress import progress
-from kvstore.server.observe.view import View, view_of
+from kvstore.server.observe.view import JobView, view_of
 from kvstore.server.status.ask import ask_status
 from kvstore.server.tables import console, plain, ratio, size, table
 
 EVERY = 2.0
 """Seconds between two requests for the job's status."""
-MOST = 16
+MAX_LISTED_WORKERS = 16
 """The maximum number of workers that are listed. Workers with a remark are chosen first, then the lowest ranks."""
 LEVELS = "▁▂▃▄▅▆▇█"
 SPARK_WIDTH = 40
 
 
-def screen(view: View) -> Group:
+def screen(view: JobView) -> Group:
     """Return one screen of `status --watch`: a summary, sparklines, warnings, and a table of the workers."""
     sent = view.pushed.bytes + view.pulled.bytes
     raw = view.pushed.raw + view.pulled.raw
@@ -44,7 +44,7 @@ def screen(view: View) -> Group:
     remarks = [f"Warning: {plain(text)}" for text in view.alerts[:3]]
     remarks += [f"Worker {rank}: {text}" for rank, text in view.remarks[:5]]
 
-    first = sorted(view.workers, key=lambda worker: (worker.rank not in named, worker.rank))[:MOST]
+    first = sorted(view.workers, key=lambda worker: (worker.rank not in named, worker.rank))[:MAX_LISTED_WORKERS]
     shown = table("", ("worker", "state"), ("round", "computing", "encoding", "network", "waiting", "sent/s"))
     for worker in sorted(first, key=lambda worker: worker.rank):
         shares = [f"{100 * share:.0f} %" for share in worker.spent or ()] or ["-"] * 4
@@ -72,7 +72,7 @@ def watch(config: Config, timeout: float) -> int:
     first request fails within `timeout` seconds, its `KVStoreError` is raised.
     """
     to = console()
-    history = History()
+    history = JobHistory()
     with suppress(KeyboardInterrupt), Live(console=to, auto_refresh=False) as live:
         while True:
             try:

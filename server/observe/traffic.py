@@ -9,9 +9,9 @@ from kvstore.wording import setting, settings
 
 FIRST_EXCHANGES = 4
 """The number of initial exchanges that are not measured, since the rounds have not found their length yet."""
-LEAST_EXCHANGES = 2
+MIN_MEASURED_EXCHANGES = 2
 """The minimum number of exchanges in a measurement."""
-LEAST_SECONDS = 30.0
+MIN_MEASURED_SECONDS = 30.0
 """The minimum length of a measurement in seconds."""
 NOTABLE_RISE = 1.4
 """The factor by which the traffic must grow for the note to be repeated. Rounds may become shorter later."""
@@ -50,7 +50,7 @@ class TrafficNote:
             elif last.exchanges.count != counts_before.get(rank):
                 first = self._since.setdefault(rank, last)
                 exchanges = last.exchanges.count - first.exchanges.count
-                if exchanges >= LEAST_EXCHANGES and last.seconds - first.seconds >= LEAST_SECONDS:
+                if exchanges >= MIN_MEASURED_EXCHANGES and last.seconds - first.seconds >= MIN_MEASURED_SECONDS:
                     self._since = {rank: last}
                     return self._if_news(first, last, len(remote))
         return None

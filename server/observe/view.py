@@ -9,13 +9,13 @@ import msgspec
 
 from kvstore.network.messages.gossip import GossipStatus
 from kvstore.network.report import KeyGroup
-from kvstore.server.observe.history import History, Point, Remark
-from kvstore.server.observe.shares import Spent
+from kvstore.server.observe.history import JobHistory, Point, Remark
+from kvstore.server.observe.shares import TimeShares
 from kvstore.shared_types import Role
 
 
 class WorkerView(msgspec.Struct, array_like=True, frozen=True):
-    """One worker's row in a `View`.
+    """One worker's row in a `JobView`.
 
     Attributes:
         age: The seconds since its last heartbeat.
@@ -29,19 +29,19 @@ class WorkerView(msgspec.Struct, array_like=True, frozen=True):
     host: str
     age: float
     round: int
-    spent: Spent | None
+    spent: TimeShares | None
     sent: float
     received: float
 
 
-class Traffic(msgspec.Struct, frozen=True):
+class TrafficTotals(msgspec.Struct, frozen=True):
     """The bytes that all workers have transferred in one direction since the start, and their uncompressed size."""
 
     bytes: int
     raw: int
 
 
-class View(msgspec.Struct, frozen=True):
+class JobView(msgspec.Struct, frozen=True):
     """A snapshot of a job for display, which the dashboard receives as JSON.
 
     Attributes:
@@ -64,8 +64,8 @@ class View(msgspec.Struct, frozen=True):
     servers: int
     workers: list[WorkerView]
     remarks: list[Remark]
-    pushed: Traffic
-    pulled: Traffic
+    pushed: TrafficTotals
+    pulled: TrafficTotals
     codecs: list[str]
     groups: list[KeyGroup]
     curves: dict[str, list[Point]]
@@ -74,8 +74,8 @@ class View(msgspec.Struct, frozen=True):
     alerts: list[str] = []
 
 
-def view_of(history: History) -> View:
-    """Return the `View` of the job's current state in `history`. Vacant slots are omitted."""
+def view_of(history: JobHistory) -> JobView:
+    """Return the `JobView` of the job's current state in `history`. Vacant slots are omitted."""
     status = history.status
     shares = history.spent()
     workers = [
@@ -97,7 +97,7 @@ def view_of(history: History) -> View:
     for report in reports:
         codecs.update(report.sent)
 
-    return View(
+    return JobView(
         job=status.job,
         seconds=history.now - history.began,
         round=history.round,
@@ -109,8 +109,8 @@ def view_of(history: History) -> View:
         workers=workers,
         remarks=history.remarks(),
         servers=sum(process.role is Role.SERVER for process in status.processes),
-        pushed=Traffic(sum(report.sent_bytes for report in reports), sum(report.raw_bytes for report in reports)),
-        pulled=Traffic(
+        pushed=TrafficTotals(sum(report.sent_bytes for report in reports), sum(report.raw_bytes for report in reports)),
+        pulled=TrafficTotals(
             sum(report.pulled_bytes for report in reports), sum(report.raw_pulled_bytes for report in reports)
         ),
         codecs=[codec for codec, _ in codecs.most_common()],

@@ -18,22 +18,22 @@ from typing import Self
 
 from kvstore.errors import AddressError
 from kvstore.network.messages import Status
-from kvstore.server.observe.history import History
-from kvstore.server.observe.progress import Progress
+from kvstore.server.observe.history import JobHistory
+from kvstore.server.observe.progress import ProgressReporter
 
 LOOPBACK = "127.0.0.1"
-HANDED_OVER = "KVSTORE_PAGE"
-"""The environment variable in which a launcher passes an `Address` to the scheduler that it starts."""
+DASHBOARD_VARIABLE = "KVSTORE_PAGE"
+"""The environment variable in which a launcher passes a `DashboardAddress` to the scheduler that it starts."""
 EVERY = 1.0
 """Seconds between two samples of the job's status."""
-SLOWEST = 10.0
+REQUEST_TIMEOUT = 10.0
 """Seconds for which a request's connection may stall before it is closed."""
-MOST = 32
+MAX_CONCURRENT_REQUESTS = 32
 """The maximum number of concurrent requests. More are refused, since the scheduler needs descriptors for the job."""
 
 
 @dataclass(frozen=True)
-class Address:
+class DashboardAddress:
     """The dashboard's listening socket and access token.
 
     The launcher opens the socket and passes it to the scheduler, so a bad port is reported before anything runs, and
@@ -60,13 +60,13 @@ class Address:
 
     @classmethod
     def inherited(cls, text: str) -> Self:
-        """Return the address whose socket this process has inherited, given the value `text` of `HANDED_OVER`."""
+        """Return the address whose socket this process has inherited, given the `text` of `DASHBOARD_VARIABLE`."""
         descriptor, _, token = text.partition(" ")
         return cls(socket.socket(fileno=int(descriptor)), token)
 
     @property
     def text(self) -> str:
-        """The value of `HANDED_OVER` for this address: the socket's descriptor and the token."""
+        """The value of `DASHBOARD_VARIABLE` for this address: the socket's descriptor and the token."""
         return f"{self.listener.fileno()} {self.token}"
 
     @property
@@ -88,16 +88,16 @@ class Observer:
         say: Prints one progress line or warning, or None to print nothing.
     """
 
-    def __init__(self, address: Address | None = None, say: Callable[[str], None] | None = None) -> None:
+    def __init__(self, address: DashboardAddress | None = None, say: Callable[[str], None] | None = None) -> None:
         self._address = address
         self._say = say
-        self._progress = Progress()
+        self._progress = ProgressReporter()
         self._status: Status | None = None
         self._next_status = 0.0
-        self._history = History()
+        self._history = JobHistory()
         self._guard = threading.Lock()
         """Guards the history, since each request has a thread of its own."""
-        self._room = threading.Semaphore(MOST)
+        self._room = threading.Semaphore(MAX_CONCURRENT_REQUESTS)
         self._closed = threading.Event()
 
     def start(self) -> None:
@@ -132,8 +132,8 @@ class Observer:
                 for line in lines:
                     self._say(line)
 
-    def _serve(self, address: Address) -> None:
-        """Accept connections until `close`, and answer each on its own thread. Beyond `MOST` at once, close them."""
+    def _serve(self, address: DashboardAddress) -> None:
+        """Accept connections until `close`, and answer each on its own thread. Close any beyond the limit."""
         address.listener.settimeout(EVERY)
         while not self._closed.is_set():
             with contextlib.suppress(OSError):  # The wait has timed out, or the client has gone.
@@ -144,17 +144,17 @@ class Observer:
                     connection.close()
 
     def _answer(self, connection: socket.socket, token: str) -> None:
-        """Answer one HTTP request on `connection`, and then close it and free its place among the `MOST` requests."""
-        from kvstore.server.observe.requests import Answer, Handler, respond
+        """Answer one HTTP request on `connection`, then close it and free its place among the concurrent requests."""
+        from kvstore.server.observe.requests import Handler, HttpResponse, respond
 
-        def answer(path: str) -> Answer:
+        def answer(path: str) -> HttpResponse:
             """Return the response for `path`, computed under the history's lock."""
             with self._guard:
                 return respond(self._history, path, token)
 
         try:
             with connection, contextlib.suppress(OSError):  # The browser has gone.
-                connection.settimeout(SLOWEST)
+                connection.settimeout(REQUEST_TIMEOUT)
                 Handler(connection, answer)
         finally:
             self._room.release()

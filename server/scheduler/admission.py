@@ -12,7 +12,7 @@ from kvstore.config import ENVIRONMENT, Config
 from kvstore.errors import JoinError, MismatchError
 from kvstore.network.messages import Register, Waiting
 from kvstore.server.scheduler.policy import Policy
-from kvstore.server.scheduler.process import Identity, Process
+from kvstore.server.scheduler.process import Identity, RegisteredProcess
 from kvstore.server.scheduler.roster import Slot, SlotTable
 from kvstore.shared_types import Role
 
@@ -58,7 +58,7 @@ def check_settings(config: Config, register: Register) -> None:
             raise MismatchError(f"{text}: give every process of a job the same value", role=register.role)
 
 
-def check_before_start(config: Config, waiting: Sequence[Process], register: Register) -> None:
+def check_before_start(config: Config, waiting: Sequence[RegisteredProcess], register: Register) -> None:
     """Check that a job that has not started has room for a process, and that its requested rank is valid and free.
 
     `waiting` has the processes of the same role that have already registered.

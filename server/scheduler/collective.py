@@ -13,7 +13,7 @@ different calls, these calls fail immediately.
 - An all-gather of the last step ends early once a worker is at a later step. That step is then its only value.
 - A description of the job is answered immediately if it comes from a replacement, or if it describes the optimizer.
 
-The scheduler calls `follow` at every change of the roster.
+The scheduler calls `set_participants` at every change of the roster.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _FORGET_EVERY = 1.0
 """The seconds between searches for obsolete calls. Settled calls stay for their timeout, so there may be thousands."""
 
 
-class Answer(NamedTuple):
+class CollectiveReply(NamedTuple):
     """A reply to a barrier or an all-gather, for the worker `rank`."""
 
     rank: int
@@ -97,7 +97,7 @@ class Participants:
         return cls(original, replacements, entering, gone)
 
 
-class _Name(NamedTuple):
+class _GatheringId(NamedTuple):
     """The identifier of the calls that belong to one barrier or all-gather. A barrier has no topic."""
 
     topic: str | None
@@ -132,12 +132,12 @@ class _Values:
     ranks: list[tuple[int, int]] = field(default_factory=list)
     frames: list[bytes] = field(default_factory=list)
 
-    def answer(self, request: Barrier | AllGather, is_late: bool) -> Answer:
+    def answer(self, request: Barrier | AllGather, is_late: bool) -> CollectiveReply:
         """Build the successful reply to `request`: an `Ack` for a barrier, or `AllGathered` with the values."""
         if isinstance(request, Barrier):
-            return Answer(request.rank, Ack(sequences=[request.sequence]))
+            return CollectiveReply(request.rank, Ack(sequences=[request.sequence]))
         message = AllGathered(sequence=request.sequence, ranks=self.ranks, is_late=is_late)
-        return Answer(request.rank, message, self.frames)
+        return CollectiveReply(request.rank, message, self.frames)
 
 
 @dataclass
@@ -147,7 +147,7 @@ class _Gathering:
     `began` is the time of the first call. `last_step` is the proposed last step, in an all-gather of the last step.
     """
 
-    name: _Name
+    name: _GatheringId
     began: float
     last_step: int | None = None
     deadline: float = math.inf
@@ -157,15 +157,15 @@ class _Gathering:
     missing: set[int] = field(default_factory=set)
     """Workers that had not called when it was settled, and still need the outcome."""
 
-    def answer(self, request: Barrier | AllGather, is_late: bool = False) -> Answer:
+    def answer(self, request: Barrier | AllGather, is_late: bool = False) -> CollectiveReply:
         """Build the reply to `request` from the settled outcome: the values, or `Failed` with the error."""
         assert self.outcome is not None
         if isinstance(self.outcome, KVStoreError):
-            return Answer(request.rank, Failed(sequence=request.sequence, failure=Failure.of(self.outcome)))
+            return CollectiveReply(request.rank, Failed(sequence=request.sequence, failure=Failure.of(self.outcome)))
         return self.outcome.answer(request, is_late)
 
 
-class Collective:
+class CollectiveCalls:
     """The scheduler's table of open and recently settled barriers and all-gathers.
 
     `workers` is the number of workers with which the job starts.
@@ -173,8 +173,8 @@ class Collective:
 
     def __init__(self, workers: int) -> None:
         self._workers = Participants(set(range(workers)))
-        self._gatherings: dict[_Name, _Gathering] = {}
-        self._unsettled: dict[_Name, _Gathering] = {}
+        self._gatherings: dict[_GatheringId, _Gathering] = {}
+        self._unsettled: dict[_GatheringId, _Gathering] = {}
 
         self._forget_at = -math.inf
         self._answered: dict[tuple[int, int], int] = {}
@@ -192,7 +192,7 @@ class Collective:
         """The workers that have reported a step. Rounds wait for a joiner from then on, before its first push."""
 
     @property
-    def waits(self) -> bool:
+    def has_open_calls(self) -> bool:
         """Whether any barrier or all-gather is unsettled."""
         return bool(self._open())
 
@@ -202,7 +202,7 @@ class Collective:
         open_turns = [gathering.name.turn for gathering in self._open() if gathering.name.topic is None]
         return min(open_turns, default=self._next_barrier)
 
-    def call(self, request: Barrier | AllGather, now: float, incarnation: int = 0) -> list[Answer]:
+    def call(self, request: Barrier | AllGather, now: float, incarnation: int = 0) -> list[CollectiveReply]:
         """Register a worker's barrier or all-gather, and return the replies that are due, possibly to other workers.
 
         The result is empty while the call waits. A late or repeated call of a settled gathering gets its outcome, and
@@ -212,9 +212,9 @@ class Collective:
             ProtocolError: The worker calls one turn twice, or its value is invalid.
         """
         if isinstance(request, Barrier):
-            name = _Name(None, None, request.turn)
+            name = _GatheringId(None, None, request.turn)
         else:
-            name = _Name(request.topic, request.round, request.turn)
+            name = _GatheringId(request.topic, request.round, request.turn)
 
         # Some calls are answered immediately, without a gathering.
         if isinstance(request, AllGather) and request.topic in SUBJECTS:
@@ -251,20 +251,20 @@ class Collective:
             answers += self._settle_if_decided(gathering)
         return answers or self._settle_deadlock()
 
-    def note_step(self, rank: int, step: int) -> list[Answer]:
+    def note_step(self, rank: int, step: int) -> list[CollectiveReply]:
         """Record that `rank` has reached `step`, and settle the all-gathers that propose an earlier last step.
 
         Their callers get `step` as the only value. Return these replies.
         """
         self._stepping.add(rank)
-        answers: list[Answer] = []
+        answers: list[CollectiveReply] = []
         for gathering in self._open():
             if gathering.last_step is not None and gathering.last_step < step:
                 answers += self._settle(gathering, _Values([(rank, 0)], [str(step).encode()]))
                 gathering.missing.clear()  # The workers that have passed that step will never ask.
         return answers
 
-    def follow(self, workers: Participants) -> list[Answer]:
+    def set_participants(self, workers: Participants) -> list[CollectiveReply]:
         """Adopt the new set of participants after a roster change, and return the replies that are then due.
 
         The calls of workers that no longer take part are dropped. Gatherings that are now complete, or can never
@@ -289,13 +289,13 @@ class Collective:
             for call in gathering.calls.values():
                 call.expires = now + call.request.timeout
 
-    def tick(self, now: float) -> list[Answer]:
+    def tick(self, now: float) -> list[CollectiveReply]:
         """Settle the overdue gatherings, drop the obsolete ones, and return the replies.
 
         An all-gather at a round completes without the missing workers once its deadline has passed. Any gathering fails
         when its first caller times out.
         """
-        answers: list[Answer] = []
+        answers: list[CollectiveReply] = []
         for gathering in self._open():
             expires = min(call.expires for call in gathering.calls.values())
             if gathering.name.round is not None and now >= gathering.deadline:
@@ -330,7 +330,7 @@ class Collective:
             awaited = awaited | self._stepping
         return awaited - self._absent.get(gathering.name.round, set())
 
-    def _settle_earlier_ends(self) -> list[Answer]:
+    def _settle_earlier_ends(self) -> list[CollectiveReply]:
         """If several open all-gathers propose last steps, answer the earlier proposals with the latest step.
 
         Return the replies.
@@ -368,7 +368,7 @@ class Collective:
                 return values
         return recorded[-1]
 
-    def _settle_if_decided(self, gathering: _Gathering) -> list[Answer]:
+    def _settle_if_decided(self, gathering: _Gathering) -> list[CollectiveReply]:
         """Settle `gathering` if all awaited workers have called, or if one is gone, and return the replies.
 
         The result is empty while it must wait. Agreed settings and job descriptions are recorded for later joiners.
@@ -410,7 +410,7 @@ class Collective:
         values.frames = [value.encode() for value in frame_of]
         return values
 
-    def _settle_deadlock(self) -> list[Answer]:
+    def _settle_deadlock(self) -> list[CollectiveReply]:
         """Fail the open gatherings with a `MismatchError` if every awaited worker waits in one, and return the replies.
 
         None of them could complete then. Gatherings with a deadline are exempt.
@@ -421,7 +421,7 @@ class Collective:
 
         # Find the call in which each worker waits, ignoring late duplicates.
         awaited: set[int] = set()
-        waiting: dict[int, _Name] = {}
+        waiting: dict[int, _GatheringId] = {}
         for gathering in self._open():
             if gathering.deadline < math.inf:
                 continue  # It completes without the other workers.
@@ -432,7 +432,7 @@ class Collective:
         if not waiting or not awaited - self._workers.gone.keys() <= waiting.keys():
             return []
 
-        ranks_by_call: dict[_Name, list[int]] = {}
+        ranks_by_call: dict[_GatheringId, list[int]] = {}
         for rank in sorted(waiting):
             ranks_by_call.setdefault(waiting[rank], []).append(rank)
         places = [f"worker {listed_ranks(ranks)} in {name}" for name, ranks in ranks_by_call.items()]
@@ -444,7 +444,7 @@ class Collective:
         blocked = [gathering for gathering in self._open() if gathering.deadline == math.inf]
         return [answer for gathering in blocked for answer in self._settle(gathering, error)]
 
-    def _settle(self, gathering: _Gathering, outcome: _Values | KVStoreError) -> list[Answer]:
+    def _settle(self, gathering: _Gathering, outcome: _Values | KVStoreError) -> list[CollectiveReply]:
         """Fix the `outcome` of `gathering`, and return the replies to its callers, in rank order.
 
         The awaited workers that have not called are recorded, so that the outcome is kept for them.

@@ -14,7 +14,7 @@ log = logging.getLogger("kvstore.server")
 
 SUBJECTS = {subject.topic: subject for subject in Subject}
 """The subjects of a job's description, by the topic of their all-gather."""
-_LONGEST_LINE = 2000
+_MAX_REPORT_CHARS = 2000
 """The maximum length, in characters, of a logged report of differences."""
 
 
@@ -50,7 +50,7 @@ class Descriptions:
         subject = SUBJECTS[request.topic]
         text = report(subject, f"worker {request.rank}", own, "the job", parts[-1])
         verdict = "It trains with its own" if own.accepts or subject is Subject.OPTIMIZER else "It is refused"
-        log.warning("%s. %s", "".join(filter(str.isprintable, text[:_LONGEST_LINE])), verdict)
+        log.warning("%s. %s", "".join(filter(str.isprintable, text[:_MAX_REPORT_CHARS])), verdict)
         return parts[-1]
 
 

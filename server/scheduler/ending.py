@@ -15,14 +15,14 @@ log = logging.getLogger("kvstore.server")
 
 LINGER = 5.0
 """How many seconds the scheduler waits for servers that have not left after the job is over."""
-EXPLAIN_SHORTAGE = 2.0
+SHORTAGE_LOG_DELAY_SECONDS = 2.0
 """How many seconds a shortage of workers lasts before it is logged.
 
 By then, the launcher has said whether it ends the job.
 """
 
 
-class Ending:
+class JobEndRules:
     """Decides from the slot table when a started job is over, whether it has failed, and when the scheduler exits."""
 
     def __init__(self, policy: Policy, table: SlotTable) -> None:
@@ -164,7 +164,7 @@ class Ending:
             f"the job has {len(self._table.live_workers())} of the {minimum} workers that it needs (--min-workers)"
         )
         self._short_since = max(min(self._short_since, now), self._extended_at)
-        if now >= self._short_since + EXPLAIN_SHORTAGE and not (self._has_explained or is_quiet):
+        if now >= self._short_since + SHORTAGE_LOG_DELAY_SECONDS and not (self._has_explained or is_quiet):
             self._has_explained = True
             log.warning("%s; rounds wait up to %g s for a joiner (KVSTORE_JOIN_TIMEOUT)", shortage, timeout)
 

@@ -20,20 +20,20 @@ from msgspec import structs
 
 from kvstore.config import Config
 from kvstore.errors import JoinError, KVStoreError, PeerLostError, ProtocolError
-from kvstore.group.identical_batches import IdenticalWorkers
+from kvstore.group.identical_batches import IdenticalBatchDetector
 from kvstore.network import messages
 from kvstore.network.messages import AllGather, Barrier, Beat, Exited, Leave, Message, Register
 from kvstore.runtime.roster import SlotState
 from kvstore.runtime.state_machine import Action, Send
 from kvstore.server.scheduler import admission, restart
 from kvstore.server.scheduler.busy import ProgressNotices, has_given_up
-from kvstore.server.scheduler.collective import Answer, Collective, Participants
-from kvstore.server.scheduler.ending import Ending
+from kvstore.server.scheduler.collective import CollectiveCalls, CollectiveReply, Participants
+from kvstore.server.scheduler.ending import JobEndRules
 from kvstore.server.scheduler.liveness import FailureDetector
 from kvstore.server.scheduler.policy import Policy
-from kvstore.server.scheduler.process import Process
-from kvstore.server.scheduler.rendezvous import Rendezvous
-from kvstore.server.scheduler.roster import Event, Slot, SlotTable
+from kvstore.server.scheduler.process import RegisteredProcess
+from kvstore.server.scheduler.rendezvous import StartRendezvous
+from kvstore.server.scheduler.roster import Slot, SlotEvent, SlotTable
 from kvstore.server.scheduler.slow_start import SlowStart
 from kvstore.shared_types import Failure, Frame, Role
 
@@ -58,7 +58,7 @@ class Membership:
         self.job = job
         self.policy = Policy.of(config)
         self.table = table or SlotTable.vacant(config.num_workers, config.num_servers)
-        self.rendezvous = Rendezvous(config, self.policy)
+        self.rendezvous = StartRendezvous(config, self.policy)
 
         self.started = False
         self.finished = False
@@ -66,11 +66,11 @@ class Membership:
         self.launcher: messages.LauncherHeartbeat | None = None
 
         self._slow_start = SlowStart()
-        self._ending = Ending(self.policy, self.table)
+        self._ending = JobEndRules(self.policy, self.table)
         self._detector = FailureDetector(config, self.policy)
         self._progress = ProgressNotices(config)
-        self._collective = Collective(config.num_workers)
-        self._identical = IdenticalWorkers()
+        self._collective = CollectiveCalls(config.num_workers)
+        self._identical = IdenticalBatchDetector()
 
         self._workers_hold_model = False
         self._ends_by_refusal = False
@@ -197,7 +197,7 @@ class Membership:
             gone=table.gone(), replacements=table.replacements(), job_is_over=self._ending.job_is_over
         )
 
-    def _connected(self) -> list[Process]:
+    def _connected(self) -> list[RegisteredProcess]:
         """Return the processes that wait for the start, and those of the active slots."""
         members = [slot.process for slot in self.table.active() if slot.process is not None]
         return [*self.rendezvous.processes.values(), *members]
@@ -218,7 +218,7 @@ class Membership:
         A known process gets `Start` again, and a member of the job reconnects to a restarted scheduler. A new process
         is checked, and then admitted to the running job or added to the rendezvous.
         """
-        process = Process(sender, register, last_seen=now)
+        process = RegisteredProcess(sender, register, last_seen=now)
         slot = self.table.of_node(sender)
         if slot is not None:
             return self.register_again(slot, process, now)
@@ -261,7 +261,7 @@ class Membership:
         for slot in self.table.slots():
             slot.changed_at = now  # The status shows for how long a slot has been vacant.
         for process, rank in self.rendezvous.assignments():
-            self.table.occupy(self.table.of_role(process.register.role)[rank], Event.ADMIT, process, now)
+            self.table.occupy(self.table.of_role(process.register.role)[rank], SlotEvent.ADMIT, process, now)
 
         self.rendezvous.processes.clear()
         self._deferred.clear()
@@ -272,16 +272,16 @@ class Membership:
             actions += self.send_start(slot, now)
         return actions
 
-    def admit(self, process: Process, now: float) -> list[Action]:
+    def admit(self, process: RegisteredProcess, now: float) -> list[Action]:
         """Put a new worker into a free slot of the running job and send it `Start`, or tell it why it has to wait."""
         slot = admission.free_slot(self.policy, self.table, process.register)
         if isinstance(slot, messages.Waiting):
             return [Send(process.node, slot)]
 
-        self.table.occupy(slot, Event.REPLACE, process, now)
+        self.table.occupy(slot, SlotEvent.REPLACE, process, now)
         return self.send_start(slot, now) + self.update_collectives()
 
-    def register_again(self, slot: Slot, process: Process, now: float) -> list[Action]:
+    def register_again(self, slot: Slot, process: RegisteredProcess, now: float) -> list[Action]:
         """Send `Start` again to a process that already has `slot`, because it missed it or had lost the scheduler.
 
         Raises `PeerLostError` if the process has been removed from the job. A process that has left gets no answer.
@@ -293,7 +293,7 @@ class Membership:
         slot.note_heartbeat(now)
         return self.send_start(slot, now)
 
-    def _reconnect(self, process: Process, now: float) -> list[Action]:
+    def _reconnect(self, process: RegisteredProcess, now: float) -> list[Action]:
         """Give a process of the running job its slot back after a restart of the scheduler, and send it `Start`.
 
         The first such process makes the scheduler restore all slots. The deferred messages of this process, and all
@@ -361,7 +361,7 @@ class Membership:
 
     # --- running ---------------------------------------------------------------------------------------------------
 
-    def member(self, sender: str, message: Message, now: float) -> Slot | KVStoreError:
+    def slot_of_sender(self, sender: str, message: Message, now: float) -> Slot | KVStoreError:
         """Return the slot of a message's sender, and count the message as a heartbeat.
 
         If the sender is unknown or has been removed from the job, return the `PeerLostError` to send to it instead.
@@ -394,7 +394,7 @@ class Membership:
         A sender without a live slot gets an error. If it may still reconnect to a restarted scheduler, its collective
         call is deferred until then.
         """
-        slot = self.member(sender, message, now)
+        slot = self.slot_of_sender(sender, message, now)
         if isinstance(slot, KVStoreError):
             may_reconnect = self.policy.scheduler_restarts and self.table.of_node(sender) is None
             if may_reconnect and isinstance(message, Barrier | AllGather):
@@ -415,7 +415,7 @@ class Membership:
         if isinstance(message, Beat):
             return self.beat(slot, message, now)
         acknowledged = Send(sender, messages.Ack(sequences=[message.sequence]))
-        return [acknowledged, *self.remove([slot], Event.LEAVE, now)]
+        return [acknowledged, *self.remove([slot], SlotEvent.LEAVE, now)]
 
     def beat(self, slot: Slot, message: Beat, now: float) -> list[Action]:
         """Record a heartbeat's activity, step and first push, and reply with the roster.
@@ -434,7 +434,7 @@ class Membership:
                 "To take part again, restart its command"
             )
             log.warning("%s", text)
-            return self._dismiss([slot], Event.LOSE, text, now)
+            return self._dismiss([slot], SlotEvent.LOSE, text, now)
 
         self._workers_hold_model |= message.holds_model
         actions: list[Action] = []
@@ -453,7 +453,7 @@ class Membership:
         calls, and sets `finished` when the scheduler should exit.
         """
         actions = self._keep_minimum(now)
-        actions += self.remove(self._detector.find_dead(self.table.live(), now), Event.LOSE, now)
+        actions += self.remove(self._detector.find_dead(self.table.live(), now), SlotEvent.LOSE, now)
         actions += self._send_progress(now)
         actions += self._answer(self._collective.tick(now))
         self._warn_of_identical(now)
@@ -490,12 +490,12 @@ class Membership:
 
     def update_collectives(self) -> list[Action]:
         """Update the collectives' participants after a roster change, and answer the calls that this settles."""
-        return self._answer(self._collective.follow(self.participants()))
+        return self._answer(self._collective.set_participants(self.participants()))
 
     def participants(self) -> Participants:
         return Participants.of(self.table.workers.values(), self.policy.tolerates_loss)
 
-    def _answer(self, answers: Iterable[Answer]) -> list[Action]:
+    def _answer(self, answers: Iterable[CollectiveReply]) -> list[Action]:
         """Address the collectives' `answers` to the workers' nodes, skipping the workers that are not active."""
         actions: list[Action] = []
         for rank, message, frames in answers:
@@ -528,14 +528,14 @@ class Membership:
         if slot is None:
             return []
         if message.vacates:
-            return self.remove([slot], Event.VACATE, now)
+            return self.remove([slot], SlotEvent.VACATE, now)
 
         if slot.is_live:
             slot.exit_code = message.code
             slot.replaced = message.replaced
             slot.failed |= slot is self.table.of_node(sender)
             slot.report = message.report or slot.report
-            actions = self.remove([slot], Event.LOSE, now)
+            actions = self.remove([slot], SlotEvent.LOSE, now)
             self._ends_by_refusal |= message.refused and self.finished
             return actions
 
@@ -545,7 +545,7 @@ class Membership:
             return self._broadcast_roster()
         return []
 
-    def remove(self, slots: Sequence[Slot], event: Event, now: float) -> list[Action]:
+    def remove(self, slots: Sequence[Slot], event: SlotEvent, now: float) -> list[Action]:
         """Take the live ones of `slots` out of the job with `event`, announce that, and update the collectives.
 
         If the original worker 0 is gone before its first push, in a job that replaces workers, the job is restarted
@@ -590,24 +590,24 @@ class Membership:
         """
         actions: list[Action] = []
         for slot in self._ending.early_leavers():
-            self.table.apply(slot, Event.VACATE, now)
+            self.table.apply(slot, SlotEvent.VACATE, now)
             actions += self._broadcast_roster()
 
         stranded = self._ending.stranded_joiners()
-        actions += self._dismiss(stranded, Event.VACATE, "the training finished before this worker entered it", now)
+        actions += self._dismiss(stranded, SlotEvent.VACATE, "the training finished before this worker entered it", now)
 
         if self._slow_start.awaited:
             self._ending.extend(now)
         failure = self._ending.check_minimum(now, is_quiet=self.launcher_explains_end)
         if failure:
             log.error("%s", failure)
-            actions += self._dismiss(self.table.live_workers(), Event.LOSE, failure, now)
+            actions += self._dismiss(self.table.live_workers(), SlotEvent.LOSE, failure, now)
             self.finished = True
         elif self._ending.waits_for_joiners or self._slow_start.awaited:
             self._progress.pending = messages.Progress(every=min(self.config.heartbeat, self.config.timeout / 8))
         return actions
 
-    def _dismiss(self, workers: Sequence[Slot], event: Event, reason: str, now: float) -> list[Action]:
+    def _dismiss(self, workers: Sequence[Slot], event: SlotEvent, reason: str, now: float) -> list[Action]:
         """Remove `workers` from the job with `event`, and send each of them a `JoinError` with `reason`."""
         errors = [failed(slot.node, JoinError(reason)) for slot in workers if slot.process is not None]
         return [*errors, *self.remove(workers, event, now)]

@@ -36,7 +36,7 @@ class Identity:
 
 
 @dataclass(eq=False)
-class Process:
+class RegisteredProcess:
     """The scheduler's record of one connected process. Times are in seconds on the scheduler's clock.
 
     Attributes:

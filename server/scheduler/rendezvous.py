@@ -15,21 +15,21 @@ from kvstore.errors import listed_ranks
 from kvstore.network.messages import ProcessStatus
 from kvstore.runtime.roster import SlotState
 from kvstore.server.scheduler.policy import Policy
-from kvstore.server.scheduler.process import Identity, Process
+from kvstore.server.scheduler.process import Identity, RegisteredProcess
 from kvstore.shared_types import Role
 
 
-class Rendezvous:
+class StartRendezvous:
     """The processes that wait for a job to start. `processes` has them by node id, in the order of registration."""
 
     def __init__(self, config: Config, policy: Policy) -> None:
-        self.processes: dict[str, Process] = {}
+        self.processes: dict[str, RegisteredProcess] = {}
         self._config = config
         self._policy = policy
         self._sizes = {Role.SERVER: config.num_servers, Role.WORKER: policy.max_workers}
         self._has_minimum_since = math.inf
 
-    def of_role(self, role: Role) -> list[Process]:
+    def of_role(self, role: Role) -> list[RegisteredProcess]:
         return [process for process in self.processes.values() if process.register.role is role]
 
     def ranks(self, role: Role) -> dict[str, int]:
@@ -45,7 +45,7 @@ class Rendezvous:
                 ranks[node] = rank
         return ranks
 
-    def assignments(self) -> list[tuple[Process, int]]:
+    def assignments(self) -> list[tuple[RegisteredProcess, int]]:
         """Return each waiting process with the rank that it would get if the job started now."""
         ranks = self.ranks(Role.SERVER) | self.ranks(Role.WORKER)
         return [(process, ranks[node]) for node, process in self.processes.items()]

@@ -10,19 +10,19 @@ from __future__ import annotations
 from kvstore.errors import PeerLostError
 from kvstore.network.messages import Register
 from kvstore.runtime.roster import SlotState
-from kvstore.server.scheduler.process import Process
-from kvstore.server.scheduler.roster import Event, Slot, SlotTable
+from kvstore.server.scheduler.process import RegisteredProcess
+from kvstore.server.scheduler.roster import Slot, SlotEvent, SlotTable
 from kvstore.shared_types import Role
 
 
 def restore(table: SlotTable, now: float) -> None:
     """Mark every slot as reconnecting, and every worker as training, until a reconnecting process corrects that."""
     for slot in table.slots():
-        table.apply(slot, Event.RESTORE, now)
+        table.apply(slot, SlotEvent.RESTORE, now)
         slot.has_entered = slot.role is Role.WORKER
 
 
-def reconnect(table: SlotTable, process: Process, now: float) -> Slot:
+def reconnect(table: SlotTable, process: RegisteredProcess, now: float) -> Slot:
     """Put a process back into the slot that it had under the previous scheduler, and return that slot.
 
     The table is first updated from the process's copy of the roster.
@@ -39,7 +39,7 @@ def reconnect(table: SlotTable, process: Process, now: float) -> Slot:
     if slot is None or slot.state is not SlotState.RECONNECTING or register.incarnation < slot.incarnation:
         raise not_a_member(register)
 
-    table.occupy(slot, Event.RECONNECT, process, now)
+    table.occupy(slot, SlotEvent.RECONNECT, process, now)
     slot.has_entered = register.trains
     return slot
 
@@ -62,9 +62,9 @@ def _learn_from(table: SlotTable, register: Register, now: float) -> None:
             continue
         slot.incarnation = gone.incarnation
         if gone.vacant and slot.is_live:
-            table.apply(slot, Event.VACATE, now)
+            table.apply(slot, SlotEvent.VACATE, now)
         elif not gone.lost and slot.is_live:  # It has finished, and will never register again.
-            table.apply(slot, Event.LEAVE, now)
+            table.apply(slot, SlotEvent.LEAVE, now)
 
     live = {worker.rank: worker.incarnation for worker in register.roster.replacements}
     if register.role is Role.WORKER and register.rank is not None:
@@ -75,4 +75,4 @@ def _learn_from(table: SlotTable, register: Register, now: float) -> None:
             continue
         slot.incarnation = incarnation
         if slot.state is SlotState.VACANT:  # An older copy had missed this joiner.
-            table.apply(slot, Event.RESTORE, now)
+            table.apply(slot, SlotEvent.RESTORE, now)

@@ -15,12 +15,12 @@ from kvstore.network.messages import Exited, Gone, ProcessStatus, Replacement
 from kvstore.network.messages.membership import Activity
 from kvstore.network.report import Report
 from kvstore.runtime.roster import SlotState
-from kvstore.server.scheduler.process import Identity, Process
+from kvstore.server.scheduler.process import Identity, RegisteredProcess
 from kvstore.shared_types import Role
 from kvstore.values.throughput import Throughput, fastest
 
 
-class Event(Enum):
+class SlotEvent(Enum):
     """An event that changes the state of a slot, as `TRANSITIONS` specifies."""
 
     ADMIT = auto()  # Its first process takes it: at the start, or as a new worker of a gossip job.
@@ -33,23 +33,23 @@ class Event(Enum):
     RETURN = auto()  # A gossip worker registers again. It has its own model, so it may do so even after a loss.
 
 
-TRANSITIONS: dict[tuple[SlotState, Event], SlotState] = {
-    (SlotState.VACANT, Event.ADMIT): SlotState.ACTIVE,
-    (SlotState.VACANT, Event.REPLACE): SlotState.ACTIVE,
-    (SlotState.VACANT, Event.RESTORE): SlotState.RECONNECTING,
-    (SlotState.VACANT, Event.RETURN): SlotState.ACTIVE,  # The worker is missing from the journal.
-    (SlotState.ACTIVE, Event.LEAVE): SlotState.LEFT,
-    (SlotState.ACTIVE, Event.LOSE): SlotState.LOST,
-    (SlotState.ACTIVE, Event.VACATE): SlotState.VACANT,
-    (SlotState.ACTIVE, Event.RETURN): SlotState.ACTIVE,  # The worker had lost the coordinator.
-    (SlotState.RECONNECTING, Event.RECONNECT): SlotState.ACTIVE,
-    (SlotState.RECONNECTING, Event.RETURN): SlotState.ACTIVE,
-    (SlotState.RECONNECTING, Event.LEAVE): SlotState.LEFT,  # A gossip worker's model turns out to differ.
-    (SlotState.RECONNECTING, Event.LOSE): SlotState.LOST,
-    (SlotState.RECONNECTING, Event.VACATE): SlotState.VACANT,
-    (SlotState.LEFT, Event.VACATE): SlotState.VACANT,  # The others continue training, so it had not finished.
-    (SlotState.LOST, Event.REPLACE): SlotState.ACTIVE,
-    (SlotState.LOST, Event.RETURN): SlotState.ACTIVE,
+TRANSITIONS: dict[tuple[SlotState, SlotEvent], SlotState] = {
+    (SlotState.VACANT, SlotEvent.ADMIT): SlotState.ACTIVE,
+    (SlotState.VACANT, SlotEvent.REPLACE): SlotState.ACTIVE,
+    (SlotState.VACANT, SlotEvent.RESTORE): SlotState.RECONNECTING,
+    (SlotState.VACANT, SlotEvent.RETURN): SlotState.ACTIVE,  # The worker is missing from the journal.
+    (SlotState.ACTIVE, SlotEvent.LEAVE): SlotState.LEFT,
+    (SlotState.ACTIVE, SlotEvent.LOSE): SlotState.LOST,
+    (SlotState.ACTIVE, SlotEvent.VACATE): SlotState.VACANT,
+    (SlotState.ACTIVE, SlotEvent.RETURN): SlotState.ACTIVE,  # The worker had lost the coordinator.
+    (SlotState.RECONNECTING, SlotEvent.RECONNECT): SlotState.ACTIVE,
+    (SlotState.RECONNECTING, SlotEvent.RETURN): SlotState.ACTIVE,
+    (SlotState.RECONNECTING, SlotEvent.LEAVE): SlotState.LEFT,  # A gossip worker's model turns out to differ.
+    (SlotState.RECONNECTING, SlotEvent.LOSE): SlotState.LOST,
+    (SlotState.RECONNECTING, SlotEvent.VACATE): SlotState.VACANT,
+    (SlotState.LEFT, SlotEvent.VACATE): SlotState.VACANT,  # The others continue training, so it had not finished.
+    (SlotState.LOST, SlotEvent.REPLACE): SlotState.ACTIVE,
+    (SlotState.LOST, SlotEvent.RETURN): SlotState.ACTIVE,
 }
 
 
@@ -80,7 +80,7 @@ class Slot:
     state: SlotState = SlotState.VACANT
     changed_at: float = 0.0
     incarnation: int = 0
-    process: Process | None = None
+    process: RegisteredProcess | None = None
     identity: Identity | None = None
     has_entered: bool = False
     report: Report | None = None
@@ -101,7 +101,7 @@ class Slot:
     @property
     def is_free(self) -> bool:
         """Whether the slot is vacant or lost, so that a new worker could take it. A finished slot is not free."""
-        return (self.state, Event.REPLACE) in TRANSITIONS
+        return (self.state, SlotEvent.REPLACE) in TRANSITIONS
 
     @property
     def node(self) -> str:
@@ -203,7 +203,7 @@ class SlotTable:
 
     # --- changes ---------------------------------------------------------------------------------------------------
 
-    def apply(self, slot: Slot, event: Event, now: float) -> None:
+    def apply(self, slot: Slot, event: SlotEvent, now: float) -> None:
         """Move `slot` to the state that follows `event`, and record the time and, for a loss, the silence.
 
         A slot that becomes live forgets its exit code. Raises `TransitionError` if the event is not allowed in the
@@ -224,7 +224,7 @@ class SlotTable:
             slot.exit_code = None
             slot.replaced = False
 
-    def occupy(self, slot: Slot, event: Event, process: Process, now: float) -> None:
+    def occupy(self, slot: Slot, event: SlotEvent, process: RegisteredProcess, now: float) -> None:
         """Apply `event` to `slot`, and make `process` its holder.
 
         With `REPLACE`, the incarnation advances, and the previous process's state is reset. Its samples and throughput
@@ -237,10 +237,10 @@ class SlotTable:
         self._by_node[process.node] = slot
 
         # A process that registers again names the rank that it holds, but its launcher knows it by its first request.
-        if slot.identity is None or event is Event.REPLACE:
+        if slot.identity is None or event is SlotEvent.REPLACE:
             slot.identity = Identity.of(process.register)
 
-        if event is Event.REPLACE:
+        if event is SlotEvent.REPLACE:
             slot.incarnation += 1
             slot.has_entered = False
             slot.earlier_samples = slot.samples

@@ -19,7 +19,7 @@ from kvstore.runtime.loop import Loop
 from kvstore.runtime.state_machine import Send
 from kvstore.server.grace import GracePeriod, cause
 from kvstore.server.observe.web import Observer
-from kvstore.server.process import FLUSH, STOPPED, caught_signals, release_memory
+from kvstore.server.process import FLUSH_SECONDS, SIGNAL_EXIT_BASE, caught_signals, release_memory
 from kvstore.server.scheduler.membership import Membership
 from kvstore.server.scheduler.start_watch import StartWatch
 from kvstore.shared_types import MUST_RESTART, Role
@@ -113,9 +113,9 @@ def run_scheduler(
                 return 0
 
             loop.perform(scheduler.abandon(f"it was terminated by {cause(caught).name}"))
-            return STOPPED + cause(caught)
+            return SIGNAL_EXIT_BASE + cause(caught)
     finally:
-        transport.close(flush=FLUSH)
+        transport.close(flush=FLUSH_SECONDS)
         observer.close()
 
 

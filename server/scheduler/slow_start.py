@@ -10,10 +10,10 @@ import math
 from collections.abc import Sequence
 
 from kvstore.errors import listed_ranks
-from kvstore.runtime.peer_wait import LONGEST_LOG_PAUSE
+from kvstore.runtime.peer_wait import MAX_LOG_PAUSE_SECONDS
 from kvstore.terminal import inform
 
-FIRST_LOG = 20.0
+FIRST_LOG_DELAY_SECONDS = 20.0
 """How many seconds a wait lasts before it is first logged. Importing a framework takes less."""
 
 
@@ -34,13 +34,13 @@ class SlowStart:
     def follow(self, awaited: Sequence[int], now: float) -> None:
         """Record the ranks that the job now waits for.
 
-        Log the wait after `FIRST_LOG` seconds, and then periodically.
+        Log the wait after `FIRST_LOG_DELAY_SECONDS`, and then periodically.
         """
         if not self.awaited:
             self._since = now
-            self._log_at = now + FIRST_LOG
+            self._log_at = now + FIRST_LOG_DELAY_SECONDS
 
         self.awaited = awaited
         if awaited and now >= self._log_at:
-            self._log_at = now + LONGEST_LOG_PAUSE
+            self._log_at = now + MAX_LOG_PAUSE_SECONDS
             inform("%s after %.0f s; the job waits without a time limit", self.text, now - self._since)

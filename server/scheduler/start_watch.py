@@ -9,8 +9,8 @@ from __future__ import annotations
 import logging
 import math
 
-from kvstore.runtime.peer_wait import LONGEST_LOG_PAUSE
-from kvstore.server.scheduler.slow_start import FIRST_LOG
+from kvstore.runtime.peer_wait import MAX_LOG_PAUSE_SECONDS
+from kvstore.server.scheduler.slow_start import FIRST_LOG_DELAY_SECONDS
 
 log = logging.getLogger("kvstore.server")
 
@@ -25,7 +25,7 @@ class StartWatch:
         self.failure = ""
         self._timeout = timeout
         self._since = now
-        self._log_at = now + FIRST_LOG
+        self._log_at = now + FIRST_LOG_DELAY_SECONDS
         self._deadline = math.inf
         self._most = 0  # The most processes that were registered at one time.
         self._missing = ""  # The text that named the missing processes at that time.
@@ -45,7 +45,7 @@ class StartWatch:
             return
 
         if now >= self._log_at:
-            self._log_at = now + LONGEST_LOG_PAUSE
+            self._log_at = now + MAX_LOG_PAUSE_SECONDS
             limit = "" if registered else ". There is no time limit until the first process registers"
             log.warning("the job has not started after %.0f s: %s%s", now - self._since, missing, limit)
 

@@ -3,7 +3,7 @@
 A push is parsed and validated when it arrives. When it is added to the sum depends on its codec:
 
 - An uncompressed push is added as soon as all lower ranks have arrived.
-- Encoded pushes are added `TOGETHER` at a time, so that the sum stays in the CPU's cache.
+- Encoded pushes are added `DECODE_BATCH_SIZE` at a time, so that the sum stays in the CPU's cache.
 - Pushes of a linear codec stay encoded until the round is complete. They are then summed before they are decoded.
 - Pushes that encode a whole key are summed once for all chunks of that key.
 - A codec that *accumulates* pushes only an *increment* to the total that it has sent so far. So the server keeps a
@@ -24,13 +24,13 @@ import numpy.typing as npt
 from kvstore.compression.codec import Codec, Context, Opened, Payload
 from kvstore.compression.codecs.none import NoneCodec
 from kvstore.compression.codecs.twobit import Quanta
-from kvstore.compression.levels import Grid, grid_of
+from kvstore.compression.levels import LevelGrid, grid_of
 from kvstore.compression.registry import wire_name
 from kvstore.compression.sums import add_decoded
 from kvstore.errors import KVStoreError
 from kvstore.runtime.spare_memory import Reservation, SpareMemory
 from kvstore.server.shard.exact_forms import Pushed
-from kvstore.server.shard.lossless import Recipe
+from kvstore.server.shard.lossless import ReplayRecipe
 from kvstore.server.shard.quorum import Attendance
 from kvstore.values.dtypes import accumulator
 from kvstore.values.update_terms import UpdateTerms
@@ -43,12 +43,12 @@ NewArray: TypeAlias = Callable[[int, np.dtype[Any]], Array]
 It may use shared memory, so that a sum reaches the workers without a copy.
 """
 
-TOGETHER = 4
+DECODE_BATCH_SIZE = 4
 """How many encoded pushes are collected before they are decoded and added to the sum.
 
 A larger batch would delay a round whose last push is late.
 """
-KEPT_WHERE_IT_ARRIVED = 65536
+MIN_ZERO_COPY_BYTES = 65536
 """The minimum size, in bytes, of an uncompressed payload that is kept without a copy.
 
 Smaller payloads share a receive buffer of ZeroMQ, and would keep the whole buffer alive.
@@ -60,7 +60,7 @@ def widest_integer(dtype: np.dtype[Any]) -> np.dtype[Any]:
     return np.dtype(np.uint64 if dtype.kind == "u" else np.int64)
 
 
-class Encoded(msgspec.Struct, frozen=True, eq=False, gc=False):
+class EncodedPush(msgspec.Struct, frozen=True, eq=False, gc=False):
     """One rank's encoded push of one chunk. `opened` is the payload as the codec has parsed and validated it."""
 
     codec: Codec
@@ -88,7 +88,7 @@ class KeptPushes:
         self._bytes = 0
         self._largest = 0
 
-    def add(self, push: Encoded) -> None:
+    def add(self, push: EncodedPush) -> None:
         """Keep the payload of `push`, or drop all payloads if forwarding is no longer possible or worthwhile."""
         if self.pushed is None:
             return
@@ -134,7 +134,7 @@ class Aggregate(Attendance):
         self.increments: Array | None = None
         self.total: Array | KVStoreError | None = None
         self.kept: KeptPushes | None = None
-        self.recipe: Recipe | None = None
+        self.recipe: ReplayRecipe | None = None
         self.norms: dict[int, float] = {}
         self.work: dict[int, Work] = {}
         self.terms: dict[int, UpdateTerms] = {}
@@ -143,7 +143,7 @@ class Aggregate(Attendance):
         self._span = slice(0, 0)
         self._dtype = accumulator(dtype)
         self._new_array = new_array
-        self._held: dict[int, Encoded] = {}
+        self._held: dict[int, EncodedPush] = {}
         """By rank, the pushes that have not been added to the sum yet."""
         self._has_increments = False
         self._empty: set[int] = set()
@@ -157,7 +157,7 @@ class Aggregate(Attendance):
         self._sent_indices: dict[int, Array] = {}
         """By rank, the indices of the elements that a push counts for, if it does not count for all."""
 
-    def add(self, push: Encoded) -> None:
+    def add(self, push: EncodedPush) -> None:
         """Validate and record one rank's push. Add the pending pushes to the sum if they are next in rank order.
 
         Raises:
@@ -168,7 +168,7 @@ class Aggregate(Attendance):
         context = push.context
         opened = codec.open(payload, context)
 
-        self._held[context.rank] = Encoded(codec, payload, context, opened)
+        self._held[context.rank] = EncodedPush(codec, payload, context, opened)
         if (indices := codec.sent_indices(opened)) is not None:
             self._sent_indices[context.rank] = indices
         self.ranks.add(push.context.rank)
@@ -176,12 +176,12 @@ class Aggregate(Attendance):
         if self.kept is not None:
             self.kept.add(push)
 
-        if len(self._held) < TOGETHER and not isinstance(codec, NoneCodec):
+        if len(self._held) < DECODE_BATCH_SIZE and not isinstance(codec, NoneCodec):
             return
 
         # Collect the pushes that are next in rank order. Stop at one that is missing, that is summed only at the end of
         # the round, or that may still turn out to be an outlier.
-        ready: list[Encoded] = []
+        ready: list[EncodedPush] = []
         for rank in (rank for rank in itertools.count(self._next) if rank not in self._empty):
             if (held := self._held.get(rank)) is None or held.codec.linear or held.codec.accumulates:
                 break
@@ -189,7 +189,7 @@ class Aggregate(Attendance):
                 break
             ready.append(held)
 
-        if len(ready) >= TOGETHER or isinstance(codec, NoneCodec):
+        if len(ready) >= DECODE_BATCH_SIZE or isinstance(codec, NoneCodec):
             for held in ready:
                 self._fold([self._held.pop(held.context.rank)])
             self._next = rank
@@ -229,7 +229,7 @@ class Aggregate(Attendance):
         self._span = span
         self.ranks.add(rank)
 
-    def grid(self) -> Grid | None:
+    def grid(self) -> LevelGrid | None:
         """Return the grid of the values that the sum can take, if all pushes are 2-bit and there are few such values.
 
         Return None otherwise. Call this before `finish`.
@@ -274,7 +274,7 @@ class Aggregate(Attendance):
             self._make_writable()
         return self._sum
 
-    def senders(self) -> int | Array:
+    def sender_counts(self) -> int | Array:
         """Return how many workers sent each element, but at least 1. Call this after `finish`.
 
         The result is a single number if every push counts for all elements, and otherwise an array.
@@ -307,7 +307,7 @@ class Aggregate(Attendance):
         self.increments = added._sum if self.increments is None else np.add(self.increments, added._sum)
         return True
 
-    def _fold(self, pushes: list[Encoded]) -> None:
+    def _fold(self, pushes: list[EncodedPush]) -> None:
         """Add `pushes` to the sum in the given order. Consecutive pushes of one codec are decoded together."""
         for codec, group in itertools.groupby(pushes, key=lambda push: push.codec):
             if type(codec) is NoneCodec:
@@ -324,7 +324,7 @@ class Aggregate(Attendance):
         """
         if self._sum is None:
             self._sum = values
-            if values.dtype != self._dtype or not values.flags.aligned or values.nbytes < KEPT_WHERE_IT_ARRIVED:
+            if values.dtype != self._dtype or not values.flags.aligned or values.nbytes < MIN_ZERO_COPY_BYTES:
                 self._make_writable()
         elif self._owned:
             self._sum += values
@@ -333,7 +333,7 @@ class Aggregate(Attendance):
             self._sum = np.add(self._sum, values, out=out)
             self._owned = True
 
-    def _fold_encoded(self, pushes: list[Encoded]) -> None:
+    def _fold_encoded(self, pushes: list[EncodedPush]) -> None:
         """Decode pushes of one codec and add them to the sum, which is allocated if these are the first."""
         codec = pushes[0].codec
         opened = [push.opened for push in pushes]

@@ -20,11 +20,11 @@ from kvstore.network.messages.broadcast import Supply
 from kvstore.network.wire import frame_bytes
 from kvstore.server.shard.aggregate import Array
 from kvstore.server.shard.dense import DenseChunk
-from kvstore.server.shard.installed_optimizer import Optimizers
-from kvstore.server.shard.keys import KeyTable
+from kvstore.server.shard.installed_optimizer import ActiveOptimizers
+from kvstore.server.shard.keys import ServerKeys
 from kvstore.server.shard.rows.chunk import RowChunk
 from kvstore.server.shard.stored import StoredChunk, StoredKey, new_key
-from kvstore.server.shard.waiting import OnTimeout, Outbox, Waiting
+from kvstore.server.shard.waiting import OnTimeout, Outbox, PendingRequests
 from kvstore.shared_types import Frame, Key
 from kvstore.values.chunks import chunk_count, chunk_range
 from kvstore.values.digests import ZEROS, digest_of
@@ -38,7 +38,13 @@ class Assignments:
     """A server's handler of `Assign` and `Supply` messages, which creates and overwrites chunks."""
 
     def __init__(
-        self, config: Config, keys: KeyTable, optimizers: Optimizers, supplies: Supplies, waiting: Waiting, out: Outbox
+        self,
+        config: Config,
+        keys: ServerKeys,
+        optimizers: ActiveOptimizers,
+        supplies: Supplies,
+        waiting: PendingRequests,
+        out: Outbox,
     ) -> None:
         self._chunk_elements = config.chunk_elements
         self._num_servers = max(1, config.num_servers)
@@ -110,7 +116,7 @@ class Assignments:
             # A chunk of an even older epoch is a leftover, and has no rounds to wait for: in between, the key had a
             # shape without this chunk on this server.
             if old.epoch == entry.epoch - 1 and updates.rounds_until(old, entry.round) > 0:
-                error = updates.why_never(old)
+                error = updates.permanent_error(old)
                 if error is not None:
                     raise error.fresh()
                 return False

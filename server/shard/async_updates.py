@@ -13,15 +13,15 @@ from kvstore.errors import ArrayError, ConfigError, KVStoreError, ProtocolError
 from kvstore.network.messages import PushEntry
 from kvstore.runtime.trace import Timer
 from kvstore.server.shard.aggregate import Aggregate, Array, NewArray
-from kvstore.server.shard.installed_optimizer import Optimizers
+from kvstore.server.shard.installed_optimizer import ActiveOptimizers
 from kvstore.server.shard.quorum import Quorum
-from kvstore.server.shard.staleness import Staleness
-from kvstore.server.shard.stored import INTEGERS, StoredChunk, StoredKey
-from kvstore.server.shard.updates import Updates
+from kvstore.server.shard.staleness import StalenessTracker
+from kvstore.server.shard.stored import INTEGER_KINDS, StoredChunk, StoredKey
+from kvstore.server.shard.updates import KeyUpdater
 from kvstore.shared_types import OnStale
 
 
-class AsyncUpdates(Updates):
+class AsyncUpdates(KeyUpdater):
     """The update logic of one asynchronous key, in which each push is a round of its own.
 
     The optimizer updates the value with every push. All keys of a server share one `staleness` object.
@@ -31,8 +31,8 @@ class AsyncUpdates(Updates):
         self,
         stored: StoredKey,
         quorum: Quorum,
-        optimizers: Optimizers,
-        staleness: Staleness,
+        optimizers: ActiveOptimizers,
+        staleness: StalenessTracker,
         new_array: NewArray = np.empty,
         timer: Timer | None = None,
     ) -> None:
@@ -81,7 +81,7 @@ class AsyncUpdates(Updates):
             chunks[0].drop_push(owner)
             return None
 
-        if stored.dtype.kind in INTEGERS:
+        if stored.dtype.kind in INTEGER_KINDS:
             text = f"key {stored.key!r} has dtype {stored.dtype.name}; optimizers require a floating-point key"
             return ArrayError(f"{text}; the value is unchanged", key=stored.key)
 
@@ -91,9 +91,9 @@ class AsyncUpdates(Updates):
 
     def can_answer(self, chunk: StoredChunk, rank: int, number: int) -> bool:
         """Return whether push `number` of `rank` has been applied, and the staleness bound does not block `rank`."""
-        return chunk.done[rank] >= number and not self.behind(chunk, rank)
+        return chunk.done[rank] >= number and not self.lagging_ranks(chunk, rank)
 
-    def behind(self, chunk: StoredChunk, rank: int) -> dict[int, int]:
+    def lagging_ranks(self, chunk: StoredChunk, rank: int) -> dict[int, int]:
         """Return the ranks that `rank` must wait for under the staleness bound, each with its number of pushes.
 
         The result is empty unless the key has a bound and `on_stale` is "block". Workers that are out of the rounds are
@@ -109,7 +109,7 @@ class AsyncUpdates(Updates):
 
     def waiting_text(self, chunk: StoredChunk, rank: int, number: int) -> str:
         """Explain, for a timeout error, why a pull waits: its push is missing, or other ranks are too far behind."""
-        slow = self.behind(chunk, rank)
+        slow = self.lagging_ranks(chunk, rank)
         if not slow:
             return f"this worker's push {number} has not arrived"
         listed = ", ".join(f"rank {slower} has pushed {done} times" for slower, done in slow.items())

@@ -31,11 +31,11 @@ from kvstore.network.messages import Push, PushEntry
 from kvstore.network.messages.data import PullBucket
 from kvstore.server.shard.aggregate import Aggregate
 from kvstore.server.shard.exact_forms import Pushed
-from kvstore.server.shard.keys import KeyTable
+from kvstore.server.shard.keys import ServerKeys
 from kvstore.server.shard.quorum import Quorum
 from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey
 from kvstore.server.shard.sync_updates import SyncUpdates
-from kvstore.server.shard.waiting import Waiting
+from kvstore.server.shard.waiting import PendingRequests
 from kvstore.shared_types import Frame, Key
 
 MAX_HOLD_SECONDS = 1.0
@@ -85,7 +85,7 @@ class HeldBucket(msgspec.Struct, eq=False, gc=False):
 class HeldBuckets:
     """The table of the buckets that one server holds. A key is in at most one, and then has no other open round."""
 
-    def __init__(self, keys: KeyTable, quorum: Quorum, waiting: Waiting, is_traced: bool) -> None:
+    def __init__(self, keys: ServerKeys, quorum: Quorum, waiting: PendingRequests, is_traced: bool) -> None:
         self._keys = keys
         self._quorum = quorum
         self._waiting = waiting
@@ -188,7 +188,7 @@ class HeldBuckets:
         chunk = updates.stored.chunks.get(0)
         return None if chunk is None or chunk.size < updates.stored.elements else (updates, chunk)
 
-    def values(self, bucket: PullBucket, rank: int) -> tuple[int, Frame]:
+    def answer_pull(self, bucket: PullBucket, rank: int) -> tuple[int, Frame]:
         """Return the answer to the pull of a bucket: the sum of its keys' versions, and their values in one frame.
 
         The pull is counted in the keys' statistics. The result is `(0, b"")` if the keys must be answered one by one: a

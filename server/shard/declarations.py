@@ -24,11 +24,11 @@ from kvstore.runtime.roster import RosterCopy
 from kvstore.runtime.state_machine import Send
 from kvstore.server.shard.addresses import WorkerAddresses
 from kvstore.server.shard.assignments import Supplies
-from kvstore.server.shard.keys import KeyTable
+from kvstore.server.shard.keys import ServerKeys
 from kvstore.server.shard.quorum import Quorum
-from kvstore.server.shard.schedule import Schedule
+from kvstore.server.shard.schedule import AnnouncedPositions
 from kvstore.server.shard.stored import new_key
-from kvstore.server.shard.waiting import OnTimeout, Outbox, Waiting
+from kvstore.server.shard.waiting import OnTimeout, Outbox, PendingRequests
 from kvstore.shared_types import Key, Role
 from kvstore.wording import remedy
 
@@ -43,12 +43,12 @@ class Declarations:
     def __init__(
         self,
         config: Config,
-        keys: KeyTable,
+        keys: ServerKeys,
         quorum: Quorum,
         addresses: WorkerAddresses,
-        schedule: Schedule,
+        schedule: AnnouncedPositions,
         supplies: Supplies,
-        waiting: Waiting,
+        waiting: PendingRequests,
         out: Outbox,
     ) -> None:
         self.definitions: dict[Key, KeyEntry] = {}

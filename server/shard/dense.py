@@ -16,11 +16,11 @@ from kvstore.network.messages import ChunkEntry, PushEntry, ReadState, ValueEntr
 from kvstore.optimizer.replay import is_replayable
 from kvstore.optimizer.spec import Optimizer, State
 from kvstore.runtime.state_machine import Send
-from kvstore.server.shard.aggregate import Aggregate, Array, Encoded, KeptPushes, NewArray
+from kvstore.server.shard.aggregate import Aggregate, Array, EncodedPush, KeptPushes, NewArray
 from kvstore.server.shard.checkpoint.chunk_state import read_state, write_state
-from kvstore.server.shard.lossless import Recipe, describe_update
+from kvstore.server.shard.lossless import ReplayRecipe, describe_update
 from kvstore.server.shard.publish import publish, value_for
-from kvstore.server.shard.stored import INTEGERS, JOINT, StoredChunk, StoredKey
+from kvstore.server.shard.stored import INTEGER_KINDS, JOINT, StoredChunk, StoredKey
 from kvstore.shared_types import Frame
 from kvstore.values.digests import ZEROS, digest_of
 from kvstore.values.work import ChunkPushes
@@ -59,7 +59,7 @@ class DenseChunk(StoredChunk):
             round=entry.round,
             dtype=self.dtype,
         )
-        push = Encoded(self._codec_of(entry, rank), Payload(frame, entry.meta), context)
+        push = EncodedPush(self._codec_of(entry, rank), Payload(frame, entry.meta), context)
 
         if len(rounds) == 1:
             own_round.add(push)
@@ -88,7 +88,7 @@ class DenseChunk(StoredChunk):
             ProtocolError: The push compresses an integer key, or its codec accumulates whole keys.
         """
         codec = codec_named(entry.codec)
-        if self.dtype.kind in INTEGERS and not isinstance(codec, NoneCodec):
+        if self.dtype.kind in INTEGER_KINDS and not isinstance(codec, NoneCodec):
             raise ProtocolError(
                 f"rank {rank} pushed key {entry.key!r}, which has dtype {self.dtype}, as {entry.codec}: integers "
                 f"must be sent uncompressed",
@@ -218,10 +218,10 @@ def _round_of_whole_key(stored: StoredKey, first: Aggregate) -> Aggregate:
 
 def _offer_update(
     chunk: StoredChunk,
-    recipe: Recipe,
+    recipe: ReplayRecipe,
     rule: Optimizer[Any],
     step: int,
-    earlier_recipe: Recipe | None,
+    earlier_recipe: ReplayRecipe | None,
     earlier_state: State | None,
 ) -> None:
     """Complete `recipe`, so that lossless pulls can replay the update that `rule` has just made to `chunk`.

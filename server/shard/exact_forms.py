@@ -15,7 +15,7 @@ from typing import TypeAlias
 from msgspec import structs
 
 from kvstore.compression.codec import Array, Context, Payload
-from kvstore.compression.levels import Grid, encode_levels, packed_bytes
+from kvstore.compression.levels import LevelGrid, encode_levels, packed_bytes
 from kvstore.compression.registry import codec_named
 from kvstore.compression.side_effects import may_decode_on_workers
 from kvstore.compression.sums import count_non_zeros, encode_sparse, max_sparse_bytes, push_header
@@ -26,7 +26,7 @@ Pushed: TypeAlias = Mapping[int, tuple[str, Payload]]
 """The pushes of a round by rank, each with the `wire_name` of its codec."""
 
 
-class Form(ABC):
+class ExactForm(ABC):
     """One exact encoding of a round's gradient for one chunk, which is computed on demand.
 
     In `cost` and `answer`, `own` is the rank of the pulling worker if it still holds its own push of this round, and
@@ -57,14 +57,14 @@ class Form(ABC):
         """Return the entry and the frame that answer a pull in this form. Call `encode` first."""
 
 
-class Levels(Form):
+class LevelsForm(ExactForm):
     """A sum of 2-bit pushes, encoded as a table of its few distinct levels and one code per element.
 
     `compression/levels.py` has the encoding. `total` is the sum before rescaling, and `table` is rescaled like the
     gradient.
     """
 
-    def __init__(self, total: Array, grid: Grid, table: Array) -> None:
+    def __init__(self, total: Array, grid: LevelGrid, table: Array) -> None:
         self._total = total
         self._grid = grid
         self._table = table
@@ -84,7 +84,7 @@ class Levels(Form):
         return LosslessEntry("levels", self._table.size), self.frame
 
 
-class SparseSum(Form):
+class SparseSum(ExactForm):
     """A sum encoded by its non-zero elements. The worker divides them by `divisor`, or multiplies them by `factor`."""
 
     def __init__(self, total: Array, divisor: int, factor: float) -> None:
@@ -104,7 +104,7 @@ class SparseSum(Form):
         return self._entry, self.frame
 
 
-class ForwardedPushes(Form):
+class ForwardedPushes(ExactForm):
     """A round's gradient sent as the pushed payloads, which the worker sums itself. Its own push is omitted.
 
     The frame lists the pushes in rank order, and then again without the last two. So the pushes of all other ranks are
@@ -176,9 +176,9 @@ class ForwardedPushes(Form):
         return structs.replace(self._entry, forwarded=forwarded), memoryview(self.frame)[self._slice_for(own)]
 
 
-def cheapest(forms: Iterable[Form], terms: LosslessTerms, own: int | None, plain_bytes: int) -> Form | None:
+def cheapest(forms: Iterable[ExactForm], terms: LosslessTerms, own: int | None, plain_bytes: int) -> ExactForm | None:
     """Return the form with the lowest cost for a worker, or None if none beats the `plain_bytes` of raw values."""
-    best: Form | None = None
+    best: ExactForm | None = None
     least: float = plain_bytes
     for form in forms:
         if (cost := form.cost(terms, own)) < least:
@@ -187,6 +187,6 @@ def cheapest(forms: Iterable[Form], terms: LosslessTerms, own: int | None, plain
     return best
 
 
-def encoded(forms: Sequence[Form]) -> list[Form]:
+def encoded(forms: Sequence[ExactForm]) -> list[ExactForm]:
     """Return the forms that have been encoded successfully, and so have a frame."""
     return [form for form in forms if form.frame is not None]

@@ -9,7 +9,7 @@ from kvstore.network.wire import frame_bytes
 from kvstore.shared_types import Frame
 
 
-class Difference(NamedTuple):
+class EncodedDelta(NamedTuple):
     """The encoded change of a chunk from version `base` to the next version.
 
     A worker that holds version `base` adds the decoded `frame` to its copy. A `base` of 0 means that it starts from
@@ -22,7 +22,7 @@ class Difference(NamedTuple):
     base: int
 
 
-class History:
+class DeltaHistory:
     """A chunk's consecutive differences, starting at the oldest version that a worker still holds.
 
     While all workers are up to date, only the latest difference is kept. `nbytes` is the total size of the frames.
@@ -30,7 +30,7 @@ class History:
 
     def __init__(self) -> None:
         self.nbytes = 0
-        self._differences: deque[Difference] = deque()
+        self._differences: deque[EncodedDelta] = deque()
         self._held: dict[int, int] = {}
         """By rank, the version that the worker may hold when it pulls next."""
 
@@ -42,7 +42,7 @@ class History:
         """Stop keeping differences for `rank`."""
         self._held.pop(rank, None)
 
-    def add(self, difference: Difference, limit: int) -> None:
+    def add(self, difference: EncodedDelta, limit: int) -> None:
         """Append the latest difference, and drop the oldest ones until a worker needs the first and all fit in `limit`.
 
         `limit` is in bytes. A worker that is behind by that much or more gets the whole chunk instead.
@@ -59,7 +59,7 @@ class History:
         while differences and (self.nbytes >= limit or differences[0].base not in needed):
             self.nbytes -= frame_bytes(differences.popleft().frame)
 
-    def between(self, held: int, version: int) -> list[Difference]:
+    def between(self, held: int, version: int) -> list[EncodedDelta]:
         """Return the differences that lead from version `held` to the current `version`, or [] if any is missing."""
         found = [difference for difference in self._differences if difference.base >= held]
         return found if found and (found[0].base, found[-1].base + 1) == (held, version) else []

@@ -11,13 +11,13 @@ from typing import Any
 from kvstore.errors import ConfigError, KVStoreError, MismatchError, ProtocolError
 from kvstore.group.mismatch import differences
 from kvstore.optimizer.spec import Optimizer, create_optimizer, spec_from_json, spec_to_json, with_learning_rate
-from kvstore.optimizer.table import is_elementwise, no_own_optimizer
+from kvstore.optimizer.table import is_elementwise, no_own_optimizer_error
 from kvstore.server.shard.rows.chunk import RowChunk
 from kvstore.server.shard.stored import StoredKey
 from kvstore.shared_types import Key
 
 
-class Optimizers:
+class ActiveOptimizers:
     """The optimizers in use on a server: the store's `default`, and in `own` those of individual row-sparse keys."""
 
     def __init__(self) -> None:
@@ -47,7 +47,7 @@ class Optimizers:
             self.own[key] = optimizer
 
 
-class InstalledOptimizer:
+class OptimizerInstaller:
     """Applies the `set_optimizer` and `set_learning_rate` calls for the store, or for one row-sparse key.
 
     Attributes:
@@ -55,7 +55,7 @@ class InstalledOptimizer:
             installation.
     """
 
-    def __init__(self, optimizers: Optimizers, key: Key | None = None) -> None:
+    def __init__(self, optimizers: ActiveOptimizers, key: Key | None = None) -> None:
         """Manage the default optimizer in `optimizers` or, with a `key`, that row-sparse key's own optimizer."""
         self._key = key
         self._optimizers = optimizers
@@ -145,7 +145,7 @@ class InstalledOptimizer:
             ParameterError: A number is out of range.
         """
         if self.current is None and self._key is not None:
-            raise no_own_optimizer(self._key)
+            raise no_own_optimizer_error(self._key)
         if self.current is None:
             raise ConfigError("set_learning_rate: no optimizer is set on the servers; call set_optimizer first")
 

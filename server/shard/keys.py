@@ -12,22 +12,22 @@ from kvstore.runtime.spare_memory import SpareMemory
 from kvstore.runtime.trace import Timer
 from kvstore.server.shard.aggregate import NewArray
 from kvstore.server.shard.async_updates import AsyncUpdates
-from kvstore.server.shard.installed_optimizer import Optimizers
-from kvstore.server.shard.publish import follow
+from kvstore.server.shard.installed_optimizer import ActiveOptimizers
+from kvstore.server.shard.publish import choose_pull_codec
 from kvstore.server.shard.quorum import Quorum
-from kvstore.server.shard.staleness import Staleness
+from kvstore.server.shard.staleness import StalenessTracker
 from kvstore.server.shard.stored import StoredChunk, StoredKey
 from kvstore.server.shard.sync_updates import SyncUpdates
-from kvstore.server.shard.updates import Updates
+from kvstore.server.shard.updates import KeyUpdater
 from kvstore.shared_types import Key
 
 
-class KeyTable:
+class ServerKeys:
     """The keys of one server, with their data and their update logic.
 
     Attributes:
         stored: Each key's metadata and chunks.
-        updates: Each key's `Updates` object, which applies its pushes.
+        updates: Each key's `KeyUpdater` object, which applies its pushes.
         policy: The current compression policy, or None.
         staleness: Weighs and counts the stale pushes of all asynchronous keys.
     """
@@ -35,34 +35,34 @@ class KeyTable:
     def __init__(
         self,
         quorum: Quorum,
-        optimizers: Optimizers,
+        optimizers: ActiveOptimizers,
         new_array: NewArray = np.empty,
         timer: Timer | None = None,
         memory: SpareMemory | None = None,
     ) -> None:
         self.stored: dict[Key, StoredKey] = {}
-        self.updates: dict[Key, Updates] = {}
+        self.updates: dict[Key, KeyUpdater] = {}
         self.policy: CompressionPolicy | None = None
-        self.staleness = Staleness()
+        self.staleness = StalenessTracker()
         self._quorum = quorum
         self._optimizers = optimizers
         self._new_array = new_array
         self._timer = timer
         self._memory = memory
 
-    def add(self, stored: StoredKey) -> Updates:
-        """Add a key, replacing any key of the same name, and return its new `Updates` object.
+    def add(self, stored: StoredKey) -> KeyUpdater:
+        """Add a key, replacing any key of the same name, and return its new `KeyUpdater` object.
 
         The key gets the pull codec of the current policy, and is registered with the quorum.
         """
         updates = self.new_updates(stored)
         self.stored[stored.key] = stored
         self.updates[stored.key] = updates
-        follow(stored, self.policy)
+        choose_pull_codec(stored, self.policy)
         self._quorum.add_key(stored.key)
         return updates
 
-    def new_updates(self, stored: StoredKey) -> Updates:
+    def new_updates(self, stored: StoredKey) -> KeyUpdater:
         """Create a `SyncUpdates` or an `AsyncUpdates` for the key `stored`, without adding the key to the table."""
         if stored.sync:
             return SyncUpdates(
@@ -74,17 +74,17 @@ class KeyTable:
         """Set the compression policy, and choose every key's pull codec again. See `follow` for `flush`."""
         self.policy = policy
         for stored in self.stored.values():
-            follow(stored, policy, flush)
+            choose_pull_codec(stored, policy, flush)
 
-    def get(self, key: Key, index: int) -> tuple[Updates, StoredChunk] | None:
-        """Return the `Updates` object of `key` and its chunk `index`, or None if this server lacks that chunk."""
+    def get(self, key: Key, index: int) -> tuple[KeyUpdater, StoredChunk] | None:
+        """Return the `KeyUpdater` object of `key` and its chunk `index`, or None if this server lacks that chunk."""
         updates = self.updates.get(key)
         if updates is None or (chunk := updates.stored.chunks.get(index)) is None:
             return None
         return updates, chunk
 
-    def find(self, key: Key, index: int) -> tuple[Updates, StoredChunk]:
-        """Return the `Updates` object of `key` and its chunk `index`, or raise `KeyNotInitializedError`."""
+    def find(self, key: Key, index: int) -> tuple[KeyUpdater, StoredChunk]:
+        """Return the `KeyUpdater` object of `key` and its chunk `index`, or raise `KeyNotInitializedError`."""
         found = self.get(key, index)
         if found is None:
             text = f"chunk {index} of key {key!r} is not on this server: call init first"

@@ -26,10 +26,10 @@ from kvstore.optimizer.replay import checksum, rule_to_json
 from kvstore.optimizer.rules import ElementwiseRule
 from kvstore.optimizer.spec import Array, State
 from kvstore.runtime.spare_memory import Reservation, SpareMemory
-from kvstore.server.shard.exact_forms import Form, cheapest, encoded
+from kvstore.server.shard.exact_forms import ExactForm, cheapest, encoded
 from kvstore.shared_types import Frame, Key
 
-ROUNDS_BEFORE_TERMS = 2
+ALWAYS_PREPARED_ROUNDS = 2
 """How many of a chunk's first rounds are prepared for lossless pulls even if no worker has asked for one.
 
 A fast worker opens the second round before a slow worker has pulled the first.
@@ -37,7 +37,7 @@ A fast worker opens the second round before a slow worker has pulled the first.
 
 
 @dataclass(eq=False, slots=True)
-class Recipe:
+class ReplayRecipe:
     """The data from which a worker reproduces the `version` of a chunk that the round `round` has produced.
 
     Attributes:
@@ -54,7 +54,7 @@ class Recipe:
     """
 
     round: int
-    forms: list[Form]
+    forms: list[ExactForm]
     memory: SpareMemory
     reservations: list[Reservation] = field(default_factory=list)
     increments: Array | None = None
@@ -87,7 +87,7 @@ class LosslessPulls:
         """By rank, the terms of the worker's latest pull."""
         self._inherited_until: dict[int, int] = {}
         """By rank, the last round that may contain the push of an earlier process with that rank."""
-        self._recipe: Recipe | None = None
+        self._recipe: ReplayRecipe | None = None
         self._rounds = 0
 
     # --- the workers' terms -------------------------------------------------------------------------------------------
@@ -102,14 +102,14 @@ class LosslessPulls:
         else:
             self._terms[rank] = terms
 
-        self.is_wanted = bool(self._terms) or self._rounds < ROUNDS_BEFORE_TERMS
+        self.is_wanted = bool(self._terms) or self._rounds < ALWAYS_PREPARED_ROUNDS
         if not self.is_wanted:
             self._recipe = None
 
     def note_round(self) -> None:
         """Count a round that was completed while `is_wanted` was set, and update `is_wanted`."""
         self._rounds += 1
-        self.is_wanted = bool(self._terms) or self._rounds < ROUNDS_BEFORE_TERMS
+        self.is_wanted = bool(self._terms) or self._rounds < ALWAYS_PREPARED_ROUNDS
 
     def forget_worker(self, rank: int, latest_round: int) -> None:
         """Drop the terms of a worker that has left, whose pushes may be in the rounds up to `latest_round`.
@@ -121,7 +121,7 @@ class LosslessPulls:
 
     # --- a round ------------------------------------------------------------------------------------------------------
 
-    def begin_recipe(self, recipe: Recipe, earlier_increments: Array | None) -> None:
+    def begin_recipe(self, recipe: ReplayRecipe, earlier_increments: Array | None) -> None:
         """Encode the forms of a round's gradient that the workers would get under their latest terms.
 
         Call this before the update, which overwrites the gradient. `earlier_increments` is the running sum to which the
@@ -144,7 +144,7 @@ class LosslessPulls:
         for form in forms:
             form.release()
 
-    def _encode(self, form: Form, recipe: Recipe) -> bool:
+    def _encode(self, form: ExactForm, recipe: ReplayRecipe) -> bool:
         """Encode `form` within the recipe's memory budget, and return whether that succeeded."""
         if (reservation := recipe.memory.reserve(form.nbytes)) is None:
             return False
@@ -158,7 +158,7 @@ class LosslessPulls:
             recipe.reservations.append(reservation)
         return form.frame is not None
 
-    def take_recipe(self) -> Recipe | None:
+    def take_recipe(self) -> ReplayRecipe | None:
         """Remove and return the previous round's recipe, if there is one.
 
         Call this before an update. An update that fails may still change the state, and must then leave no recipe.
@@ -167,7 +167,7 @@ class LosslessPulls:
         self._recipe = None
         return recipe
 
-    def finish_recipe(self, recipe: Recipe, version: int, master: Array) -> None:
+    def finish_recipe(self, recipe: ReplayRecipe, version: int, master: Array) -> None:
         """Make `recipe` available to pulls, once its round has produced `version` with the weights `master`.
 
         The recipe gets the weights' checksum if it has an encoded form. It is discarded in that case if the weights are
@@ -215,14 +215,14 @@ class LosslessPulls:
         return None
 
 
-def describe_update(recipe: Recipe, rule: ElementwiseRule[Any], key: Key, step: int) -> None:
+def describe_update(recipe: ReplayRecipe, rule: ElementwiseRule[Any], key: Key, step: int) -> None:
     """Record in `recipe` the optimizer `rule`, and its rates at the key's step `step`, if any form is encoded."""
     if encoded(recipe.forms):
         recipe.update = UpdateEntry(rule_to_json(rule), *rule.rates(key, step))
 
 
 def _copy_for(
-    asked: ChunkEntry, terms: LosslessTerms, recipe: Recipe, master: Array, state: State | None
+    asked: ChunkEntry, terms: LosslessTerms, recipe: ReplayRecipe, master: Array, state: State | None
 ) -> tuple[ValueEntry, Frame] | None:
     """Return an answer with a full *copy*: the master weights, the optimizer state and the sum of increments.
 

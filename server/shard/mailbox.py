@@ -14,7 +14,7 @@ from kvstore.runtime.state_machine import Send
 from kvstore.shared_types import Frame
 
 
-class Mailbox:
+class ParcelMailbox:
     """One server's store of the pieces of parcels that workers send to each other.
 
     No request has to wait, because receivers ask for a piece only after the sender has reported its arrival.

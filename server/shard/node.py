@@ -18,7 +18,7 @@ import numpy as np
 from kvstore.checkpoint import final
 from kvstore.checkpoint.format import in_a_hurry
 from kvstore.checkpoint.late_uploads import upload_rate
-from kvstore.checkpoint.periodic import PeriodicCheckpoint, jobs_resumed, resumed, short_name
+from kvstore.checkpoint.periodic import PeriodicCheckpoint, job_hash, jobs_resumed, resumed
 from kvstore.compression.kernels.threads import RunTasks, in_order, in_parallel
 from kvstore.compression.policy import policy_from_json, warm_up
 from kvstore.config import Config
@@ -39,11 +39,11 @@ from kvstore.runtime.thread import avoid_preempting
 from kvstore.runtime.trace import Timer, Trace
 from kvstore.server.grace import GracePeriod, cause
 from kvstore.server.imports import import_modules
-from kvstore.server.process import FLUSH, STOPPED, caught_signals, release_memory, tune_malloc
+from kvstore.server.process import FLUSH_SECONDS, SIGNAL_EXIT_BASE, caught_signals, release_memory, tune_malloc
 from kvstore.server.shard.aggregate import NewArray
 from kvstore.server.shard.checkpoint.final import FinalWriter
 from kvstore.server.shard.checkpoint.periodic import PartWriter, at_once
-from kvstore.server.shard.mailbox import Mailbox
+from kvstore.server.shard.mailbox import ParcelMailbox
 from kvstore.server.shard.shard import Shard
 from kvstore.shared_types import Failure, Frame, Role
 
@@ -83,7 +83,7 @@ class ServerStateMachine(MemberStateMachine):
         self.member = member
         self.shard = Shard(config, member.roster, new_array, timer, run, memory)
         self._config = config
-        self._mailbox = Mailbox()
+        self._mailbox = ParcelMailbox()
         self._early: list[tuple[str, Message, Sequence[Frame]]] = []
         """Messages from workers that learned of the job's start before this server did.
 
@@ -137,7 +137,7 @@ class ServerStateMachine(MemberStateMachine):
         if sender == SCHEDULER and isinstance(message, messages.Progress):
             return self.shard.progressed(message, now)
         if sender == SCHEDULER:
-            return [*self.member.receive(message, now), *self._follow(now)]
+            return [*self.member.receive(message, now), *self._handle_member_events(now)]
         if not self.member.joined:
             self._early.append((sender, message, frames))
             return []
@@ -184,7 +184,7 @@ class ServerStateMachine(MemberStateMachine):
     def tick(self, now: float) -> list[Action]:
         """Answer requests whose background work is done, and run the timers of the member and the shard."""
         answers = self._answer_done(now)
-        return [*self.member.tick(now), *self._follow(now), *answers, *self.shard.tick(now)]
+        return [*self.member.tick(now), *self._handle_member_events(now), *answers, *self.shard.tick(now)]
 
     def _checkpoint_dir(self) -> Path:
         """Return the job's checkpoint directory. Raise `ConfigError` if this server was not given one."""
@@ -198,7 +198,7 @@ class ServerStateMachine(MemberStateMachine):
         The part records which workers are out of the rounds.
         """
         config = self._config
-        job = short_name(self.member.job)
+        job = job_hash(self.member.job)
         checkpoint = PeriodicCheckpoint(
             self._checkpoint_dir(), message.round, job, config.num_servers + message.with_model
         )
@@ -228,7 +228,7 @@ class ServerStateMachine(MemberStateMachine):
                 actions.append(Send(sender, messages.Ack(sequences=[message.sequence])))
         return actions
 
-    def _follow(self, now: float) -> list[Action]:
+    def _handle_member_events(self, now: float) -> list[Action]:
         """Pass membership changes on to the shard, and leave the job once all workers are gone for good.
 
         When the job starts, this also replays the messages that arrived early.
@@ -238,7 +238,7 @@ class ServerStateMachine(MemberStateMachine):
             match event:
                 case messages.Start() as start:
                     self.shard.quorum.min_workers = start.min_workers
-                    actions += self._catch_up(now)
+                    actions += self._replay_early_messages(now)
                 case Gone() as gone:
                     # A worker that leaves an elastic job is gone before it could ask for this checkpoint.
                     if gone.vacant:
@@ -251,7 +251,7 @@ class ServerStateMachine(MemberStateMachine):
             actions += self.member.leave(now)
         return actions
 
-    def _catch_up(self, now: float) -> list[Action]:
+    def _replay_early_messages(self, now: float) -> list[Action]:
         """Serve the workers' messages that arrived before this server had joined. Errors become failure replies."""
         actions: list[Action] = []
         early = self._early
@@ -375,7 +375,7 @@ def run_server(
             if trace is not None:
                 trace.write(member.job, Role.SERVER, member.rank or 0)
             if caught and member.state is not MemberState.LEFT:
-                return STOPPED + cause(caught)
+                return SIGNAL_EXIT_BASE + cause(caught)
             if server.member.error is not None:
                 if member.rank is None and (refused := why_refused(member.scheduler, config)):
                     log.error("%s: %s", *refused)
@@ -385,7 +385,7 @@ def run_server(
             compiler.shutdown(wait=False, cancel_futures=True)
 
             # After a signal, the scheduler has usually exited too, so there is no point in flushing.
-            transport.close(flush=0.0 if caught else FLUSH)
+            transport.close(flush=0.0 if caught else FLUSH_SECONDS)
 
             # Wait for the writer while signals are still caught, so that none cuts a checkpoint short.
             writer.shutdown()

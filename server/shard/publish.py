@@ -32,12 +32,12 @@ from kvstore.network.messages import ChunkEntry, ValueEntry
 from kvstore.network.messages.data import MissedEntry
 from kvstore.network.wire import frame_bytes
 from kvstore.server.shard.aggregate import Array
-from kvstore.server.shard.history import Difference
+from kvstore.server.shard.history import EncodedDelta
 from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey
 from kvstore.shared_types import Frame
 
 
-def follow(stored: StoredKey, policy: CompressionPolicy | None, flush: bool = True) -> None:
+def choose_pull_codec(stored: StoredKey, policy: CompressionPolicy | None, flush: bool = True) -> None:
     """Set the pull codec of the key `stored` from the compression `policy`.
 
     Only dense, synchronous, trainable keys get a codec. If the key loses its codec, its value becomes the master
@@ -137,7 +137,7 @@ def _convert(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool,
 
     # Set the value to what the workers will decode. A sum without error feedback is decoded only when it is read.
     base = 0 if is_sum else chunk.version
-    encoded = Difference(wire_name(codec.params), dict(payload.meta), memoryview(payload.data), base)
+    encoded = EncodedDelta(wire_name(codec.params), dict(payload.meta), memoryview(payload.data), base)
     if not is_sum:
         add_difference(value, codec, payload, context)
         chunk.advance(master if feedback else _restarted(master, target, value), value, encoded)

@@ -1,4 +1,4 @@
-"""Serves pushes and pulls: hands each push to its key's `Updates`, and answers each pull once its round is done."""
+"""Serves pushes and pulls: hands each push to its key's `KeyUpdater`, and answers each pull once its round is done."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ from kvstore.runtime.state_machine import Send
 from kvstore.server.shard.addresses import WorkerAddresses
 from kvstore.server.shard.buckets import HeldBucket, HeldBuckets, apply_together, check_bucket
 from kvstore.server.shard.declarations import require_rank_0
-from kvstore.server.shard.keys import KeyTable
+from kvstore.server.shard.keys import ServerKeys
 from kvstore.server.shard.quorum import Quorum
 from kvstore.server.shard.rows.requests import with_ids
 from kvstore.server.shard.stored import StoredChunk
 from kvstore.server.shard.sync_updates import SyncUpdates
-from kvstore.server.shard.updates import MAX_ROUNDS_AHEAD, Updates
-from kvstore.server.shard.waiting import OnTimeout, Outbox, Waiter, Waiting
+from kvstore.server.shard.updates import MAX_ROUNDS_AHEAD, KeyUpdater
+from kvstore.server.shard.waiting import OnTimeout, Outbox, PendingRequest, PendingRequests
 from kvstore.shared_types import Frame
 
-NEAR = 8
+MAX_ACK_ROUNDS_AHEAD = 8
 """How many rounds a push may be ahead of the last complete round and still be acknowledged immediately."""
 
 
-class PushPull:
+class PushPullHandler:
     """A server's handler of `Push` and `Pull` messages.
 
     Replies are added to `out`, and requests that cannot be answered yet are kept in `waiting`. `run` executes the tasks
@@ -45,10 +45,10 @@ class PushPull:
     def __init__(
         self,
         config: Config,
-        keys: KeyTable,
+        keys: ServerKeys,
         quorum: Quorum,
         addresses: WorkerAddresses,
-        waiting: Waiting,
+        waiting: PendingRequests,
         out: Outbox,
         run: RunTasks,
     ) -> None:
@@ -134,7 +134,7 @@ class PushPull:
 
     def _missing(self, entry: ChunkEntry) -> list[int]:
         """Return the ranks whose pushes a pull waits for. There are none if the key is asynchronous or unassigned."""
-        match self._with_value(entry):
+        match self._find_assigned_chunk(entry):
             case SyncUpdates() as updates, chunk:
                 return updates.missing(chunk)
         return []
@@ -171,7 +171,9 @@ class PushPull:
         distinct = len({(entry.key, entry.chunk) for entry in entries}) == len(entries)
         return distinct and any(entry.codec not in ("none", ROWS) for entry in entries)
 
-    def _acknowledge(self, sender: str, sequence: int, entries: Sequence[PushEntry], near: int = NEAR) -> None:
+    def _acknowledge(
+        self, sender: str, sequence: int, entries: Sequence[PushEntry], near: int = MAX_ACK_ROUNDS_AHEAD
+    ) -> None:
         """Acknowledge a push, or delay the reply to slow down a worker that is far ahead.
 
         This works because a worker limits its unacknowledged pushes. The reply waits until the push is at most `near`
@@ -184,7 +186,7 @@ class PushPull:
             near = MAX_ROUNDS_AHEAD
 
         if most <= near:
-            if near == NEAR:
+            if near == MAX_ACK_ROUNDS_AHEAD:
                 self._out.done(sender, sequence)
             else:
                 self._out.add(Send(sender, messages.Again(sequence=sequence)))
@@ -193,7 +195,7 @@ class PushPull:
         # Wait for the chunk that is furthest behind. The retry may wait again, for another chunk.
         far = entries[distances.index(most)]
         attempt = partial(self._acknowledge, sender, sequence, entries, near)
-        self._waiting.keep((far.key, far.chunk), Waiter(sender, sequence, math.inf, attempt))
+        self._waiting.keep((far.key, far.chunk), PendingRequest(sender, sequence, math.inf, attempt))
 
     def _ahead(self, entry: PushEntry) -> int:
         """Return how many joint rounds its chunk must apply to reach the round of a push, or 0 for an unknown chunk."""
@@ -223,7 +225,7 @@ class PushPull:
 
         Otherwise reply with version 0, which announces separate answers, and serve the pull of each key.
         """
-        version, frame = self._buckets.values(bucket, message.rank)
+        version, frame = self._buckets.answer_pull(bucket, message.rank)
         self._out.value(sender, ValueEntry(structs.replace(entry, bucket=PullBucket(bucket.serial)), version), frame)
         for member in () if version else bucket.split():
             self._pull_chunk(sender, message, member, None, arrived)
@@ -237,7 +239,9 @@ class PushPull:
         """
         timeout = message.timeout
         attempt = partial(self._try_pull, sender, message, entry, ids)
-        waiter = Waiter(sender, message.sequence, arrived + timeout, attempt, entry, None, timeout, 0.0, message.rank)
+        waiter = PendingRequest(
+            sender, message.sequence, arrived + timeout, attempt, entry, None, timeout, 0.0, message.rank
+        )
         self._waiting.serve((entry.key, entry.chunk), waiter)
 
     def _try_pull(self, sender: str, message: messages.Pull, entry: ChunkEntry, ids: bytes | None) -> OnTimeout | None:
@@ -249,7 +253,7 @@ class PushPull:
             None if the pull was answered. If it must wait, a function that builds its timeout error.
         """
         rank = message.rank
-        found = self._with_value(entry)
+        found = self._find_assigned_chunk(entry)
         if found is None:
             require_rank_0(self._quorum.roster, f"initialized key {entry.key!r}")
             return partial(self._timeout_error, message, entry)
@@ -282,8 +286,8 @@ class PushPull:
                 self._out.value(sender, value, frame)
         return None
 
-    def _with_value(self, entry: ChunkEntry) -> tuple[Updates, StoredChunk] | None:
-        """Return the `Updates` and the chunk that a pull asks for, or None until rank 0 has assigned that epoch."""
+    def _find_assigned_chunk(self, entry: ChunkEntry) -> tuple[KeyUpdater, StoredChunk] | None:
+        """Return the `KeyUpdater` and the chunk that a pull asks for, or None until rank 0 has assigned that epoch."""
         found = self._keys.get(entry.key, entry.chunk)
         if found is None or found[1].epoch < entry.epoch:
             return None
@@ -291,7 +295,7 @@ class PushPull:
 
     def _timeout_error(self, message: messages.Pull, entry: ChunkEntry) -> KVStoreError:
         """Build the error for a pull that has timed out, which says what it waited for and which ranks are missing."""
-        found = self._with_value(entry)
+        found = self._find_assigned_chunk(entry)
         if found is None:
             reason = "worker 0 has not initialized it"
         else:

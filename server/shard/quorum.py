@@ -220,7 +220,7 @@ class Quorum:
         return {rank for rank in entered if self.roster.worker(rank).gone is None}
 
 
-class Verdict(NamedTuple):
+class RoundVerdict(NamedTuple):
     """The outcome of a complete round: the `error` that aborts it, or else the ranks whose pushes are `left_out`."""
 
     error: KVStoreError | None = None
@@ -245,7 +245,7 @@ class Attendance:
         self.refused: dict[int, KVStoreError] = {}
         self.absent: frozenset[int] = frozenset()
         self.missing_gradients = 0
-        self.screen: Screen | None = None
+        self.screen: OutlierDetector | None = None
 
     @property
     def settled(self) -> set[int]:
@@ -279,13 +279,13 @@ class Attendance:
         self._screen(num_workers).add_non_finite(rank, error)
         self.absent |= {rank}
 
-    def _screen(self, num_workers: int) -> Screen:
+    def _screen(self, num_workers: int) -> OutlierDetector:
         """Return the round's outlier detector, creating it on first use."""
         if self.screen is None:
-            self.screen = Screen(num_workers)
+            self.screen = OutlierDetector(num_workers)
         return self.screen
 
-    def verdict(self, key: Key, number: int, tolerates_loss: bool) -> Verdict:
+    def verdict(self, key: Key, number: int, tolerates_loss: bool) -> RoundVerdict:
         """Decide whether the complete round is aborted, and otherwise which faulty pushes it leaves out.
 
         It is aborted if a push was refused, if too many pushes are non-finite, or if the sum within a machine was
@@ -293,9 +293,9 @@ class Attendance:
         workers.
         """
         if self.refused:
-            return Verdict(self.error)
+            return RoundVerdict(self.error)
         if self.screen is not None and self.screen.error is not None:
-            return Verdict(self.screen.error)
+            return RoundVerdict(self.screen.error)
 
         # Without `tolerates_loss`, workers are absent only from a round that a checkpoint completes with the gradients
         # at hand.
@@ -304,14 +304,14 @@ class Attendance:
                 f"round {number} of key {key!r} is aborted on all ranks: it has the gradients of {self.gradients} "
                 f"workers instead of {len(self.ranks)}, because the sum within a machine was interrupted"
             )
-            return Verdict(KVStoreError(text, key=key))
+            return RoundVerdict(KVStoreError(text, key=key))
 
         if self.screen is not None:
-            return Verdict(left_out=self.screen.faulty())
-        return Verdict()
+            return RoundVerdict(left_out=self.screen.faulty())
+        return RoundVerdict()
 
 
-class Screen:
+class OutlierDetector:
     """Finds the outliers among the pseudo-gradients of one round, in a job of at most `workers` workers.
 
     A push is an outlier if it dwarfs more than half of the finite, nonzero pushes, which amounts to a comparison with

@@ -20,14 +20,14 @@ KEPT_POSITIONS = 64
 
 A limit is needed because a server that holds no chunk of the keys cannot know which positions have been passed.
 """
-EXPECTED_WITHIN = 2.0
+MAX_WAIT_INTERVALS = 2.0
 """How many of the usual intervals between rounds may pass before no further round is expected.
 
 After that, the workers are evaluating or have finished.
 """
 
 
-class Schedule:
+class AnnouncedPositions:
     """The positions that workers have announced, and that this server's chunks have not passed yet."""
 
     def __init__(self, stored: Mapping[Key, StoredKey]) -> None:
@@ -75,7 +75,7 @@ class Schedule:
         The result is 0 if the round is overdue, or if fewer than two positions have been announced.
         """
         intervals = [later - earlier for earlier, later in itertools.pairwise(self._announced_at)]
-        return max(self._announced_at[-1] + EXPECTED_WITHIN * min(intervals) - now, 0.0) if intervals else 0.0
+        return max(self._announced_at[-1] + MAX_WAIT_INTERVALS * min(intervals) - now, 0.0) if intervals else 0.0
 
     def pending_rounds(self, latest: Position) -> Iterator[PendingRound]:
         """Yield each chunk's next round, if it is announced and open. Only these rounds have a deadline."""

@@ -7,7 +7,7 @@
     this file            optimizers, compression, checkpoint state, and changes of the roster
 
 A chunk belongs to one shard, and a shard to one thread, so there are no locks. A request that cannot be answered
-immediately is kept in `Waiting` until the chunk or the job changes, or its deadline passes.
+immediately is kept in `PendingRequests` until the chunk or the job changes, or its deadline passes.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from kvstore.server.shard.addresses import WorkerAddresses
 from kvstore.server.shard.aggregate import NewArray
 from kvstore.server.shard.assignments import Assignments, Supplies
 from kvstore.server.shard.declarations import Declarations, require_rank_0
-from kvstore.server.shard.installed_optimizer import InstalledOptimizer, Optimizers
-from kvstore.server.shard.keys import KeyTable
-from kvstore.server.shard.push_pull import PushPull
+from kvstore.server.shard.installed_optimizer import ActiveOptimizers, OptimizerInstaller
+from kvstore.server.shard.keys import ServerKeys
+from kvstore.server.shard.push_pull import PushPullHandler
 from kvstore.server.shard.quorum import Quorum
 from kvstore.server.shard.rows.requests import read_rows, write_rows
-from kvstore.server.shard.schedule import Schedule
-from kvstore.server.shard.waiting import OnTimeout, Outbox, Waiting
+from kvstore.server.shard.schedule import AnnouncedPositions
+from kvstore.server.shard.waiting import OnTimeout, Outbox, PendingRequests
 from kvstore.shared_types import Frame, Key, Role
 
 log = logging.getLogger("kvstore.server")
@@ -80,23 +80,25 @@ class Shard:
         self.addresses = WorkerAddresses(config.num_workers, roster)
         self.compression: str | None = None
 
-        self._optimizers = Optimizers()
-        self._installers: dict[Key | None, InstalledOptimizer] = {}
+        self._optimizers = ActiveOptimizers()
+        self._installers: dict[Key | None, OptimizerInstaller] = {}
         """The installer of the store's optimizer under None, and those of row-sparse keys' own optimizers by key."""
-        self._keys = KeyTable(self.quorum, self._optimizers, new_array, timer, memory)
+        self._keys = ServerKeys(self.quorum, self._optimizers, new_array, timer, memory)
         self.stored = self._keys.stored
         self.staleness = self._keys.staleness
 
         self._out = Outbox(config.message_bytes)
-        self._waiting = Waiting(self._out)
-        self._schedule = Schedule(self.stored)
+        self._waiting = PendingRequests(self._out)
+        self._schedule = AnnouncedPositions(self.stored)
         self._supplies = Supplies()
 
         self._assignments = Assignments(config, self._keys, self._optimizers, self._supplies, self._waiting, self._out)
         self._declarations = Declarations(
             config, self._keys, self.quorum, self.addresses, self._schedule, self._supplies, self._waiting, self._out
         )
-        self._push_pull = PushPull(config, self._keys, self.quorum, self.addresses, self._waiting, self._out, run)
+        self._push_pull = PushPullHandler(
+            config, self._keys, self.quorum, self.addresses, self._waiting, self._out, run
+        )
 
     @property
     def optimizer(self) -> str | None:
@@ -239,7 +241,7 @@ class Shard:
 
     # --- settings and state -------------------------------------------------------------------------------------------
 
-    def _installer(self, key: Key | None) -> InstalledOptimizer:
+    def _installer(self, key: Key | None) -> OptimizerInstaller:
         """Return the installer of a key's own optimizer, or with None of the store's. It is created on first use.
 
         Raises `KeyNotInitializedError` if rank 0 has not defined the key.
@@ -247,7 +249,7 @@ class Shard:
         if key not in self._installers:
             if key is not None and key not in self._declarations.definitions:
                 raise KeyNotInitializedError(f"key {key!r} is not initialized: call init first", key=key)
-            self._installers[key] = InstalledOptimizer(self._optimizers, key)
+            self._installers[key] = OptimizerInstaller(self._optimizers, key)
         return self._installers[key]
 
     def _set_optimizer(self, sender: str, message: messages.SetOptimizer) -> OnTimeout | None:
@@ -282,7 +284,7 @@ class Shard:
         for chunk in self._keys.chunks():
             if key in (None, chunk.key) and any(0 in open_round.settled for open_round in chunk.open.values()):
                 found = True
-                error = self._keys.updates[chunk.key].why_never(chunk)
+                error = self._keys.updates[chunk.key].permanent_error(chunk)
                 if error is not None:
                     raise error.fresh()
         return found
@@ -311,7 +313,7 @@ class Shard:
             updates.apply_complete_rounds(excuse_absent=True)
 
         if updates.rounds_until(chunk, message.round) > 0:
-            if message.counts_only and (error := updates.why_never(chunk)) is not None:
+            if message.counts_only and (error := updates.permanent_error(chunk)) is not None:
                 raise error.fresh()
             text = updates.waiting_text(chunk, message.rank, message.round)
             return lambda: OperationTimeoutError(text, key=message.key)

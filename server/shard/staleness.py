@@ -3,7 +3,7 @@
 The *age* of a push is the number of updates made since its worker's last pull. A push older than the key's bound T is
 dropped, or scaled by T / age, as `on_stale` says. Under `block` (stale synchronous parallel: Ho et al. 2013), all
 pushes count fully, but a worker's pull waits while it is more than T pushes ahead of the slowest worker
-(`AsyncUpdates.behind`).
+(`AsyncUpdates.lagging_ranks`).
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from collections.abc import Sequence
 from kvstore.server.shard.stored import StoredChunk, StoredKey
 from kvstore.shared_types import OnStale
 
-MOST = 1024
+MAX_HISTOGRAM_AGE = 1024
 """The last bin of the histogram, in updates. Older pushes are counted in it too."""
 
 
-class Staleness:
+class StalenessTracker:
     """Weighs a server's asynchronous pushes by their age, and keeps a histogram of the ages.
 
     `dropped` and `scaled` count the pushes that exceeded their key's bound.
@@ -36,7 +36,7 @@ class Staleness:
         together, and the greatest age among them counts.
         """
         old = max(chunk.step - chunk.seen.get(rank, chunk.base) for chunk in chunks)
-        self._counts[min(max(old, 0), MOST)] += 1
+        self._counts[min(max(old, 0), MAX_HISTOGRAM_AGE)] += 1
 
         if stored.staleness < 0 or old <= stored.staleness or stored.on_stale == OnStale.BLOCK:
             return 1.0

@@ -19,7 +19,7 @@ from kvstore.network.wire import frame_bytes
 from kvstore.optimizer.spec import Optimizer
 from kvstore.runtime.state_machine import Send
 from kvstore.server.shard.aggregate import Aggregate, Array, NewArray
-from kvstore.server.shard.history import Difference, History
+from kvstore.server.shard.history import DeltaHistory, EncodedDelta
 from kvstore.server.shard.lossless import LosslessPulls
 from kvstore.shared_types import Frame, Key, Number, OnStale
 from kvstore.values.dtypes import accumulator, named_dtype
@@ -27,7 +27,7 @@ from kvstore.values.rows import Rows
 
 JOINT = -1
 """Used in place of a rank for the rounds of a synchronous key, which belong to all workers together."""
-INTEGERS = "biu"
+INTEGER_KINDS = "biu"
 """The NumPy dtype kinds of integer and boolean keys.
 
 Such a key is sent uncompressed. No optimizer updates it, so it holds the sum of its last round.
@@ -80,8 +80,8 @@ class StoredChunk(ABC):
     seen: dict[int, int] = field(default_factory=dict)
     base: int = 0
     version: int = 1
-    difference: Difference | None = None
-    history: History = field(default_factory=History)
+    difference: EncodedDelta | None = None
+    history: DeltaHistory = field(default_factory=DeltaHistory)
     unsent: Array | None = None
     after_round: Callable[[], None] | None = None
     """A callback that runs after each applied round or push. A periodic checkpoint uses it to wait for a round."""
@@ -107,7 +107,7 @@ class StoredChunk(ABC):
         """Return a writable array of the value, to modify and pass to `advance`. It is a copy if it was handed out."""
         return self._value if self._private else self.value.copy()
 
-    def advance(self, master: Array, value: Array, difference: Difference) -> None:
+    def advance(self, master: Array, value: Array, difference: EncodedDelta) -> None:
         """Set the next version like `set_value`, and mark `value` as private, so that it can be updated in place."""
         self.set_value(master, value, difference)
         self._private = True
@@ -145,7 +145,7 @@ class StoredChunk(ABC):
         self,
         master: Array,
         value: Array | None = None,
-        difference: Difference | None = None,
+        difference: EncodedDelta | None = None,
         unsent: Array | None = None,
     ) -> None:
         """Replace the chunk's master weights and value, and increment `version`.
@@ -164,7 +164,7 @@ class StoredChunk(ABC):
         self.difference = difference
         self.unsent = unsent
 
-    def defer_value(self, difference: Difference, decode: Callable[[], Array]) -> None:
+    def defer_value(self, difference: EncodedDelta, decode: Callable[[], Array]) -> None:
         """Replace the value with the encoding of a whole value, which `decode` decodes only when it is read.
 
         Workers are sent the payload in `difference`, so they do not need the decoded value.

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from kvstore.compression.codec import Context
-from kvstore.compression.levels import Grid
+from kvstore.compression.levels import LevelGrid
 from kvstore.compression.sums import rescaled
 from kvstore.errors import KVStoreError, PeerLeftError, PeerLostError, ServerError
 from kvstore.network.messages import Gone, PushEntry
@@ -19,24 +19,24 @@ from kvstore.optimizer.replay import is_replayable
 from kvstore.optimizer.spec import Optimizer
 from kvstore.runtime.spare_memory import SpareMemory
 from kvstore.server.shard.aggregate import Aggregate, Array, KeptPushes, widest_integer
-from kvstore.server.shard.exact_forms import Form, ForwardedPushes, Levels, Pushed, SparseSum
-from kvstore.server.shard.lossless import Recipe
+from kvstore.server.shard.exact_forms import ExactForm, ForwardedPushes, LevelsForm, Pushed, SparseSum
+from kvstore.server.shard.lossless import ReplayRecipe
 from kvstore.server.shard.publish import publish
-from kvstore.server.shard.stored import INTEGERS, JOINT, StoredChunk, StoredKey
-from kvstore.server.shard.updates import Updates, finish_round
+from kvstore.server.shard.stored import INTEGER_KINDS, JOINT, StoredChunk, StoredKey
+from kvstore.server.shard.updates import KeyUpdater, finish_round
 from kvstore.shared_types import Role
 
 log = logging.getLogger("kvstore.server")
 
 
-class SyncUpdates(Updates):
+class SyncUpdates(KeyUpdater):
     """The update logic of one synchronous key, whose rounds combine one push from every worker.
 
     The new value is the round's sum or, with an optimizer, the result of applying that sum to the old value.
     """
 
     def __init__(self, *args: Any, memory: SpareMemory | None = None, **kwargs: Any) -> None:
-        """Take the arguments of `Updates`, and `memory`, the budget for lossless pulls (by default unlimited)."""
+        """Take the arguments of `KeyUpdater`, and `memory`, the budget for lossless pulls (by default unlimited)."""
         super().__init__(*args, **kwargs)
         self._memory = memory or SpareMemory.unlimited()
         self._saved_only: dict[int, tuple[int, KVStoreError]] = {}
@@ -64,7 +64,7 @@ class SyncUpdates(Updates):
 
         This never refuses a push.
         """
-        if self.stored.average and self.stored.dtype.kind in INTEGERS:
+        if self.stored.average and self.stored.dtype.kind in INTEGER_KINDS:
             for open_round in rounds:
                 open_round.widen()
         if entry.magnitude is not None:
@@ -98,7 +98,7 @@ class SyncUpdates(Updates):
 
     def _rule(self) -> Optimizer[Any] | None:
         """Return the key's optimizer, or None if there is none, or if the key is an integer key or not trainable."""
-        if self.stored.dtype.kind in INTEGERS or not self.stored.trainable:
+        if self.stored.dtype.kind in INTEGER_KINDS or not self.stored.trainable:
             return None
         return self._optimizers.of(self.stored)
 
@@ -118,7 +118,7 @@ class SyncUpdates(Updates):
         return self._scaled(total, complete, rule)
 
     def apply_sum(
-        self, chunk: StoredChunk, complete: Aggregate, total: Array, grid: Grid | None, pushed: Pushed | None
+        self, chunk: StoredChunk, complete: Aggregate, total: Array, grid: LevelGrid | None, pushed: Pushed | None
     ) -> None:
         """Apply and finish the next round of a chunk whose pushes have been summed as part of a bucket.
 
@@ -151,7 +151,7 @@ class SyncUpdates(Updates):
         The key must be dense, floating-point and without a pull codec, and any optimizer must be replayable.
         """
         stored = self.stored
-        if stored.pull_codec is not None or stored.row_sparse or stored.dtype.kind in INTEGERS:
+        if stored.pull_codec is not None or stored.row_sparse or stored.dtype.kind in INTEGER_KINDS:
             return False
         return rule is None or is_replayable(rule)
 
@@ -160,7 +160,7 @@ class SyncUpdates(Updates):
         chunk: StoredChunk,
         complete: Aggregate,
         total: Array,
-        grid: Grid | None,
+        grid: LevelGrid | None,
         pushed: Pushed | None,
         earlier_increments: Array | None,
     ) -> None:
@@ -184,9 +184,9 @@ class SyncUpdates(Updates):
         number = chunk.done[JOINT] + 1
         divisor, factor = self._scale(complete)
         is_whole = complete.whole_key is not None
-        forms: list[Form] = []
+        forms: list[ExactForm] = []
         if grid is not None and total.dtype == np.float32:
-            forms.append(Levels(total, grid, rescaled(grid.levels(), divisor, factor)))
+            forms.append(LevelsForm(total, grid, rescaled(grid.levels(), divisor, factor)))
 
         # All chunks of a key that is pushed whole must choose the same form, which sparse sums of different sizes
         # would prevent. A codec that accumulates needs the pushes too, since only they update a worker's running sum.
@@ -198,7 +198,7 @@ class SyncUpdates(Updates):
             context = Context(chunk.key, size, index, offset, round=number, dtype=chunk.dtype)
             forms.append(ForwardedPushes(pushed, entry, context, (chunk.index, chunk.size)))
 
-        complete.recipe = Recipe(number, forms, self._memory, increments=complete.increments)
+        complete.recipe = ReplayRecipe(number, forms, self._memory, increments=complete.increments)
         chunk.lossless.begin_recipe(complete.recipe, earlier_increments)
 
     def _scale(self, complete: Aggregate) -> tuple[int, float]:
@@ -218,10 +218,10 @@ class SyncUpdates(Updates):
         place.
         """
         if rule is not None and rule.mean:
-            return _divided(total, complete.senders())
+            return _divided(total, complete.sender_counts())
 
         divisor, factor = self._scale(complete)
-        if self.stored.average and self.stored.dtype.kind in INTEGERS:
+        if self.stored.average and self.stored.dtype.kind in INTEGER_KINDS:
             return self._mean_of_integers(total, divisor)
         scaled: Array = rescaled(total, divisor, factor)
         return scaled
@@ -280,7 +280,7 @@ class SyncUpdates(Updates):
         if chunk.done[JOINT] >= number:
             return True
 
-        error = self.why_never(chunk)
+        error = self.permanent_error(chunk)
         if error is not None:
             raise error.fresh()
         return False
@@ -308,7 +308,7 @@ class SyncUpdates(Updates):
         """Return how many more rounds the chunk must apply to reach round `number`; negative if it is past it."""
         return number - chunk.done[JOINT]
 
-    def why_never(self, chunk: StoredChunk) -> KVStoreError | None:
+    def permanent_error(self, chunk: StoredChunk) -> KVStoreError | None:
         """Return a `PeerLostError` or `PeerLeftError` if the next round awaits a worker that is gone for good.
 
         Return None if the round can still complete.
@@ -330,21 +330,21 @@ class SyncUpdates(Updates):
         the rounds.
         """
         if excuse_absent:
-            self._keep_failing()
+            self._record_pull_errors()
         for chunk in self.stored.chunks.values():
             if excuse_absent:
                 for open_round in chunk.open.values():
                     self._quorum.excuse_absent(open_round)
             self._advance(chunk, JOINT)
 
-    def _keep_failing(self) -> None:
+    def _record_pull_errors(self) -> None:
         """Record the error of each chunk whose next round cannot complete, before a checkpoint completes it anyway.
 
         A worker that pulls after the checkpoint then gets the same error as those that pulled before, and not a partial
         sum.
         """
         for chunk in self.stored.chunks.values():
-            if chunk.index not in self._saved_only and (error := self.why_never(chunk)) is not None:
+            if chunk.index not in self._saved_only and (error := self.permanent_error(chunk)) is not None:
                 self._saved_only[chunk.index] = chunk.done[JOINT] + 1, error
 
 

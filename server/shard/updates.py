@@ -36,7 +36,7 @@ from kvstore.network.messages import PushEntry
 from kvstore.optimizer.spec import Optimizer, with_terms
 from kvstore.runtime.trace import SUM, Timer
 from kvstore.server.shard.aggregate import Aggregate, Array, NewArray
-from kvstore.server.shard.installed_optimizer import Optimizers
+from kvstore.server.shard.installed_optimizer import ActiveOptimizers
 from kvstore.server.shard.quorum import Quorum
 from kvstore.server.shard.stored import StoredChunk, StoredKey
 from kvstore.shared_types import Frame
@@ -51,7 +51,7 @@ KEPT_FAILURES = 16  # For how many rounds a chunk remembers the error that abort
 _UNTIMED = nullcontext()
 
 
-class Updates(ABC):
+class KeyUpdater(ABC):
     """The base class for the update logic of one key, `stored`: collects pushes in rounds, and applies the rounds.
 
     `new_array` allocates the sums that workers may read from shared memory. `timer` records the time of summing for a
@@ -62,7 +62,7 @@ class Updates(ABC):
         self,
         stored: StoredKey,
         quorum: Quorum,
-        optimizers: Optimizers,
+        optimizers: ActiveOptimizers,
         new_array: NewArray = np.empty,
         timer: Timer | None = None,
     ) -> None:
@@ -325,7 +325,7 @@ class Updates(ABC):
         """Return how many joint rounds the chunk must apply to reach round `number`. By default, there are none."""
         return 0
 
-    def why_never(self, chunk: StoredChunk) -> KVStoreError | None:
+    def permanent_error(self, chunk: StoredChunk) -> KVStoreError | None:
         """Return the error that keeps the next joint round from ever completing, or None. The default is None."""
         return None
 

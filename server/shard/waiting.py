@@ -23,7 +23,7 @@ _JOB = "job"
 """The subject of the requests that wait for a change in the job, and not for one chunk."""
 
 
-class Waiter(msgspec.Struct, eq=False):
+class PendingRequest(msgspec.Struct, eq=False):
     """One pending request, with its deadline and the function that tries to serve it.
 
     Attributes:
@@ -43,7 +43,7 @@ class Waiter(msgspec.Struct, eq=False):
     extended: float = 0.0
     """The total number of seconds by which such notices have postponed the deadline."""
     rank: int | None = None
-    """The rank of the pulling worker. `Waiting.take_late_pulls` clears it, so that it reports each pull once."""
+    """The rank of the pulling worker. `PendingRequests.take_late_pulls` clears it, to report each pull once."""
 
     def timed_out(self, error: KVStoreError) -> KVStoreError:
         """Return `error` as an `OperationTimeoutError` that also names the timeout setting, and any extended wait."""
@@ -51,12 +51,12 @@ class Waiter(msgspec.Struct, eq=False):
         return OperationTimeoutError(f"{error.text}{total} (KVSTORE_TIMEOUT sets the limit)", **error.facts)
 
 
-class Waiting:
+class PendingRequests:
     """A server's pending requests, grouped by the *subject* whose change may end their wait: a chunk or the job."""
 
     def __init__(self, out: Outbox) -> None:
         self._out = out
-        self._by_subject: dict[object, dict[object, Waiter]] = {}
+        self._by_subject: dict[object, dict[object, PendingRequest]] = {}
         self.job_changed = False
         """Set this after a change that may end the wait of a request whose subject is the job."""
 
@@ -73,7 +73,9 @@ class Waiting:
         self, sender: str, message: PatientRequest | ReadState, now: float, attempt: Callable[[], OnTimeout | None]
     ) -> None:
         """Try `attempt` now. If the request must wait, keep it until the job changes or `message.timeout` passes."""
-        self.serve(_JOB, Waiter(sender, message.sequence, now + message.timeout, attempt, timeout=message.timeout))
+        self.serve(
+            _JOB, PendingRequest(sender, message.sequence, now + message.timeout, attempt, timeout=message.timeout)
+        )
 
     def retry_for_job(self) -> None:
         """Retry the requests that wait for the job, for as long as `job_changed` is set.
@@ -84,12 +86,12 @@ class Waiting:
             self.job_changed = False
             self.retry(_JOB)
 
-    def serve(self, subject: object, waiter: Waiter) -> None:
+    def serve(self, subject: object, waiter: PendingRequest) -> None:
         """Try to answer a request now, and keep it under `subject` if it must wait."""
-        if not self._is_answered(waiter):
+        if not self._try_to_answer(waiter):
             self.keep(subject, waiter)
 
-    def keep(self, subject: object, waiter: Waiter) -> None:
+    def keep(self, subject: object, waiter: PendingRequest) -> None:
         """Add a request to the end of the queue of `subject`.
 
         A request that is sent again replaces its earlier copy.
@@ -103,7 +105,7 @@ class Waiting:
         """Retry the requests that wait for `subject`, in order of arrival, and keep those that must still wait."""
         if not (waiters := self._by_subject.pop(subject, None)):
             return
-        left = {same: waiter for same, waiter in waiters.items() if not self._is_answered(waiter)}
+        left = {same: waiter for same, waiter in waiters.items() if not self._try_to_answer(waiter)}
         if left:
             self._by_subject[subject] = left | self._by_subject.get(subject, {})
 
@@ -143,7 +145,7 @@ class Waiting:
             if not waiters:
                 del self._by_subject[subject]
 
-    def _is_answered(self, waiter: Waiter) -> bool:
+    def _try_to_answer(self, waiter: PendingRequest) -> bool:
         """Attempt to serve a request, and return whether it is done. A `KVStoreError` is sent as its answer."""
         try:
             waiter.on_timeout = waiter.attempt()

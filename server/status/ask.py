@@ -122,7 +122,7 @@ def ask_job(config: Config, timeout: float = 5.0, *, keys: bool = False) -> JobS
     servers = [process for process in scheduler.processes if process.role is Role.SERVER and process.state not in GONE]
     left = max(deadline - time.monotonic(), 0.5)
     calls = [partial(ask_status, server.endpoint, left, keys=keys, config=config) for server in servers]
-    answers = within(left + 0.5, calls)
+    answers = run_in_parallel(left + 0.5, calls)
     return JobStatus(scheduler, {server.rank: answer for server, answer in zip(servers, answers, strict=True)})
 
 
@@ -141,7 +141,7 @@ def check_job(config: Config, timeout: float = 5.0) -> list[Finding]:
     deadline = end - timeout / 10
     where = f"{ENVIRONMENT['root_uri']} {config.root_uri!r}, {ENVIRONMENT['root_port']} {config.root_port}"
     first = _Check(deadline)
-    job: Status | KVStoreError = first.explain(within(timeout, [partial(_reach, None, first, config)])[0])
+    job: Status | KVStoreError = first.explain(run_in_parallel(timeout, [partial(_reach, None, first, config)])[0])
     if isinstance(job, KVStoreError):
         return [_finding(Role.SCHEDULER, 0, KVStoreError(f"{job} ({where})", **job.facts))]
     if job.role is not Role.SCHEDULER:
@@ -150,13 +150,13 @@ def check_job(config: Config, timeout: float = 5.0) -> list[Finding]:
 
     checks = [(process, _Check(deadline)) for process in job.processes]
     calls = [partial(_check_process, process, job, check, config) for process, check in checks]
-    results = zip(checks, within(end - time.monotonic(), calls), strict=True)
+    results = zip(checks, run_in_parallel(end - time.monotonic(), calls), strict=True)
     findings = [_finding(process.role, process.rank, check.explain(result)) for (process, check), result in results]
     findings = sorted([*findings, *_missing(job, config)], key=lambda finding: (finding.role, finding.rank))
     return [Finding(Role.SCHEDULER, 0, True, f"reachable; job {job.job!r}"), *findings]
 
 
-def within(seconds: float, calls: Sequence[Callable[[], T]]) -> list[T | KVStoreError]:
+def run_in_parallel(seconds: float, calls: Sequence[Callable[[], T]]) -> list[T | KVStoreError]:
     """Run all `calls` on parallel threads for up to `seconds`, and return their results in order.
 
     A call that raises a `KVStoreError` gives that error, and an unfinished one gives an `OperationTimeoutError`. Name

@@ -49,7 +49,7 @@ def twobit(request: pytest.FixtureRequest) -> Any:
 def _loader(request: pytest.FixtureRequest) -> Callable[[str], Any]:
     kind = request.param
     if kind in ("numpy", "numba"):
-        return lambda family: kernels.load(kernels.folder_of(kind), family)
+        return lambda family: kernels.load(kernels.backend_for(kind), family)
     cupy = cupy_or_skip()
     return lambda family: FamilyOnDevice(cupy, kernels.load("cuda", family))
 

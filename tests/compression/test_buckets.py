@@ -74,7 +74,7 @@ def test_one_bucket_for_a_large_key_meets_the_bounds_of_the_paper(rng):
 
 
 def test_a_default_size_gives_way_to_chunks_with_one_warning(caplog):
-    buckets._gives_way.cache_clear()
+    buckets._allows_cut_buckets.cache_clear()
     for key, setting in enumerate(["qsgd", "qsgd", "auto"]):
         encoder = KeyEncoder(key, 1000, F4, chunk_elements=320, shape=(20, 50))
         assert len([*encoder.encode(encoder.prepare(np.ones(1000, np.float32), parse_params(setting)))]) == 4

@@ -8,7 +8,14 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvstore.compression.codec import CHUNK_ELEMENTS, LEAST_CHUNK, SHARES, Context, Payload, chunk_length
+from kvstore.compression.codec import (
+    CHUNK_ELEMENTS,
+    MAX_SMALL_KEY_CHUNKS,
+    MIN_CHUNK_ELEMENTS,
+    Context,
+    Payload,
+    chunk_length,
+)
 from kvstore.compression.codecs.none import NoneCodec, NoneParams
 from kvstore.compression.codecs.twobit import TwoBitParams
 from kvstore.errors import ParameterError, PayloadError
@@ -38,13 +45,13 @@ def test_a_constructor_takes_text_and_numpy_numbers() -> None:
     ("elements", "length"),
     [
         (0, 4096),
-        (LEAST_CHUNK, LEAST_CHUNK),
+        (MIN_CHUNK_ELEMENTS, MIN_CHUNK_ELEMENTS),
         (784 * 256, 53_248),
         (CHUNK_ELEMENTS - 64, 65_536),
         (CHUNK_ELEMENTS, CHUNK_ELEMENTS),
         (300_000, 151_552),
         (1_000_000, 253_952),
-        (SHARES * CHUNK_ELEMENTS, CHUNK_ELEMENTS),
+        (MAX_SMALL_KEY_CHUNKS * CHUNK_ELEMENTS, CHUNK_ELEMENTS),
         (25_000_000, CHUNK_ELEMENTS),
         (2**1984, CHUNK_ELEMENTS),
     ],

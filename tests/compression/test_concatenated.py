@@ -16,7 +16,7 @@ from kvstore.compression.kernels.reference.twobit import packed_size
 from kvstore.compression.registry import codec_named, parse_params
 from kvstore.compression.sent_share import SentWatch
 from kvstore.errors import ArrayError
-from kvstore.server.shard.aggregate import Aggregate, Encoded
+from kvstore.server.shard.aggregate import Aggregate, EncodedPush
 
 FLOAT32 = np.dtype(np.float32)
 SIZES = [2, 15, 16, 17, 513, 1000, 4096, 4097, 4608, 8191, 8200, 20001]
@@ -25,8 +25,8 @@ SIZES = [2, 15, 16, 17, 513, 1000, 4096, 4097, 4608, 8191, 8200, 20001]
 
 @pytest.fixture(params=["numpy", "numba"])
 def backend(request, monkeypatch):
-    folder = choose.folder_of(request.param)
-    monkeypatch.setattr(choose, "host_folder", lambda: folder)
+    folder = choose.backend_for(request.param)
+    monkeypatch.setattr(choose, "host_backend", lambda: folder)
 
 
 def params_of(setting):
@@ -57,7 +57,7 @@ def push_both_ways(together, alone, params, gradients, rounds, watches=()):
     pushes = [encoder.prepare(x, params, round) for encoder, x, round in zip(alone, gradients, rounds, strict=True)]
     chunks = [push.encoder.encode_single(push) for push in pushes]
     for watch, watched in zip(watches, (prepared.watched(), pushes), strict=False):
-        watch.look(watched)
+        watch.check(watched)
 
     assert {chunk.wire_name for chunk in chunks} == {payload.codec}
     assert payload.data.tobytes() == b"".join(chunk.payload.data.tobytes() for chunk in chunks)
@@ -212,7 +212,7 @@ def test_sums_equal_those_of_single_keys(backend, rng, codec, ranks):
         assert is_valid(payloads[-1], sizes)
         for key, n in enumerate(sizes):
             payload = Payload(parts[key], {"threshold": thresholds[key]} if thresholds else {})
-            aggregates[key].add(Encoded(codec_named(codec), payload, Context(key, n, rank=rank)))
+            aggregates[key].add(EncodedPush(codec_named(codec), payload, Context(key, n, rank=rank)))
 
     total = sum_payloads(payloads, sizes)
     assert total.dtype == FLOAT32

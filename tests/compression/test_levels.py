@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 
 from kvstore.compression.kernels.reference.twobit import decode2, packed_size
-from kvstore.compression.levels import Grid, are_valid, decode_levels, encode_levels, grid_of
+from kvstore.compression.levels import LevelGrid, are_valid, decode_levels, encode_levels, grid_of
 
 
 def test_bytes() -> None:
     """Five levels: the codes 0 1 | 2 3 | 4 are the digits of two bytes."""
-    packed = encode_levels(np.array([-1, -0.5, 0, 0.5, 1], np.float32), Grid(0.5, 2))
+    packed = encode_levels(np.array([-1, -0.5, 0, 0.5, 1], np.float32), LevelGrid(0.5, 2))
     assert packed is not None and packed.tolist() == [0 + 2 * 5 + 4 * 25, 1 + 3 * 5]
     assert are_valid(np.array([124], np.uint8), 5) and not are_valid(np.array([0, 125], np.uint8), 5)
 
@@ -25,7 +25,7 @@ def test_sums_decode_to_the_same_bits(rng: np.random.Generator, workers: int, th
             push[0] = 0b11_10_00_00  # the highest and the lowest level
         total, decoded, grid = np.empty(n, np.float32), np.empty(n, np.float32), grid_of([threshold] * workers)
         decode2(pushes, threshold, total, False)
-        assert grid == Grid(threshold, workers)
+        assert grid == LevelGrid(threshold, workers)
         packed = encode_levels(total, grid)
         assert packed is not None and are_valid(packed, 2 * workers + 1)
         decode_levels(packed, grid.levels(), decoded)
@@ -34,11 +34,11 @@ def test_sums_decode_to_the_same_bits(rng: np.random.Generator, workers: int, th
 
 @pytest.mark.parametrize("value", [0.25, 1.5, -1.5, 128.0, -0.0, np.nextafter(np.float32(1), 0), np.inf, np.nan])
 def test_a_value_that_is_no_level_is_not_encoded(value: float) -> None:
-    assert encode_levels(np.array([0, 0.5, -1, value], np.float32), Grid(0.5, 2)) is None
+    assert encode_levels(np.array([0, 0.5, -1, value], np.float32), LevelGrid(0.5, 2)) is None
 
 
 def test_grids() -> None:
-    assert grid_of([1.0, 0.25, 0.5]) == Grid(0.25, 7)
+    assert grid_of([1.0, 0.25, 0.5]) == LevelGrid(0.25, 7)
     assert grid_of([0.5, 0.75]) is None
     assert grid_of([0.5] * 128) is None
     assert grid_of([2.0**-126, 2.0**127]) is None

@@ -12,7 +12,7 @@ from kvstore.compression.codecs.qsgd import Qsgd, QsgdParams
 from kvstore.compression.payloads import payload_integer
 from kvstore.compression.policy import CompressionPolicy, _run_once, policy_from_json, policy_to_json
 from kvstore.errors import ConfigError, PayloadError
-from kvstore.server.shard.aggregate import Aggregate, Encoded
+from kvstore.server.shard.aggregate import Aggregate, EncodedPush
 from tests.kvstore.conftest import make_job
 
 __all__ = ["make_job"]
@@ -115,7 +115,7 @@ def test_a_round_may_hold_pushes_of_different_parameters(register):
     for rank, levels in enumerate((4, 10)):
         params, ctx = registry.parse_params(SETTING | {"levels": levels, "seed": 0}), Context("w", 100, rank=rank)
         payload, _ = registry.make_codec(params).encode(ONES, None, ctx)
-        total.add(Encoded(registry.codec_named(registry.wire_name(params)), payload, ctx))
+        total.add(EncodedPush(registry.codec_named(registry.wire_name(params)), payload, ctx))
     assert set(total.finish().tolist()) == {2.0}
 
 
@@ -126,8 +126,8 @@ def test_the_ddp_hook_decodes_with_the_parameters(register):
 
     register()
     policy, flat = CompressionPolicy.parse(SETTING), torch.ones(100)
-    pieces = plan.Plan(policy.default, 2).next_round([plan.Gradient("w", (100,), ONES.dtype)])
-    coder = host.HostCoder(flat, state.Memory(), policy.watch, 0, 2)
+    pieces = plan.PiecePlan(policy.default, 2).next_round([plan.GradientSpec("w", (100,), ONES.dtype)])
+    coder = host.HostCoder(flat, state.PieceMemory(), policy.watch, 0, 2)
     messages = coder.encode([pieces])
     flat.zero_()
     coder.write_mean([(pieces, messages * 2)])

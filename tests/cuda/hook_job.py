@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from kvstore.bindings.torch import codec_hook
-from kvstore.bindings.torch.ddp.reduce.channel import Channel
+from kvstore.bindings.torch.ddp.reduce.channel import CollectiveChannel
 from kvstore.bindings.torch.ddp.reduce.reducer import Reducer
 from kvstore.bindings.torch.ddp.streams.channel import StreamChannel
 from kvstore.compression.batched import batch
@@ -77,14 +77,14 @@ def on_two_machines():
 @contextmanager
 def noting_nccl_calls():
     """Yield a list that gets the thread of each call that the hook makes to NCCL."""
-    calls, all_to_all = [], Channel.all_to_all
+    calls, all_to_all = [], CollectiveChannel.all_to_all
 
     def noted(channel, *arguments):
         if isinstance(channel.backend, dist.ProcessGroupNCCL):
             calls.append(("hook", threading.get_ident()))
         return all_to_all(channel, *arguments)
 
-    with mock.patch.object(Channel, "all_to_all", noted):
+    with mock.patch.object(CollectiveChannel, "all_to_all", noted):
         yield calls
 
 

@@ -135,7 +135,7 @@ def check_gradients_are_pushed_during_backward():
         pushed.append(sum(counts["sent_bytes"] for counts in keys))
 
     run.weights[0].register_hook(count_pushes)  # its gradient comes last
-    with mock.patch.object(reductions, "PATIENCE", 100.0):
+    with mock.patch.object(reductions, "MEETING_TIMEOUT_SECONDS", 100.0):
         run.loss(0, is_reversed=False).backward()
     assert pushed[0] > 0
 
@@ -288,7 +288,7 @@ threads_on_gpu = watch_new_threads()
 kv = kvstore.create("dist_sync")
 kv.expect_identical_pushes()  # that check would wait once
 os.environ["KVSTORE_KERNELS"] = "auto"
-exchange.FUSED = exchange.MAX_FUSED = 1
+exchange.MIN_FUSED_ELEMENTS = exchange.MAX_FUSED = 1
 BindingKeys(kv)  # the first binding's compression would be the default of all scenarios
 run_scenarios(globals())
 assert not threads_on_gpu, threads_on_gpu

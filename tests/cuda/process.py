@@ -20,5 +20,5 @@ def use_only_nccl_variables():
 
 def encode_on_the_device():
     """That is the default, but the tests' launchers choose NumPy's kernels. The host keeps those: they load faster."""
-    choose.host_folder()
+    choose.host_backend()
     choose._chosen = lambda: "auto"  # the servers that this process starts inherit the variable

@@ -433,7 +433,7 @@ def test_the_doctor_says_what_to_install(fake_cupy, create, without_compiler, mo
     else:
         without_compiler()
     report = doctor_cupy.check(create("dist_sync"))
-    verdict, reason = doctor.judge_cupy(doctor.Job(), report, visible_gpus=1)
+    verdict, reason = doctor.judge_cupy(doctor.DoctorJobResult(), report, visible_gpus=1)
     assert verdict is doctor.Verdict.INCOMPLETE
     assert reason.endswith("run `pip install 'nvidia-cuda-nvrtc==13.*' 'nvidia-cuda-runtime==13.*'`")
-    assert lack in doctor._cupy_results(doctor.Job(), report)[-1]
+    assert lack in doctor._cupy_results(doctor.DoctorJobResult(), report)[-1]

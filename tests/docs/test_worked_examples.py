@@ -8,12 +8,12 @@ import pytest
 
 from kvstore.local_steps.auto_scale.division import Division, batches_per_step, next_division
 from kvstore.local_steps.auto_scale.gain import next_gain, usual_gain
-from kvstore.local_steps.auto_scale.machine_count import AutoScale
+from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.auto_scale.rule import count_machines, scaling_for
 from kvstore.local_steps.outer.default_scaled_merge import scaled_merge
 from kvstore.local_steps.time_split import TimeSplit
 from kvstore.local_steps.timing.agreement import Agreement
-from kvstore.local_steps.timing.auto_length_rule import Costs, LengthRule, Load
+from kvstore.local_steps.timing.auto_length_rule import JobLoad, LengthRule, RoundCosts
 from kvstore.local_steps.timing.decision import RoundReports, UpdateStatistics, WorkerReport, next_agreement
 from kvstore.local_steps.timing.speeds import Speeds, round_for_stragglers, worth_of
 
@@ -33,14 +33,14 @@ def test_scaling_by_the_diversity():
     assert f"| outer momentum | {' | '.join(f'{one.outer_momentum:.2g}' for one in columns)} |" in RULES
     assert f"| β₁ | {' | '.join(f'{0.9**one.beta1_power:.2f}' for one in columns)} |" in RULES
     assert f"6, 6 and 3 steps, N is {count_machines([6, 6, 3])}" in RULES
-    assert AutoScale(0, 8, 8, TimeSplit(0)).take_report(3, False, (1, 1), may_raise=True) in GUIDE
+    assert MachineCounter(0, 8, 8, TimeSplit(0)).take_report(3, False, (1, 1), may_raise=True) in GUIDE
 
 
 def test_dividing_the_accumulation():
     division = next_division(Division(), 8, 8)
     for diversity in (3.0, 7.5):
         division = next_division(division, 8, 8, diversity)
-        length = LengthRule(parts=division.parts).length_for(Load(0.6 * division.parts))
+        length = LengthRule(parts=division.parts).length_for(JobLoad(0.6 * division.parts))
         gain = usual_gain(8, division.parts)
         one = scaling_for(8, length, diversity, division.parts, gain=gain, has_gained=gain > 1)
         factors = f"\N{MULTIPLICATION SIGN} {one.lr_factor:.2f} | {one.outer_momentum:.2f} | {0.9**one.beta1_power:.2f}"
@@ -64,7 +64,7 @@ def decisions():
             accumulation=8,
             has_new_parts=state.parts_before != state.parts_after,
             learning_rate=1e-4,
-            costs=Costs(flight=0.6),
+            costs=RoundCosts(flight=0.6),
         )
         updates = UpdateStatistics(machines=8, diversity=diversity, cosine=cosine)
         state = replace(state, length_before=state.length_after, parts_before=state.parts_after)
@@ -93,7 +93,7 @@ def test_the_parts_for_each_number_of_machines():
     assert f"| batches | {' | '.join(str(batches_per_step(8, one)) for one in parts)} |" in RULES
     assert f"four machines start with {batches_per_step(8, parts[3])} batches per step" in GUIDE
     assert f"| m | {' | '.join(f'{one:.3g}' for one in parts)} |" in RULES
-    assert f"machines join, m becomes {next_division(Division(parts=2, most=4), 8, 8).parts:g}." in RULES
+    assert f"machines join, m becomes {next_division(Division(parts=2, max_parts=4), 8, 8).parts:g}." in RULES
 
 
 def test_the_momentum_of_long_rounds():
@@ -110,7 +110,7 @@ def test_longer_rounds_or_standby(fast, digits):
 
 @pytest.mark.parametrize(("exchange", "blocking", "background"), [(2, 0.1, 0), (4, 0.1, 0), (1, 1, 0), (2, 0.1, 1.5)])
 def test_the_length_of_a_round(exchange, blocking, background):
-    length = LengthRule().length_for(Load(exchange, blocking, background))
+    length = LengthRule().length_for(JobLoad(exchange, blocking, background))
     assert f"| {exchange} | {blocking} | {background} | {length} |" in RULES
 
 

@@ -139,7 +139,7 @@ def _load_gradkv():
     with suppress(_NotCompiled), compiling.at_first_compilation(_refuse_to_compile):
         load_kernels()
     # Each program has its own KVSTORE_KERNELS and PYTHONPATH.
-    choose.host_folder.cache_clear()
+    choose.host_backend.cache_clear()
     registry._entry_points.cache_clear()
 
 

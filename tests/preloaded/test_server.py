@@ -52,9 +52,9 @@ def test_the_mark_gives_ordinary_processes(waiting):
 
 
 def test_a_program_has_its_own_files_path_and_kernels_and_fails_by_an_exception(tmp_path):
-    (tmp_path / "neighbor.py").write_text("from kvstore.compression.kernels.choose import host_folder")
+    (tmp_path / "neighbor.py").write_text("from kvstore.compression.kernels.choose import host_backend")
     with (tmp_path / "out").open("w") as file:
-        code = f"import neighbor, os; os.write({file.fileno()}, neighbor.host_folder().encode()); 1 / 0"
+        code = f"import neighbor, os; os.write({file.fileno()}, neighbor.host_backend().encode()); 1 / 0"
         variables = os.environ | WORKER | {"KVSTORE_KERNELS": "numpy"}
         options = {"env": variables, "cwd": tmp_path, "pass_fds": [file.fileno()], "capture_output": True}
         ended = subprocess.run([sys.executable, "-c", code], timeout=100, check=False, **options)

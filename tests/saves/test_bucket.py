@@ -9,7 +9,7 @@ from click.testing import CliRunner
 import kvstore
 from kvstore.checkpoint.drafts import PLACEHOLDER, new_draft, try_folder
 from kvstore.checkpoint.finished import has_finished, mark_finished
-from kvstore.checkpoint.format import Checkpoint, read_checkpoint, replaced, write_checkpoint
+from kvstore.checkpoint.format import Checkpoint, atomic_write, read_checkpoint, write_checkpoint
 from kvstore.checkpoint.periodic import PeriodicCheckpoint, latest_whole, write_part
 from kvstore.checkpoint.versions import supersede, versions
 from kvstore.errors import CheckpointError
@@ -79,7 +79,7 @@ def test_a_truncated_file_is_never_taken_for_a_whole_one(tmp_path, caplog):
 
 
 def test_a_write_that_fails_leaves_no_file(bucket):
-    with pytest.raises(CheckpointError, match="No space"), replaced(bucket / "file") as file:
+    with pytest.raises(CheckpointError, match="No space"), atomic_write(bucket / "file") as file:
         file.write(b"half")
         raise OSError("No space left on device")
     assert not files_in(bucket)

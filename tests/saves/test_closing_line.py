@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from kvstore.distributed.checkpoint.failures import Failures
+from kvstore.distributed.checkpoint.failures import CheckpointFailureCounter
 from tests.launched import ROOT, Commands
 
 PROGRAM = """
@@ -40,7 +40,7 @@ def test_only_checkpoints_that_still_fail_are_reported(tmp_path, repaired_at, en
 
 
 def test_the_servers_success_does_not_hide_a_workers_failure():
-    failures = Failures()
+    failures = CheckpointFailureCounter()
     for number in (1, 2, 2):
         failures.note("own files", number, "full")
         failures.note("servers", number)

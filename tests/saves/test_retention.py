@@ -9,8 +9,8 @@ from contextlib import nullcontext, suppress
 
 import pytest
 
-from kvstore.checkpoint.drafts import ABANDONED_AFTER
-from kvstore.checkpoint.format import replaced
+from kvstore.checkpoint.drafts import ABANDONED_AFTER_SECONDS
+from kvstore.checkpoint.format import atomic_write
 from kvstore.checkpoint.periodic import PeriodicCheckpoint, latest_whole, write_part
 from kvstore.errors import CheckpointError
 from tests.kvstore.conftest import make_job
@@ -137,7 +137,7 @@ def test_a_server_that_cannot_write_does_not_let_the_parts_of_others_pile_up(tmp
 
 def test_only_the_drafts_of_writers_that_are_gone_are_removed(tmp_path):
     program = (
-        "import os, pathlib, sys; from kvstore.checkpoint.format import replaced\n"
+        "import os, pathlib, sys; from kvstore.checkpoint.format import atomic_write\n"
         "with replaced(pathlib.Path(sys.argv[1])): os.kill(os.getpid(), 9)"
     )
     killed = subprocess.run([sys.executable, "-c", program, tmp_path / "killed"], check=False, timeout=120)
@@ -145,8 +145,8 @@ def test_only_the_drafts_of_writers_that_are_gone_are_removed(tmp_path):
     recent, old = (tmp_path / f".gradkv-00000000-{name}.tmp" for name in ("recent", "old"))  # of another host
     recent.touch()
     old.touch()
-    os.utime(old, (0, old.stat().st_mtime - 2 * ABANDONED_AFTER))
-    with replaced(tmp_path / "slow") as slow, replaced(tmp_path / "fast") as fast:
+    os.utime(old, (0, old.stat().st_mtime - 2 * ABANDONED_AFTER_SECONDS))
+    with atomic_write(tmp_path / "slow") as slow, atomic_write(tmp_path / "fast") as fast:
         slow.write(b"slow")
         fast.write(b"fast")
     assert sorted(file.name for file in tmp_path.iterdir()) == [recent.name, "fast", "slow"]

@@ -21,7 +21,7 @@ from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.torch import LocalSteps, Trainer
 from kvstore.bindings.torch.checkpoint.serialize import serialize
 from kvstore.checkpoint.layouts import SavedFile
-from kvstore.checkpoint.periodic import KEPT, latest_whole
+from kvstore.checkpoint.periodic import KEPT_CHECKPOINTS, latest_whole
 from kvstore.server.gossip.journal import Journal, JournalFile, read_journal
 from tests.kvstore.conftest import wait_for_snapshot
 from tests.saves.faults import Disk, Way, check_each_write
@@ -108,7 +108,7 @@ class OptimizerStates(Way):
 class Periodic(Way):
     """A checkpoint in every round, which the servers and the worker write when the next round begins."""
 
-    saves_until_tidy = KEPT
+    saves_until_tidy = KEPT_CHECKPOINTS
 
     def __init__(self, kv: Any, folder: Path) -> None:
         self.kv, self.folder = kv, folder

@@ -19,7 +19,7 @@ from kvstore.config import Config
 from kvstore.distributed.destination import Destination, pull_parts
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import UNTIL_DEADLINE, Operation, Part, Request
-from kvstore.distributed.pushes import DensePush, push_parts, refusals
+from kvstore.distributed.pushes import DensePush, abort_parts, push_parts
 from kvstore.distributed.settings import to_all_servers
 from kvstore.distributed.startup.assign import assignments, declarations
 from kvstore.distributed.worker import WorkerStateMachine
@@ -48,7 +48,7 @@ from kvstore.optimizer.spec import make_spec, spec_to_json
 from kvstore.runtime.member import Member
 from kvstore.runtime.roster import RosterCopy
 from kvstore.runtime.state_machine import SCHEDULER, Send
-from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.plan import LaunchPlan
 from kvstore.server.scheduler.membership import Membership
 from kvstore.server.shard.node import ServerStateMachine
 from kvstore.server.shard.shard import Shard
@@ -86,7 +86,7 @@ def _stand_in(role: str) -> tuple[str, ...]:
     return sys.executable, "-c", STAND_IN, role
 
 
-def _plan(program: str, *arguments: str, **settings: Any) -> Plan:
+def _plan(program: str, *arguments: str, **settings: Any) -> LaunchPlan:
     defaults: dict[str, Any] = {
         "workers": 2,
         "servers": 1,
@@ -97,7 +97,7 @@ def _plan(program: str, *arguments: str, **settings: Any) -> Plan:
         "server": _stand_in("server"),
         "job": secrets.token_hex(8),
     }
-    return Plan(command=(sys.executable, "-c", program, *arguments), **{**defaults, **settings})
+    return LaunchPlan(command=(sys.executable, "-c", program, *arguments), **{**defaults, **settings})
 
 
 def _living(job: str) -> list[psutil.Process]:
@@ -113,7 +113,7 @@ def _living(job: str) -> list[psutil.Process]:
 
 
 @pytest.fixture
-def make_plan() -> Callable[..., Plan]:
+def make_plan() -> Callable[..., LaunchPlan]:
     """(program text, *arguments, **fields of Plan) to a plan of 2 workers and 1 server over the stand-ins."""
     return _plan
 
@@ -144,7 +144,7 @@ class Worker:
             -1 if config.staleness is None else config.staleness, config.on_stale, epoch=epoch,
             sync=self.cluster.sync, average=self.cluster.average,
         )  # fmt: skip
-        new.follow(self.policy)
+        new.choose_receiver(self.policy)
         new.round = old.round if old else 0
         new.first = key_hash(key) % config.num_servers
         if self.rank == 0:
@@ -159,7 +159,7 @@ class Worker:
             key, before.template, before.chunk_elements, before.num_servers, self.rank, before.on_one_server,
             before.staleness, before.on_stale, first=before.first, sync=cluster.sync, average=cluster.average,
         )  # fmt: skip
-        new.follow(self.policy)
+        new.choose_receiver(self.policy)
         incarnation = cluster.simulator.machine(self.name).member.incarnation
         for enters in itertools.chain([False], itertools.repeat(True)):  # first it learns the round, then it enters
             asked = declarations([new], incarnation, enters=enters)
@@ -184,7 +184,7 @@ class Worker:
         dist_key = self.keys[key]
         dist_key.round = dist_key.aborts_raised_until = dist_key.round + 1
         error = NonFiniteError(f"rank {self.rank} has NaN", key=key, rank=self.rank)
-        return self.submit(f"refusal of {key!r}", refusals([dist_key], priority, error))
+        return self.submit(f"refusal of {key!r}", abort_parts([dist_key], priority, error))
 
     def pull(self, key: Key, priority: int = 0) -> tuple[Operation, Any]:
         """The operation, and the flat array that is filled when it is done."""
@@ -197,7 +197,7 @@ class Worker:
         self.policy = None if params is None else CompressionPolicy.parse(params)
         text = policy_to_json(self.policy)
         for key in self.keys.values():
-            key.follow(self.policy)
+            key.choose_receiver(self.policy)
         message = SetCompression(sequence=0, rank=self.rank, params=text, flush=flush)
         return self.submit("set_compression", to_all_servers(self.cluster.config.num_servers, message))
 

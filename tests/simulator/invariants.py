@@ -16,14 +16,14 @@ from kvstore.distributed.worker import WorkerStateMachine
 from kvstore.runtime.member import Member, MemberState
 from kvstore.runtime.roster import SlotState
 from kvstore.server.gossip.coordinator import Coordinator
-from kvstore.server.gossip.gather import Gathering
-from kvstore.server.gossip.training import Training
-from kvstore.server.gossip.workers import Phase
-from kvstore.server.scheduler.collective import Collective
+from kvstore.server.gossip.gather import FinalModelCoordinator
+from kvstore.server.gossip.training import GossipRoundCoordinator
+from kvstore.server.gossip.workers import GossipWorkerPhase
+from kvstore.server.scheduler.collective import CollectiveCalls
 from kvstore.server.scheduler.membership import Membership
 from kvstore.server.shard.node import ServerStateMachine
 from kvstore.server.shard.shard import Shard
-from kvstore.server.shard.updates import Updates
+from kvstore.server.shard.updates import KeyUpdater
 from kvstore.shared_types import Role
 from kvstore.values.dtypes import accumulator
 
@@ -54,7 +54,7 @@ def _check_member(member: Member) -> None:
 
 
 @check.register
-def _check_collective(collective: Collective) -> None:
+def _check_collective(collective: CollectiveCalls) -> None:
     for gathering in collective._gatherings.values():
         assert gathering.calls, f"{gathering.name} was opened by nobody"
         if gathering.outcome is None:
@@ -92,14 +92,14 @@ def _check_scheduler(scheduler: Membership) -> None:
 def _check_coordinator(coordinator: Coordinator) -> None:
     _check_scheduler(coordinator)
     for worker in coordinator.workers.values():
-        assert worker.phase is not Phase.TRAINING or worker.schema, worker
+        assert worker.phase is not GossipWorkerPhase.TRAINING or worker.schema, worker
     if coordinator.started:
         _check_training(coordinator.training)
-        assert math.isfinite(coordinator._ending.exit_at()) == (not coordinator.workers.among())
+        assert math.isfinite(coordinator._ending.exit_at()) == (not coordinator.workers.live())
 
 
 @check.register
-def _check_training(training: Training) -> None:
+def _check_training(training: GossipRoundCoordinator) -> None:
     _check_gathering(training.gathering)
     paired = [rank for pair in training.plan.pairs for rank in pair]
     assert len(paired) == len(set(paired)), f"a worker is in two pairs: {training.plan}"
@@ -108,12 +108,12 @@ def _check_training(training: Training) -> None:
     for rank in training.waiting:
         worker = training._workers[rank]
         assert worker.is_live, worker
-        assert (worker.open_round is None) == (worker.phase is Phase.SUSPECT), worker
+        assert (worker.open_round is None) == (worker.phase is GossipWorkerPhase.SUSPECT), worker
         assert worker.open_round is None or worker.open_round.round <= training.round, worker
 
 
 @check.register
-def _check_gathering(gathering: Gathering) -> None:
+def _check_gathering(gathering: FinalModelCoordinator) -> None:
     assert not gathering.tree or any(rank in gathering.calls for rank in gathering.tree), "a tree for nobody"
 
 
@@ -170,7 +170,7 @@ def _check_shard(shard: Shard) -> None:
         check_key(updates)
 
 
-def check_key(updates: Updates) -> None:
+def check_key(updates: KeyUpdater) -> None:
     stored = updates.stored
     master_dtype = accumulator(stored.dtype)
     for index, chunk in stored.chunks.items():

@@ -20,8 +20,8 @@ import torch.distributed as dist
 from kvstore.bindings.torch.checkpoint.registered import persistent_buffers
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, serialize
 from kvstore.bindings.torch.communication.differing_tensors import equalize as equalize_tensors
-from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, Channel, sending_device
-from kvstore.bindings.torch.ddp.streams.connect import fastest
+from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, CollectiveChannel, sending_device
+from kvstore.bindings.torch.ddp.streams.connect import fastest_channel
 from kvstore.errors import OperationTimeoutError, PeerLostError
 from kvstore.group.group import Group
 from kvstore.launchers.process_group import group_timeout, new_subgroups
@@ -82,7 +82,7 @@ def _gather(state: Any, group: Group) -> list[Any]:
     return [state, *(deserialize(received.pop(rank), f"the state of rank {rank}") for rank in sorted(received))]
 
 
-class _TransferChannel(Channel):
+class _TransferChannel(CollectiveChannel):
     """A process-group channel that switches to the fastest available channel at its first large transfer."""
 
     def __init__(self, group: Any, device: torch.device | None, timeout: timedelta) -> None:
@@ -97,7 +97,7 @@ class _TransferChannel(Channel):
         if self._fastest is None:
             if max(sizes.values()) <= STREAMS_ABOVE_BYTES:
                 return super().transfer(data, sizes, receivers, topic)
-            self._fastest = fastest(Channel(self.backend, self.device), self._timeout)
+            self._fastest = fastest_channel(CollectiveChannel(self.backend, self.device), self._timeout)
         return self._fastest.transfer(data, sizes, receivers, topic)
 
     def close(self) -> None:

@@ -15,7 +15,7 @@ _MOMENTS = ("state1", "state2")
 _QUANTIZATION_MAPS = ("qmap1", "qmap2")
 _NESTED = "__bnb_optimizer_quant_state__"
 """The entry under which newer versions of bitsandbytes save a parameter's tensors."""
-_LEAST_PAGED_ELEMENTS = 100_000
+_MIN_PAGED_ELEMENTS = 100_000
 """The number of elements from which a parameter's moments are put in paged memory."""
 
 
@@ -45,7 +45,7 @@ def load_state_dict(stateful: Any, saved: Any) -> None:
     rest = dict(saved["state"])
     moments = {}
     for index, parameter in zip(indices, parameters, strict=False):  # The optimizer reports a mismatch in length.
-        if index in rest and parameter.numel() >= _LEAST_PAGED_ELEMENTS:
+        if index in rest and parameter.numel() >= _MIN_PAGED_ELEMENTS:
             rest[index], moments[parameter] = _split(rest[index])
 
     before = dict(optimizer.state)

@@ -13,7 +13,7 @@ import torch
 
 _DEPTH = 5
 """How deep to search an object for generators. It reaches `subset.dataset.transform.transforms[0].generator`."""
-_LONGEST_LIST = 16
+_MAX_SEARCHED_ITEMS = 16
 """How many items of a list or tuple are searched for generators, so that a list of samples is not traversed."""
 
 
@@ -112,6 +112,8 @@ def _generators(value: object, depth: int, seen: set[int]) -> Iterator[Any]:
     if type(value) is random.Random or isinstance(value, (np.random.Generator, np.random.RandomState, torch.Generator)):
         yield value
     elif depth and not isinstance(value, type | type(torch)):  # Classes and modules are shared by the whole process.
-        members = value[:_LONGEST_LIST] if isinstance(value, list | tuple) else getattr(value, "__dict__", {}).values()
+        members = (
+            value[:_MAX_SEARCHED_ITEMS] if isinstance(value, list | tuple) else getattr(value, "__dict__", {}).values()
+        )
         for member in list(members):
             yield from _generators(member, depth - 1, seen)

@@ -17,8 +17,8 @@ from kvstore.bindings.torch.checkpoint.optimizer_kind import kind_of, optimizer_
 from kvstore.bindings.torch.checkpoint.serialize import (
     deserialize,
     deserialize_into,
-    names_optimizer,
     other_optimizer,
+    records_optimizer_kind,
     serialize,
 )
 from kvstore.bindings.torch.checkpoint.serialize import represented as represented
@@ -263,7 +263,7 @@ class RegisteredState:
         # in it. So remember the settings from such an old optimizer entry, and restore them after the scheduler has
         # loaded.
         if isinstance(own, torch.optim.Optimizer):
-            groups = [] if names_optimizer(data) else optimizer.param_groups
+            groups = [] if records_optimizer_kind(data) else optimizer.param_groups
             self._loaded_groups[optimizer] = list(map(_scaled_settings, groups))
         else:
             for group, settings in zip(optimizer.param_groups, self._loaded_groups.get(optimizer) or (), strict=False):

@@ -40,7 +40,7 @@ from kvstore.bindings.torch.model.parameters import (
     has_elements,
     is_sharded,
 )
-from kvstore.checkpoint.format import replaced
+from kvstore.checkpoint.format import atomic_write
 from kvstore.checkpoint.memory import ReusedMemory
 from kvstore.compat.optimizer_state import FORMAT_1, TAGS_1, saved_shapes
 from kvstore.errors import CheckpointError, KVStoreError
@@ -202,7 +202,7 @@ def other_optimizer(stateful: Any, data: NDArray) -> str | None:
     return "another optimizer" if is_other else None
 
 
-def names_optimizer(data: NDArray) -> bool:
+def records_optimizer_kind(data: NDArray) -> bool:
     """Return whether valid serialized state records its optimizer's kind, which gradkv 0.6.0 and earlier did not."""
     return "optimizer" in _header(data)["__metadata__"]
 
@@ -237,7 +237,7 @@ def save_states(value: Any, path: str | PathLike[str], names: Sequence[str] = ()
     Raises CheckpointError on failure.
     """
     data = serialize(value, names=names)
-    with replaced(Path(path)) as file:
+    with atomic_write(Path(path)) as file:
         file.write(data.data)
 
 

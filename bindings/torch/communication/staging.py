@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 import torch
 from kvstore.compression.batched.transfers import copy_to_device, host_like
-from kvstore.runtime.delivery import Deliveries
+from kvstore.runtime.delivery import PendingDeviceWrites
 from kvstore.runtime.handle import Handle
 from kvstore.shared_types import Key
 from torch import Tensor
@@ -30,7 +30,7 @@ def through_host(outs: Mapping[Key, Tensor], start: Callable[[dict[Key, Tensor]]
             copy_to_device(outs[key], buffer)
 
     handle = start({**outs, **buffers})
-    return Deliveries().add(handle, write) if buffers else handle
+    return PendingDeviceWrites().add(handle, write) if buffers else handle
 
 
 def host_buffers(tensors: Mapping[Key, Tensor]) -> dict[Key, Tensor]:

@@ -44,7 +44,7 @@ Store: TypeAlias = str | KVStore | MXNetStore
 
 
 @dataclass
-class _Sharing:
+class _SharedBindingState:
     """The state that all bindings of one store share.
 
     Attributes:
@@ -62,7 +62,7 @@ class _Sharing:
     knows_machines: bool = False
 
 
-_SHARED: WeakKeyDictionary[KVStore, _Sharing] = WeakKeyDictionary()
+_SHARED: WeakKeyDictionary[KVStore, _SharedBindingState] = WeakKeyDictionary()
 _OPENED: dict[str, KVStore] = {}
 """Keeps alive the distributed stores that bindings opened by name, so that the process stays in its job."""
 
@@ -94,7 +94,7 @@ class BindingKeys:
             ConfigError: The store's optimizer belongs to another binding. The errors of `compress` also apply.
         """
         self.store = store
-        self._sharing = _SHARED.setdefault(self.store, _Sharing())
+        self._sharing = _SHARED.setdefault(self.store, _SharedBindingState())
         if self._sharing.updates or (self._sharing.released and not succeeds):
             apart = " (a worker has only one store per job)" if isinstance(store, DistStore) else ", or its own store"
             raise ConfigError(

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from fnmatch import fnmatchcase
 from typing import Any, NoReturn, TypeAlias, TypeVar
 
-from kvstore.bindings.torch.ddp.reduce.plan import Gradient
+from kvstore.bindings.torch.ddp.reduce.plan import GradientSpec
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.compression.policy import FLOATS
 from kvstore.errors import ConfigError, NotSupportedError, nearest_first
@@ -46,7 +46,7 @@ def hook_factory(factory: Factory) -> Factory:
     return factory
 
 
-class Names:
+class ParameterNames:
     """Maps parameters to their names, and knows which of them are exempt from compression.
 
     DDP does not give names to hooks. Without a model, parameters are numbered in order of first appearance, which is
@@ -93,8 +93,8 @@ class Names:
             )
         return self._names[parameter]
 
-    def gradient(self, name: str, shape: Iterable[int], flat: Tensor) -> Gradient:
-        """Return the `Gradient` that describes parameter `name`, with the dtype of the bucket `flat`.
+    def gradient(self, name: str, shape: Iterable[int], flat: Tensor) -> GradientSpec:
+        """Return the `GradientSpec` that describes parameter `name`, with the dtype of the bucket `flat`.
 
         Raises NotSupportedError for a dtype that cannot be averaged.
         """
@@ -106,9 +106,9 @@ class Names:
                 f"float64 are averaged: train it in one of these",
                 key=name,
             )
-        return Gradient(name, shape, DTYPES[dtype], name in self.exempt)
+        return GradientSpec(name, shape, DTYPES[dtype], name in self.exempt)
 
-    def read(self, bucket: Any) -> tuple[Tensor, list[Gradient]]:
+    def read(self, bucket: Any) -> tuple[Tensor, list[GradientSpec]]:
         """Return a bucket's buffer as real numbers, and descriptions of the gradients that lie in it, in order.
 
         `bucket.gradients()` is not usable here: it ignores strides, and covers only half of a complex gradient. A

@@ -19,11 +19,17 @@ from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
-from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, Channel, reporting, sending_device, uses_nccl
-from kvstore.bindings.torch.ddp.reduce.layout import Layout
+from kvstore.bindings.torch.ddp.reduce.channel import (
+    BaseChannel,
+    CollectiveChannel,
+    sending_device,
+    translating_errors,
+    uses_nccl,
+)
+from kvstore.bindings.torch.ddp.reduce.layout import RailLayout
 from kvstore.bindings.torch.ddp.reduce.machine import Machine
 from kvstore.bindings.torch.ddp.reduce.pair import PairChannel
-from kvstore.bindings.torch.ddp.streams.connect import chosen_interface, fastest, own_host
+from kvstore.bindings.torch.ddp.streams.connect import chosen_interface, fastest_channel, own_host
 from kvstore.bindings.torch.internals import gloo_options, nccl_options
 from kvstore.config import Config
 from kvstore.errors import AddressError, PeerLostError, listed_ranks
@@ -36,7 +42,7 @@ from torch import Tensor
 _EXIT_SECONDS = 10.0
 """How long an exiting process waits for its last within-machine sums to finish."""
 
-_NCCL: WeakKeyDictionary[Any, Channel] = WeakKeyDictionary()
+_NCCL: WeakKeyDictionary[Any, CollectiveChannel] = WeakKeyDictionary()
 """The channel within this machine for each NCCL group. All its hooks share it until the process exits, because the
 garbage collector would close it at a different time on each rank."""
 
@@ -47,11 +53,11 @@ def connect(group: Any, device: torch.device) -> tuple[BaseChannel, Machine | No
     Every rank must call this at a point where it may issue collectives on `group`. `device` holds the gradients. Raises
     the errors of `fastest`.
     """
-    with reporting(group.rank()):
+    with translating_errors(group.rank()):
         return _Connector(group, sending_device(group, device)).connect()
 
 
-def connect_within(size: int, device: torch.device) -> tuple[Channel, Channel]:
+def connect_within(size: int, device: torch.device) -> tuple[CollectiveChannel, CollectiveChannel]:
     """Open the `sums` and `messages` channels of a `Machine` that consists of the whole default process group.
 
     `size` is the number of its processes. If it is 1, no process group is needed.
@@ -59,16 +65,16 @@ def connect_within(size: int, device: torch.device) -> tuple[Channel, Channel]:
     if size == 1:
         return lone_channel(), lone_channel()
     group = dist.group.WORLD
-    with reporting(dist.get_rank()):
+    with translating_errors(dist.get_rank()):
         return _Connector(group, sending_device(group, device)).connect_within(range(size), leader_timeout())
 
 
-def lone_channel() -> Channel:
+def lone_channel() -> CollectiveChannel:
     """Return a channel whose only rank is this process. It needs no process group."""
-    return Channel(_Alone())
+    return CollectiveChannel(_SingleRankBackend())
 
 
-class _Alone:
+class _SingleRankBackend:
     """The backend of a channel of one rank, which sends nothing."""
 
     def rank(self) -> int:
@@ -85,10 +91,10 @@ def find_machines(group: Any, device: torch.device) -> list[list[int]]:
     """
     if group is None:
         group = dist.group.WORLD
-    return _UserGroup(group, sending_device(group, device)).find_hosts(node_name())
+    return _UserGroupChannel(group, sending_device(group, device)).find_hosts(node_name())
 
 
-class _UserGroup(Channel):
+class _UserGroupChannel(CollectiveChannel):
     """A channel over the user's process group, which gathers without an all-to-all.
 
     The group may not support all-to-all, and NCCL would connect every pair of ranks for it.
@@ -121,22 +127,24 @@ class _Connector:
 
     def connect(self) -> tuple[BaseChannel, Machine | None]:
         """Open the channel among all ranks and, unless the layout is flat, the channels of this rank's `Machine`."""
-        layout = Layout.of(self._machines)
+        layout = RailLayout.of(self._machines)
         everyone = self._gloo("all", range(layout.world_size))
         if layout.world_size == 2:
             everyone = PairChannel(everyone.backend, ranks=everyone.ranks)
         if layout.is_flat:
-            return fastest(everyone, self._timeout), None
+            return fastest_channel(everyone, self._timeout), None
 
         machine, local_rank = layout.place(self._group.rank())
         local = layout.machines[machine]
         rail = None
         sums, messages = self.connect_within(local, self._timeout)
         if local_rank < layout.rails:
-            rail = fastest(self._gloo("rail", [ranks[local_rank] for ranks in layout.machines]), self._timeout)
+            rail = fastest_channel(self._gloo("rail", [ranks[local_rank] for ranks in layout.machines]), self._timeout)
         return everyone, Machine(layout, sums, messages, rail)
 
-    def connect_within(self, ranks: Sequence[int], messages_timeout: timedelta) -> tuple[Channel, Channel]:
+    def connect_within(
+        self, ranks: Sequence[int], messages_timeout: timedelta
+    ) -> tuple[CollectiveChannel, CollectiveChannel]:
         """Open the `sums` and `messages` channels among these ranks. `sums` uses NCCL if the user's group does."""
         if uses_nccl(self._group, self._device):
             sums = self._nccl(ranks)
@@ -150,7 +158,7 @@ class _Connector:
         store = dist.PrefixStore(f"gradkv/{self._name}/{purpose}/{ranks[0]}/", parent)
         return store, ranks.index(self._group.rank()), len(ranks)
 
-    def _gloo(self, purpose: str, ranks: Sequence[int], timeout: timedelta | None = None) -> Channel:
+    def _gloo(self, purpose: str, ranks: Sequence[int], timeout: timedelta | None = None) -> CollectiveChannel:
         """Open a channel over a new gloo backend among `ranks`. Raises PeerLostError if they cannot connect."""
         timeout = timeout or self._timeout
         options: Any = timeout
@@ -168,7 +176,7 @@ class _Connector:
                 f"GLOO_SOCKET_IFNAME on each machine to the interface that leads to the others. Gloo reported: {error}"
             ) from error
 
-        return Channel(backend, ranks=ranks)
+        return CollectiveChannel(backend, ranks=ranks)
 
     def _host(self) -> str:
         """Return the address on which gloo should listen, avoiding a loopback address if there are several machines."""
@@ -178,7 +186,7 @@ class _Connector:
                 return outward_host(Config())
         return host
 
-    def _nccl(self, ranks: Sequence[int]) -> Channel:
+    def _nccl(self, ranks: Sequence[int]) -> CollectiveChannel:
         """Return the group's shared NCCL channel among `ranks`, and open it first if it is missing or closed."""
         if self._group not in _NCCL or _NCCL[self._group].backend is None:
             store, rank, _ = self._place("sums", ranks)
@@ -186,16 +194,20 @@ class _Connector:
         return _NCCL[self._group]
 
 
-def nccl_channel(store: Any, rank: int, ranks: Sequence[int], device: torch.device, timeout: timedelta) -> Channel:
+def nccl_channel(
+    store: Any, rank: int, ranks: Sequence[int], device: torch.device, timeout: timedelta
+) -> CollectiveChannel:
     """Return a channel over a new NCCL communicator, which lasts until exit. `rank` is an index into `ranks`."""
     # The backend of PyTorch 2.16 is bound to one GPU, which it would otherwise guess from the rank.
     bound = {"device_id": device} if issubclass(dist.ProcessGroupNCCL, getattr(dist, "ProcessGroupNCCL2", ())) else {}
-    channel = Channel(dist.ProcessGroupNCCL(store, rank, len(ranks), nccl_options(timeout), **bound), device, ranks)
+    channel = CollectiveChannel(
+        dist.ProcessGroupNCCL(store, rank, len(ranks), nccl_options(timeout), **bound), device, ranks
+    )
     AtExit(partial(_abort_at_exit, channel))
     return channel
 
 
-def _abort_at_exit(channel: Channel, failed: bool) -> None:
+def _abort_at_exit(channel: CollectiveChannel, failed: bool) -> None:
     """Abort an NCCL channel as the process exits, after waiting for its pending sums unless the script `failed`.
 
     NCCL's orderly shutdown is a collective, and an exit by `sys.exit(1)` looks like any other here, so the channel is

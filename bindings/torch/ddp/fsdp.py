@@ -22,7 +22,7 @@ import torch
 import torch.distributed as dist
 from kvstore.bindings.torch.communication.differing_tensors import equalize
 from kvstore.bindings.torch.communication.store import Compression
-from kvstore.bindings.torch.ddp.buckets import Names, Patterns
+from kvstore.bindings.torch.ddp.buckets import ParameterNames, Patterns
 from kvstore.bindings.torch.ddp.connect import connect
 from kvstore.bindings.torch.ddp.job.job import refuse_sharding_under_launch
 from kvstore.bindings.torch.ddp.reduce.reducer import Reducer, parse_policy
@@ -104,11 +104,11 @@ def average_shards(
     # After a forward pass, a module may still show its unsharded parameters.
     for group in sharded:
         group.module.reshard()
-    names = Names(model, exempt)
+    names = ParameterNames(model, exempt)
     parameters = [parameter for group in sharded for parameter in group.parameters()]
     shards = {names.name(parameter): parameter for parameter in parameters}
     check_materialized(shards)
-    process_group = _replicas(sharded, process_group)
+    process_group = _same_shard_group(sharded, process_group)
     check_averaging(model)
 
     channel, machine = connect(process_group, sharded[0].device)
@@ -123,7 +123,7 @@ def average_shards(
     return reducer
 
 
-def _replicas(sharded: Sequence[ParameterGroup], given: Any) -> Any:
+def _same_shard_group(sharded: Sequence[ParameterGroup], given: Any) -> Any:
     """Return the process group of the ranks that have the same shards as this rank.
 
     That is `given`, or else the group over which HSDP replicates, or else the default group. Raises ParameterError if
@@ -163,7 +163,7 @@ class _ShardHook:
     The shards of the module's parameters lie one after the other in a flat tensor.
     """
 
-    def __init__(self, group: ParameterGroup, names: Names, reducer: Reducer) -> None:
+    def __init__(self, group: ParameterGroup, names: ParameterNames, reducer: Reducer) -> None:
         self._name = group.name
         self._group = group
         self._names = names

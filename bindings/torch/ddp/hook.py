@@ -16,12 +16,12 @@ import torch
 import torch.distributed as dist
 from kvstore.bindings.torch.communication.muon import MuonWatcher
 from kvstore.bindings.torch.communication.store import Compression
-from kvstore.bindings.torch.ddp.buckets import Names, Patterns, hook_factory
+from kvstore.bindings.torch.ddp.buckets import ParameterNames, Patterns, hook_factory
 from kvstore.bindings.torch.ddp.connect import connect
 from kvstore.bindings.torch.ddp.job.average import JobAverage, check_ddp
-from kvstore.bindings.torch.ddp.job.job import Job, find_job, has_other_workers, job_to_average_over
+from kvstore.bindings.torch.ddp.job.job import MachineInJob, find_job, has_other_workers, job_to_average_over
 from kvstore.bindings.torch.ddp.reduce.reducer import Reducer, parse_policy
-from kvstore.bindings.torch.ddp.reduce.state import Saved
+from kvstore.bindings.torch.ddp.reduce.state import SavedReducerState
 from kvstore.bindings.torch.internals import at_end_of_pass, comm_hooks, is_computing_gradients, is_in_backward
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.compression.policy import AUTO
@@ -105,7 +105,7 @@ def codec_hook(
     if process_group is None and isinstance(model, DistributedDataParallel):
         process_group = model.process_group
 
-    hook = CodecHook(compression_params, process_group, Names(model, exempt), model)
+    hook = CodecHook(compression_params, process_group, ParameterNames(model, exempt), model)
     _warn_of_lightning_on_cpus()
     return hook
 
@@ -131,7 +131,7 @@ class CodecHook:
     """
 
     def __init__(
-        self, compression_params: Compression, process_group: Any, names: Names, model: nn.Module | None = None
+        self, compression_params: Compression, process_group: Any, names: ParameterNames, model: nn.Module | None = None
     ) -> None:
         """Validate the arguments of `codec_hook`, without communicating.
 
@@ -149,7 +149,7 @@ class CodecHook:
         self._compression_params = codec_fields(compression_params)
         self._given_group = self._group = process_group
         self._names = names
-        self._loaded = Saved(self._policy.default.type)
+        self._loaded = SavedReducerState(self._policy.default.type)
 
         self._reducer: Reducer | None = None
         self._jobs: list[futures.Future[None]] = []
@@ -232,7 +232,7 @@ class CodecHook:
             return
 
         # The hook is not connected yet, so keep the state for the reducer that it will create.
-        loaded = Saved.parse(state, self._policy.all_params()[0].type)
+        loaded = SavedReducerState.parse(state, self._policy.all_params()[0].type)
         knows_rank = self._group is not None or (dist.is_initialized() and dist.get_world_size() == loaded.world_size)
         if knows_rank and self._watcher is None:
             loaded.check_owner(dist.get_rank(self._group), dist.get_world_size(self._group))
@@ -285,13 +285,13 @@ class CodecHook:
             self._watcher.stop()
         self._watcher = None
 
-    def _start_in_job(self, job: Job, model: nn.Module) -> None:
+    def _start_in_job(self, job: MachineInJob, model: nn.Module) -> None:
         """Begin averaging over the machines of `job`, which first gives `model` the first machine's weights."""
-        names = Names(model) if self._names.is_numbered else self._names
+        names = ParameterNames(model) if self._names.is_numbered else self._names
         average = JobAverage(job, model, self._policy, names)
         rounds = max((parameter.round for parameter in self._loaded.parameters.values()), default=0)
         average.start(rounds)
-        self._take(average.reducer, job.rank)
+        self._adopt_reducer(average.reducer, job.rank)
         self._job_average = average
 
     def _defer_to_end_of_backward(self, bucket: Any) -> Any:
@@ -330,7 +330,7 @@ class CodecHook:
         channel, machine = connect(self._group, device)
         reducer = Reducer(self._policy, channel.rank, channel.size, machine, self._names.exempt)
         reducer.connect_by(lambda: channel)
-        self._take(reducer, channel.rank)
+        self._adopt_reducer(reducer, channel.rank)
         return reducer
 
     def _group_for(self, state: Any) -> Any:
@@ -339,14 +339,14 @@ class CodecHook:
             return self._group
         return state if isinstance(state, dist.ProcessGroup) else dist.group.WORLD
 
-    def _take(self, reducer: Reducer, rank: int) -> None:
+    def _adopt_reducer(self, reducer: Reducer, rank: int) -> None:
         """Make `reducer` the hook's reducer, and load any state into it that was loaded before.
 
         Rank 0 watches for Muon.
         """
         reducer.load_state_dict(self._loaded.as_dict())
         self._reducer = reducer
-        self._loaded = Saved(self._loaded.codec)
+        self._loaded = SavedReducerState(self._loaded.codec)
         if rank == 0:
             self._muon_watcher = MuonWatcher(self._compression_params)
 
@@ -360,9 +360,9 @@ class CodecHook:
         # Under `join`, a rank without data calls hooks outside backward.
         if is_in_backward():
             # This runs just before DDP waits for the futures, whose errors it would all turn into RuntimeError.
-            at_end_of_pass(partial(self._check, jobs, device))
+            at_end_of_pass(partial(self._wait_for_all_reduces, jobs, device))
 
-    def _check(self, jobs: list[futures.Future[None]], device: torch.device) -> None:
+    def _wait_for_all_reduces(self, jobs: list[futures.Future[None]], device: torch.device) -> None:
         """Wait for the all-reduces of a step, add the wait to the statistics, and raise the first of their errors."""
         # The host runs ahead of backward's kernels, whose time must not count as communication.
         if device.type == "cuda":
@@ -396,7 +396,7 @@ class _ForwardWatcher:
         self.stop = weakref.finalize(hook, handle.remove)
 
 
-def _job_around(group: Any) -> Job | None:
+def _job_around(group: Any) -> MachineInJob | None:
     """Return the job over whose machines a hook on `group` has to average, or None if there is none.
 
     Every rank of the group calls it. Raises NotSupportedError if `group` is only a part of a machine's own process

@@ -16,7 +16,7 @@ from kvstore.bindings.torch.communication.store import (
     open_store,
     propagating,
 )
-from kvstore.bindings.torch.ddp.buckets import Hook, Names, Patterns, hook_factory
+from kvstore.bindings.torch.ddp.buckets import Hook, ParameterNames, Patterns, hook_factory
 from kvstore.bindings.torch.internals import at_end_of_pass, is_computing_gradients
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.bindings.torch.sparse.gradients import coalesced
@@ -77,7 +77,7 @@ def comm_hook(
             optimizer.zero_grad()
         torch.distributed.destroy_process_group()
     """
-    names = Names(model, exempt)
+    names = ParameterNames(model, exempt)
     if names.exempt and compression_params is None:
         raise refused("compression_params", None, "a codec such as {'type': 'auto'}, since `exempt` is given")
 
@@ -88,7 +88,7 @@ def comm_hook(
     keys = {True: BindingKeys(store, hierarchical=True)} if names.exempt else {}
     keys[False] = BindingKeys(store, propagating(compression_params), hierarchical=True)
     in_store: set[str] = set()
-    buckets = _Buckets()
+    buckets = _PendingBuckets()
 
     def hook(state: Any, bucket: Any) -> Any:
         """Start exchanging a DDP bucket through the store, and return a future of its mean."""
@@ -144,7 +144,7 @@ def _mean_of_rows(handle: Handle, gradient: Tensor, divisor: int) -> Tensor:
     return coalesced(rows.indices, rows.values / divisor, gradient)
 
 
-class _Buckets:
+class _PendingBuckets:
     """The DDP buckets that are in flight. It completes their futures in backward's thread and on its stream.
 
     That happens at the end of backward. The store's thread must not use a device, and the sums within a machine

@@ -23,7 +23,7 @@ import torch
 import torch.distributed as dist
 from kvstore.bindings.torch.checkpoint.gather import _TransferChannel
 from kvstore.bindings.torch.communication.differing_tensors import equalize
-from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, reporting, sending_device
+from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, sending_device, translating_errors
 from kvstore.bindings.torch.edits import checksum
 from kvstore.bindings.torch.internals import names_that_ddp_ignores
 from kvstore.bindings.torch.model.parameters import has_elements, refused
@@ -216,7 +216,7 @@ class _StartChannel(_TransferChannel):
         Ranks with equal weights need no other collective. For an all-to-all, NCCL would connect every pair of them.
         """
         messages = [torch.empty_like(message, device=self.device) for _ in range(self.size)]
-        with reporting(dist.get_rank()):
+        with translating_errors(dist.get_rank()):
             dist.all_gather(messages, message.to(self.device), group=self.backend)
         return [other.cpu() for other in messages]
 

@@ -16,14 +16,14 @@ from kvstore.bindings.torch.checkpoint.random_state import seeded_temporarily
 from kvstore.bindings.torch.model.parameters import has_elements
 from torch.utils.data import DataLoader
 
-MOST_SAMPLES = 32
+MAX_DESCRIBED_SAMPLES = 32
 """The maximum number of samples that are read."""
-FEWEST_SAMPLES = 4
+MIN_DESCRIBED_SAMPLES = 4
 """The number of samples that are read even if that takes longer than `SECONDS`."""
-MOST_FIELDS = 8
+MAX_DESCRIBED_FIELDS = 8
 """The maximum number of fields in a description, and of items read from a tuple or list."""
 SECONDS = 1.0
-"""Reading stops after this time, once `FEWEST_SAMPLES` have been read."""
+"""Reading stops after this time, once `MIN_DESCRIBED_SAMPLES` have been read."""
 _GOLDEN_RATIO = (math.sqrt(5) - 1) / 2
 
 Summary = dict[str, int | float]
@@ -52,20 +52,20 @@ def summarize_samples(loader: DataLoader[Any]) -> dict[str, list[int | float]]:
         summaries = iter(reader)
         for pair in zip(summaries, summaries, strict=True):
             pairs.append(pair)
-            if len(pairs) >= FEWEST_SAMPLES and time.monotonic() > deadline:
+            if len(pairs) >= MIN_DESCRIBED_SAMPLES and time.monotonic() > deadline:
                 break
 
     names = dict.fromkeys(name for first, _ in pairs for name in first)
     constant = [name for name in names if all(first.get(name) == second.get(name) for first, second in pairs)]
-    return {name: [first.get(name, 0) for first, _ in pairs] for name in constant[:MOST_FIELDS]}
+    return {name: [first.get(name, 0) for first, _ in pairs] for name in constant[:MAX_DESCRIBED_FIELDS]}
 
 
 def _indices(size: int) -> list[int]:
-    """Return up to `MOST_SAMPLES` distinct indices into a dataset of this size, starting with the last one.
+    """Return up to `MAX_DESCRIBED_SAMPLES` distinct indices into a dataset of this size, starting with the last one.
 
     Any first few of them are spread evenly, and follow no period of the data, such as that of its labels.
     """
-    spread = [int(number * _GOLDEN_RATIO % 1 * size) for number in range(MOST_SAMPLES - 1)]
+    spread = [int(number * _GOLDEN_RATIO % 1 * size) for number in range(MAX_DESCRIBED_SAMPLES - 1)]
     return list(dict.fromkeys([size - 1, *spread]))[:size]
 
 
@@ -90,7 +90,7 @@ def _fields(name: str, value: Any) -> Iterator[tuple[str, int | float]]:
             text = text.rpartition(os.sep)[2]  # The directory may differ between machines.
         yield name, zlib.crc32(text.encode(errors="replace"))
     elif isinstance(value, tuple) or (isinstance(value, list) and not _has_only_numbers(value)):
-        for index, inner in enumerate(value[:MOST_FIELDS]):
+        for index, inner in enumerate(value[:MAX_DESCRIBED_FIELDS]):
             yield from _fields(f"{name}[{index}]", inner)
     elif isinstance(value, torch.Tensor):
         if has_elements(value) and not value.is_nested:

@@ -21,7 +21,7 @@ _OF_ROPE = ("rope_theta", "rope_type", "factor", "partial_rotary_factor")
 _OF_PEFT = ("peft_type", "r", "lora_alpha", "use_rslora", "use_dora", "rank_pattern", "alpha_pattern")
 _REPLACED_BY_PEFT = ".original_module."
 """Occurs in the name of a head that PEFT has frozen to train a copy. That head is often random, and unused."""
-MOST_TENSORS = 48
+MAX_DESCRIBED_TENSORS = 48
 """The maximum number of frozen tensors in a description."""
 EDGE = 8
 """The number of values that are read at each end of a tensor. The rows of added tokens are at the end."""
@@ -59,7 +59,7 @@ def describe_weights(frozen: Mapping[str, Tensor]) -> Part:
             names_by_kind.setdefault((re.sub(r"\d+", "", name), tensor.shape), []).append(name)
 
     chosen = dict.fromkeys(names[end] for end in (0, -1) for names in names_by_kind.values())
-    return Part(weights={name: _edges(frozen[name]) for name in list(chosen)[:MOST_TENSORS]})
+    return Part(weights={name: _edges(frozen[name]) for name in list(chosen)[:MAX_DESCRIBED_TENSORS]})
 
 
 def _adapted_layers(model: nn.Module) -> set[str]:

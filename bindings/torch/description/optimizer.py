@@ -22,7 +22,7 @@ _OF_SCHEDULERS = ("gamma", "factor", "start_factor", "end_factor", "eta_min", "p
 _STEP_COUNTS = ("T_max", "T_0", "total_iters", "total_steps", "step_size", "milestones")
 _PROBED_STEPS = (1, 10, 100, 1000)
 _PROBED = f"factors of the learning rate at steps {_PROBED_STEPS}"
-_MOST_GROUPS = 8
+_MAX_DESCRIBED_GROUPS = 8
 """The maximum number of an optimizer's parameter groups that are described."""
 
 
@@ -90,7 +90,7 @@ class Hyperparameters:
         if any(state.get("step", 0) for state in islice(optimizer.state.values(), 1)):
             return  # It has loaded a checkpoint, so the script's values are unknown.
 
-        for number, group in enumerate(optimizer.param_groups[:_MOST_GROUPS]):
+        for number, group in enumerate(optimizer.param_groups[:_MAX_DESCRIBED_GROUPS]):
             values = {"lr": group.get("initial_lr", group.get("lr"))} | {name: group.get(name) for name in _OF_GROUPS}
             if "max_momentum" not in group:  # Otherwise a scheduler cycles the momenta.
                 values |= {name: group.get(name) for name in _MOMENTA}

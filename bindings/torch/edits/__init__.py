@@ -13,9 +13,9 @@
 `local_steps/edits/` and `mxnet_style/stored_weights.py` act on the findings too.
 """
 
-from kvstore.bindings.torch.edits.detector import Edits, check_switch
+from kvstore.bindings.torch.edits.detector import EditDetector, check_switch
 from kvstore.bindings.torch.edits.fingerprints import checksum, checksums, fingerprint, norms
 from kvstore.bindings.torch.edits.frozen import FrozenEdits
 from kvstore.bindings.torch.edits.hooks import StepHooks
 
-__all__ = ["Edits", "FrozenEdits", "StepHooks", "check_switch", "checksum", "checksums", "fingerprint", "norms"]
+__all__ = ["EditDetector", "FrozenEdits", "StepHooks", "check_switch", "checksum", "checksums", "fingerprint", "norms"]

@@ -50,7 +50,7 @@ class _Track:
         return in_a_row and size <= 4 * max(other for _, other in earlier)
 
 
-class Edits:
+class EditDetector:
     """Detects external updates of the trained parameters: edits too large to count as training.
 
     Small edits, such as clamping or applying a mask after each step, are part of training. An edit is an external

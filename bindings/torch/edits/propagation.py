@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary, WeakSet
 import torch
 from kvstore.bindings.torch.checkpoint.serialize import deserialize_into, serialize
 from kvstore.bindings.torch.communication.horovod_api import equalize_workers
-from kvstore.bindings.torch.edits import Edits, FrozenEdits, StepHooks
+from kvstore.bindings.torch.edits import EditDetector, FrozenEdits, StepHooks
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.store import KVStore
@@ -19,7 +19,7 @@ from torch import Tensor, nn
 log = logging.getLogger("kvstore")
 
 WINDOW = 100
-"""The steps between two checks of the frozen parameters, and over which `Edits` measures training's movement."""
+"""The steps between two checks of the frozen parameters, and over which `EditDetector` measures training's movement."""
 EDITED = "rank %d changed %r outside of the optimizer, but the ranks did not all make the same change: %s"
 
 _OBSERVERS: WeakKeyDictionary[KVStore, WeakSet[StepHooks]] = WeakKeyDictionary()
@@ -60,7 +60,7 @@ class WeightSync:
 
         # A lone worker has no other to differ from. In a resumed job, it still undoes early edits.
         enabled = detect_edits and (store.num_workers > 1 or store.joined_at > 0)
-        self._edits = Edits(parameters, resumed=bool(store.joined_at), enabled=enabled)
+        self._edits = EditDetector(parameters, resumed=bool(store.joined_at), enabled=enabled)
         self._frozen_edits = FrozenEdits(frozen, enabled, parameters)
         self._observers = _OBSERVERS.setdefault(store, WeakSet())
         if enabled:

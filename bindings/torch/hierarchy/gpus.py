@@ -31,7 +31,7 @@ def find_obstacle(
 
     Args:
         tensors: This worker's parameters.
-        name: The name of the machine's `Gpus`.
+        name: The name of the machine's `MachineGpus`.
         rank: This worker's rank in the store.
         ranks: The ranks of the machine's workers.
         all_gather: Returns every one of those workers' values.
@@ -57,7 +57,7 @@ def find_obstacle(
     return None
 
 
-class Gpus:
+class MachineGpus:
     """An NCCL communicator among the GPUs of the workers `ranks`, which must all make the same calls.
 
     Calls use the current stream, and do not block the host. Tensors are sent in slabs, so the scratch memory does not

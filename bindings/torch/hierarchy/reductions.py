@@ -6,8 +6,9 @@ With NCCL, the owners, pushes and results are the same as over sockets. Say that
     gradient ──────── NCCL ───────▶ add in rank order, encode ─────▶ push the payload
     result ◀───────── NCCL ──────── result ◀──────────────────────── pull, decode
 
-Both transfers take place in `Meetings`, in the thread of a caller. If a worker withdraws from the first, the servers
-abort the round, since it lacks gradients. If it withdraws from the second, the others pull the result themselves.
+Both transfers take place in `TransferAgreement`, in the thread of a caller. If a worker withdraws from the first, the
+servers abort the round, since it lacks gradients. If it withdraws from the second, the others pull the result
+themselves.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ from typing import Any
 
 import torch
 from kvstore.bindings.torch.communication.staging import copy_to_host, host_buffers, through_host
-from kvstore.bindings.torch.hierarchy.gpus import Gpus, find_obstacle
+from kvstore.bindings.torch.hierarchy.gpus import MachineGpus, find_obstacle
 from kvstore.compression.batched.transfers import copy_to_device
-from kvstore.distributed.hierarchy.meetings import Meetings, Notice, Offer
-from kvstore.distributed.hierarchy.peers import Peers, Topic
+from kvstore.distributed.hierarchy.meetings import Notice, Offer, TransferAgreement
+from kvstore.distributed.hierarchy.peers import MachinePeers, Topic
 from kvstore.distributed.hierarchy.sum_within_machine import (
     POLL_SECONDS,
-    Hierarchy,
+    MachineReducer,
     Reduction,
     Steps,
     until_done,
@@ -36,7 +37,7 @@ from kvstore.distributed.hierarchy.sum_within_machine import (
 from kvstore.distributed.store import DistStore
 from kvstore.errors import PeerLostError, listed_ranks
 from kvstore.runtime.handle import Handle, without_frames
-from kvstore.runtime.interrupts import held
+from kvstore.runtime.interrupts import defer_interrupts
 from kvstore.shared_types import Key
 from kvstore.values.arrays import host_view, torch_tensor
 from kvstore.values.dtypes import NDArray
@@ -45,7 +46,7 @@ from torch import Tensor
 
 log = logging.getLogger("kvstore")
 
-PATIENCE = 0.2
+MEETING_TIMEOUT_SECONDS = 0.2
 """How many seconds a call waits for a meeting, after which the sum is left to a later call or wait.
 
 A peer may be unable to join until this worker continues its backward pass, as with SyncBatchNorm.
@@ -68,13 +69,13 @@ class _Transfer:
     """The keys that have been transferred. The value is the sum on the key's owner, and otherwise None."""
 
 
-class TensorHierarchy(Hierarchy):
+class TensorHierarchy(MachineReducer):
     """One worker's part in the all-reduces of its machine, shared by all bindings of a store."""
 
-    def __init__(self, store: DistStore, peers: Peers) -> None:
+    def __init__(self, store: DistStore, peers: MachinePeers) -> None:
         super().__init__(store, peers)
-        self._gpus: Gpus | None = None
-        self._meetings = Meetings(store.rank, peers.ranks)
+        self._gpus: MachineGpus | None = None
+        self._meetings = TransferAgreement(store.rank, peers.ranks)
         self._transfers: dict[Offer, _Transfer] = {}
         self._notices = Topic(peers, "notices", Notice)
         self._gathers = Topic(peers, "gathers", list)
@@ -99,7 +100,7 @@ class TensorHierarchy(Hierarchy):
                 return False
 
         if obstacle is None and self._gpus is None:
-            self._gpus = Gpus(name, self._rank, ranks, tensors[0].device)
+            self._gpus = MachineGpus(name, self._rank, ranks, tensors[0].device)
 
         nbytes = sum(tensor.nbytes for tensor in tensors if tensor.is_cuda)
         if obstacle is not None and nbytes >= WARN_FROM_BYTES and self._rank == ranks[0]:
@@ -134,8 +135,8 @@ class TensorHierarchy(Hierarchy):
     def all_reduce_on_gpus(self, values: Mapping[Key, Tensor], outs: Mapping[Key, Tensor], priority: int) -> Handle:
         """Start summing `values` over all workers into `outs`, with NCCL within the machine. Return the handle.
 
-        `connect_gpus` must have returned True. This waits up to `PATIENCE` seconds for the other workers, so that the
-        sums can be made at once.
+        `connect_gpus` must have returned True. This waits up to `MEETING_TIMEOUT_SECONDS` for the other
+        workers, so that the sums can be made at once.
         """
         # Writing through `data` keeps a result from looking like the user's change of a gradient, whenever it is
         # written.
@@ -145,7 +146,7 @@ class TensorHierarchy(Hierarchy):
             """Start the reduction. `targets` receive the results of the keys that the machine does not sum."""
             return self._start(partial(self._reduce_on_gpus, values, summed, targets, priority))
 
-        with held(), self._lock:
+        with defer_interrupts(), self._lock:
             handle = through_host({key: out for key, out in outs.items() if key not in summed}, start)
             if summed:
                 self._wait_for_meeting()
@@ -159,7 +160,7 @@ class TensorHierarchy(Hierarchy):
 
     def run(self, reduction: Reduction, timeout: float | None) -> None:
         """Drive `reduction` like the base class, with interrupts held back, and leave any open meeting afterwards."""
-        with held():
+        with defer_interrupts():
             try:
                 super().run(reduction, timeout)
             finally:
@@ -286,13 +287,13 @@ class TensorHierarchy(Hierarchy):
                 self.advance()
 
     def _wait_for_meeting(self) -> None:
-        """Wait up to `PATIENCE` seconds for a meeting, and advance the reductions.
+        """Wait up to `MEETING_TIMEOUT_SECONDS` for a meeting, and advance the reductions.
 
         This lets a new call's sums be made at once, so that their exchange overlaps with the rest of backward.
         """
         # Synchronize for the same reason as `_attend`, but before the timeout for the peers starts.
         self._stream().synchronize()
-        until = time.monotonic() + PATIENCE
+        until = time.monotonic() + MEETING_TIMEOUT_SECONDS
 
         try:
             changes = self._peers.changes
@@ -369,14 +370,14 @@ class TensorHierarchy(Hierarchy):
         return torch.cuda.current_stream(self._gpus.device)
 
     def _exchange_notices(self) -> None:
-        """Send the pending notices, and pass all notices that peers have sent to the `Meetings`."""
+        """Send the pending notices, and pass all notices that peers have sent to the `TransferAgreement`."""
         self._send_notices()
         for peer in self._others:
             while (notice := self._notices.receive(peer)) is not None:
                 self._meetings.receive(peer, notice)
 
     def _send_notices(self) -> None:
-        """Send the notices in the outbox of the `Meetings` to the peers."""
+        """Send the notices in the outbox of the `TransferAgreement` to the peers."""
         notices = self._meetings.outbox
         self._meetings.outbox = []
         for notice in notices:

@@ -25,10 +25,10 @@ from kvstore.bindings.torch.description.model import describe_configuration
 from kvstore.bindings.torch.internals import local_part
 from kvstore.bindings.torch.local_steps.averages import Average
 from kvstore.bindings.torch.local_steps.checkpoint.file_names import PATTERN
-from kvstore.bindings.torch.local_steps.checkpoint.final_model import FinalModel, registered_save
+from kvstore.bindings.torch.local_steps.checkpoint.final_model import FinalModelUploader, registered_save
 from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
-from kvstore.bindings.torch.local_steps.closing import Closing
-from kvstore.bindings.torch.local_steps.data.batches import Batches
+from kvstore.bindings.torch.local_steps.closing import LocalStepsCloser
+from kvstore.bindings.torch.local_steps.data.batches import SharedBatches
 from kvstore.bindings.torch.local_steps.data.shared_loader import (
     DataSettings,
     SharedLoader,
@@ -38,7 +38,7 @@ from kvstore.bindings.torch.local_steps.data.shared_loader import (
 from kvstore.bindings.torch.local_steps.data.start import compare_data, job_batch_size
 from kvstore.bindings.torch.local_steps.framework_handle import FrameworkHandle
 from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.loads import Loaded, Loads
+from kvstore.bindings.torch.local_steps.loads import Loaded, LoadFinisher
 from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.optim.round_check import RoundCheck
 from kvstore.bindings.torch.local_steps.replica.exclusion import check_late_wrapper, check_left_alone, parameters_of
@@ -47,7 +47,7 @@ from kvstore.bindings.torch.local_steps.replica.shard_settings import SHARDS_REA
 from kvstore.bindings.torch.local_steps.replica.wrappers import contained_in, reshard
 from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
 from kvstore.bindings.torch.local_steps.store_view import StoreView
-from kvstore.bindings.torch.local_steps.worker.worker import Worker
+from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
 from kvstore.bindings.torch.model.parameters import Exclude, Source, refused
 from kvstore.bindings.torch.weight_copies.copies import WeightCopies
 from kvstore.bindings.torch.weight_copies.named import Names
@@ -241,7 +241,9 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         self._optimizers = InnerOptimizers(optimizer, self._copies)
         self._layout = layout = Layout(self._parameters, ddps, kvstore, settings.replica_size)
         check_left_alone(self._parameters, ddps)
-        layout.replica.check_settings("LocalSteps", settings.compared() | {"sync_frozen": settings.sync_frozen})
+        layout.replica.check_settings(
+            "LocalSteps", settings.values_to_compare() | {"sync_frozen": settings.sync_frozen}
+        )
         if layout.job_per_shard:
             settings = settings_for_shards(settings)
 
@@ -264,26 +266,30 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
                 run = begin_run(layout.store, settings.run_name)
                 description = JobDescription(layout.store)
                 description.compare(Subject.CONFIGURATION, describe_configuration(self._parameters.module))
-                self._link.worker = Worker(layout.store, parameters, self._optimizers, settings, run, description)
+                self._link.worker = LocalStepsWorker(
+                    layout.store, parameters, self._optimizers, settings, run, description
+                )
         self._copies.align()
 
         interval = self.sync_every
         fragments = settings.fragments
         self._round_check = RoundCheck(layout.replica, self._link, self._parameters, self._copies, interval, fragments)
-        self._link.observe(self._optimizers, settings.detect_edits)
+        self._link.start_edit_detection(self._optimizers, settings.detect_edits)
 
         self._checkpoints = ReplicaCheckpoints(layout, self._link, self._parameters, self._optimizers)
         self._steps = ReplicaSteps(layout, self._link, self._parameters, self._optimizers, self._checkpoints)
-        self._final_model = FinalModel(layout, self._link, self._parameters, self._steps, self.group_spans_replicas)
+        self._final_model = FinalModelUploader(
+            layout, self._link, self._parameters, self._steps, self.group_spans_replicas
+        )
         of_export = self._final_model.weights, self._final_model
         of_optimizers = self._optimizers, self._steps.inner_scaling, self._steps.schedules
-        closing = Closing(layout, self._link.worker, [*of_export, self._link, *of_optimizers])
+        closing = LocalStepsCloser(layout, self._link.worker, [*of_export, self._link, *of_optimizers])
         self._handle = FrameworkHandle(
             layout, self._link, self._steps, self._checkpoints, self._final_model, closing, self.group_spans_replicas
         )
 
         # Connect the paths by which checkpoints are loaded.
-        self._loads = loads = Loads(self._link, self._checkpoints, self._copies, self._round_check, self._steps)
+        self._loads = loads = LoadFinisher(self._link, self._checkpoints, self._copies, self._round_check, self._steps)
         if layout.store is not None:
             layout.store.checkpoints.after_load(loads.restore_worker)
         if layout.replica.size > 1:
@@ -589,7 +595,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
 
         per_step = per_batch * settings.accumulation_steps
         compare_data(self._layout.replica, self._link, loader, data)
-        size = data.size if isinstance(data, Batches) else data
+        size = data.size if isinstance(data, SharedBatches) else data
         samples = self._handle.share_samples(size, settings.seed, per_step, settings)
         shared = SharedLoader(loader, data, settings, samples, self._link)
 

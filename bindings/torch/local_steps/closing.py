@@ -1,4 +1,4 @@
-"""`Closing`: closes a `LocalSteps`, even after the garbage collector has freed it."""
+"""`LocalStepsCloser`: closes a `LocalSteps`, even after the garbage collector has freed it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Protocol
 
 from kvstore.bindings.torch.local_steps.replica.layout import Layout
-from kvstore.bindings.torch.local_steps.worker.worker import Worker
+from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
 
 
 class _Part(Protocol):
@@ -16,7 +16,7 @@ class _Part(Protocol):
     def close(self) -> object: ...
 
 
-class Closing:
+class LocalStepsCloser:
     """Closes a `LocalSteps`, without keeping its model or its optimizer alive until then.
 
     A framework closes a run only when its next run begins, since the script may save or finish in between. By then the
@@ -25,7 +25,7 @@ class Closing:
     whether or not the `LocalSteps` still exists.
     """
 
-    def __init__(self, layout: Layout, worker: Worker | None, parts: Iterable[_Part]) -> None:
+    def __init__(self, layout: Layout, worker: LocalStepsWorker | None, parts: Iterable[_Part]) -> None:
         """Keep weak references to `parts`, which `close` closes in this order. They must not communicate for that."""
         self._layout = layout
         self._leave_store = (lambda: None) if worker is None else worker.leave_store

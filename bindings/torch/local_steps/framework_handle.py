@@ -7,10 +7,10 @@ from fractions import Fraction
 from typing import Any, TypeVar
 
 from kvstore.bindings.torch.checkpoint.optimizer_kind import optimizer_in
-from kvstore.bindings.torch.local_steps.checkpoint.final_model import FinalModel
+from kvstore.bindings.torch.local_steps.checkpoint.final_model import FinalModelUploader
 from kvstore.bindings.torch.local_steps.checkpoint.periodic_entry import PeriodicEntry
 from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
-from kvstore.bindings.torch.local_steps.closing import Closing
+from kvstore.bindings.torch.local_steps.closing import LocalStepsCloser
 from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.data.shared_loader import DataSettings
 from kvstore.bindings.torch.local_steps.data.start import start_sharing
@@ -43,8 +43,8 @@ class FrameworkHandle:
         link: WorkerLink,
         steps: ReplicaSteps,
         checkpoints: ReplicaCheckpoints,
-        final_model: FinalModel,
-        closing: Closing,
+        final_model: FinalModelUploader,
+        closing: LocalStepsCloser,
         group_spans_replicas: bool,
     ) -> None:
         self.replica_group = layout.replica

@@ -15,13 +15,13 @@ from kvstore.bindings.torch.local_steps.edits.process_edits import ProcessEdits
 from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.replica.gathered import GatheredParameters
 from kvstore.bindings.torch.local_steps.replica.layout import Layout
-from kvstore.bindings.torch.local_steps.replica.requests import Requests
+from kvstore.bindings.torch.local_steps.replica.requests import LeaderRequests
 from kvstore.bindings.torch.local_steps.worker.recovery import RECOVER_SHARDS, recover
-from kvstore.bindings.torch.local_steps.worker.worker import Worker
+from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.errors import ClosedError
-from kvstore.local_steps.loop_engine import Status
-from kvstore.runtime.termination import Watch, is_ending, outlive_leader
+from kvstore.local_steps.loop_engine import EngineStatus
+from kvstore.runtime.termination import SigtermWatch, is_ending, outlive_leader
 from kvstore.shared_types import Failure
 
 T = TypeVar("T")
@@ -36,7 +36,7 @@ class _Outcome(msgspec.Struct):
         is_ending: Whether this process is about to terminate, which the others must then do too.
     """
 
-    status: Status = Status()
+    status: EngineStatus = EngineStatus()
     written: list[str] = []
     failure: Failure | None = None
     has_periodic_checkpoints: bool = False
@@ -60,11 +60,11 @@ class WorkerLink:
     """Acts on the script's edits of the model. It exists whenever `worker` does."""
 
     def __init__(self, layout: Layout, parameters: Parameters) -> None:
-        self.worker: Worker | None = None
+        self.worker: LocalStepsWorker | None = None
         """This process's worker, or None in a follower and after `close`."""
-        self.status = Status()
+        self.status = EngineStatus()
         self.is_closed = self.has_periodic_checkpoints = False
-        self.requests = Requests(layout.replica)
+        self.requests = LeaderRequests(layout.replica)
         self.process_edits: ProcessEdits | None = None
         """Detects edits of this process's tensors.
 
@@ -82,7 +82,7 @@ class WorkerLink:
         """The parameters that the worker uses: the gathered view of a sharded model, and otherwise the model's own."""
         return self._parameters if self._gathered is None else cast(Parameters, self._gathered)
 
-    def observe(self, optimizers: InnerOptimizers, detect_edits: bool) -> None:
+    def start_edit_detection(self, optimizers: InnerOptimizers, detect_edits: bool) -> None:
         """Start detecting the script's edits of the model, by creating `process_edits` and, in a worker, `edits`.
 
         Every process must call this, after the call that has set `worker`. Under a sharded model, it also registers the
@@ -117,7 +117,7 @@ class WorkerLink:
         return self.worker.engine.steps
 
     @contextmanager
-    def call(self, between_rounds: bool = False) -> Iterator[Worker | None]:
+    def call(self, between_rounds: bool = False) -> Iterator[LocalStepsWorker | None]:
         """Enclose a call of the worker in all processes of the replica. Yield the worker, or None in a follower.
 
         On exit, the processes exchange the status and the written tensors, and raise any process's error. A closed link
@@ -138,7 +138,7 @@ class WorkerLink:
         if failure is not None:
             raise failure.to_error()
 
-    def run(self, action: Callable[[Worker], T]) -> T | None:
+    def run(self, action: Callable[[LocalStepsWorker], T]) -> T | None:
         """Run `action` on the worker within a `call`, and return its result. A follower gets None."""
         with self.call() as worker:
             return None if worker is None else action(worker)
@@ -211,7 +211,7 @@ class WorkerLink:
         self.has_periodic_checkpoints = of_worker.has_periodic_checkpoints
 
         if self.has_periodic_checkpoints and self._layout.is_follower and self._layout.sigterm is None:
-            self._layout.sigterm = Watch(outlive_leader)
+            self._layout.sigterm = SigtermWatch(outlive_leader)
         if any(outcome.is_ending for outcome in outcomes) and not is_ending():
             signal.raise_signal(signal.SIGTERM)  # A replica cannot train without one of its processes.
 

@@ -1,4 +1,4 @@
-"""`Loads`: updates the components of `LocalSteps` after a state was loaded, however it was loaded."""
+"""`LoadFinisher`: updates the components of `LocalSteps` after a state was loaded, however it was loaded."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Loaded(Flag):
 
 
 @dataclass
-class Loads:
+class LoadFinisher:
     """Brings the components of `LocalSteps` in one process up to date after a load.
 
     Every process of a replica has one, and they all make the same calls.

@@ -20,7 +20,7 @@ from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.optim.schedules import Schedules
 from kvstore.bindings.torch.local_steps.replica.layout import Layout
 from kvstore.bindings.torch.local_steps.worker.recovery import recover
-from kvstore.bindings.torch.local_steps.worker.worker import Worker
+from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
 from kvstore.bindings.torch.model.parameters import Parameters, is_sharded
 from kvstore.errors import ParameterError
 from kvstore.group.description import Part, Subject
@@ -112,7 +112,7 @@ class ReplicaSteps:
         self.settings.agree()
 
         if worker is not None:
-            worker.engine.note_step(self.settings.compared())
+            worker.engine.note_step(self.settings.values_to_compare())
         if self._link.process_edits is not None:
             self._link.process_edits.count_local_step()
 
@@ -182,7 +182,7 @@ class ReplicaSteps:
 
         self.schedules.after_local_step(steps_before, is_round)
 
-    def _round_step(self, worker: Worker) -> bool:
+    def _round_step(self, worker: LocalStepsWorker) -> bool:
         """Take a worker step that begins or ends a round, and return whether it has written the weights.
 
         Afterwards it updates the edit detection, and settles the periodic checkpoint if no late changes are expected.
@@ -192,7 +192,7 @@ class ReplicaSteps:
         worker.checkpoints.settle()
         return has_written
 
-    def _idle_step(self, worker: Worker) -> bool:
+    def _idle_step(self, worker: LocalStepsWorker) -> bool:
         """Count a step that only other workers have trained. Return whether it has written the weights."""
         if not worker.engine.syncs_next:
             return worker.step()
@@ -212,7 +212,7 @@ class ReplicaSteps:
                 if self.samples is None:
                     warn_if_elastic(worker.kvstore)
 
-    def _check_finished_job(self, worker: Worker) -> None:
+    def _check_finished_job(self, worker: LocalStepsWorker) -> None:
         """Refuse changed optimizer settings if the job has resumed from a finished checkpoint with the same target."""
         if worker.kvstore.checkpoints.was_finished and self.samples is not None and self.samples.repeats_goal:
             worker.description.refuse_changed_optimizer(self._describe_optimizer())
@@ -225,7 +225,7 @@ class ReplicaSteps:
         return self.hyperparameters.describe(size)
 
     @contextmanager
-    def round(self, step: int) -> Iterator[Worker | None]:
+    def round(self, step: int) -> Iterator[LocalStepsWorker | None]:
         """Enclose a round at `step` in every process of the replica, and yield the worker, or None in a follower.
 
         This extends `WorkerLink.call`. Before the call, it averages the replica's weights if they differ. After it,

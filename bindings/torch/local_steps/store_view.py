@@ -10,7 +10,7 @@ from typing import Any
 
 from kvstore.bindings.torch.communication.store import open_store
 from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.replica.layout import Layout, saved_by_more
+from kvstore.bindings.torch.local_steps.replica.layout import Layout, has_more_workers_than
 from kvstore.checkpoint import shard_files
 from kvstore.errors import CheckpointError, ConfigError, PeerLeftError, PeerLostError
 from kvstore.launchers.place import foreign_local_rank
@@ -150,7 +150,7 @@ class StoreView:
         A replica with followers raises `CheckpointError` if every process was a worker in the job that saved it.
         """
         layout = self._layout
-        if layout.has_followers and saved_by_more(fspath(path), layout.processes - 1):
+        if layout.has_followers and has_more_workers_than(fspath(path), layout.processes - 1):
             raise CheckpointError(
                 f"{fspath(path)} was saved by a job in which each of the {layout.processes} processes was a worker. "
                 "To continue it, pass kvstore=kvstore.create('dist_sync') to LocalSteps",

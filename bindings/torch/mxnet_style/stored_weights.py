@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 
 from kvstore.bindings.torch.communication.horovod_api import equalize_workers
 from kvstore.bindings.torch.communication.store import BindingKeys
-from kvstore.bindings.torch.edits import Edits, FrozenEdits, norms
+from kvstore.bindings.torch.edits import EditDetector, FrozenEdits, norms
 from kvstore.bindings.torch.edits.propagation import EDITED, WINDOW, without_buffers
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.piggyback import Piggyback
@@ -26,7 +26,7 @@ class StoredWeights:
         store = keys.store
         self._keys = keys
         self._parameters = parameters
-        self._edits = Edits(parameters, resumed=bool(store.joined_at), enabled=detect_edits)
+        self._edits = EditDetector(parameters, resumed=bool(store.joined_at), enabled=detect_edits)
         self._flags: Piggyback | None = None
         """One flag that reports an edit of tensors that no pull overwrites: frozen ones, and rows of sparse ones."""
         if detect_edits and store.num_workers > 1 and not store.type.endswith("_async"):

@@ -123,7 +123,7 @@ class Trainer:
         self._sparse = SparseGradients(params, named.items(), sparse_parameters)
 
         self._optimizer_params: dict[str, Any] = dict(optimizer_params or {})
-        self._optimizer = self._checked(optimizer)
+        self._optimizer = self._build_optimizer(optimizer)
         if update_on_kvstore not in (None, isinstance(self._optimizer, OptimizerSpec)):
             allowed = "True with the name of a store optimizer, False with a torch.optim optimizer"
             raise refused("update_on_kvstore", update_on_kvstore, allowed)
@@ -471,7 +471,7 @@ class Trainer:
             log.warning("continuing with the saved optimizer, which has %s; the script's has %s", *differences(texts))
         self._optimizer = saved
 
-    def _checked(self, optimizer: Any) -> OptimizerSpec | torch.optim.Optimizer:
+    def _build_optimizer(self, optimizer: Any) -> OptimizerSpec | torch.optim.Optimizer:
         """Validate the argument `optimizer`, and return the optimizer to use.
 
         A name becomes the spec of a store optimizer, a class is instantiated on the trained parameters, and an instance

@@ -12,7 +12,7 @@ from kvstore.base import keyword_alias
 from kvstore.bindings.torch.communication.store import Compression, Store
 from kvstore.bindings.torch.model.parameters import Exclude, refused
 from kvstore.bindings.torch.optimizer.exchange import Timing
-from kvstore.bindings.torch.optimizer.stepping import Stepping
+from kvstore.bindings.torch.optimizer.stepping import OptimizerStepHooks
 from kvstore.bindings.torch.sparse.gradients import SparseParameters
 from kvstore.compat.callers import caller_reads_gradients
 from kvstore.store import KVStore
@@ -101,7 +101,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         if scaler is not None and not hasattr(scaler, "get_scale"):
             raise refused("scaler", repr(scaler), "a torch.amp.GradScaler")
 
-        self._stepping = Stepping(
+        self._stepping = OptimizerStepHooks(
             optimizer,
             named_parameters,
             kvstore,

@@ -27,7 +27,7 @@ from kvstore.bindings.torch.sparse.gradients import SparseGradients, scale
 from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, is_aborted
 from kvstore.piggyback import Piggyback
 from kvstore.runtime.handle import Handle, without_frames
-from kvstore.runtime.interrupts import held
+from kvstore.runtime.interrupts import defer_interrupts
 from kvstore.store import KVStore
 from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
@@ -35,7 +35,7 @@ from torch.utils.weak import WeakTensorKeyDictionary
 _HOOKS: Any = WeakTensorKeyDictionary()
 """The hook on each parameter. A new `GradientExchange` removes the old hook, or the gradient would be sent twice."""
 
-FUSED = 65_536
+MIN_FUSED_ELEMENTS = 65_536
 """Small gradients are batched until they have this many elements together, because each store call takes time."""
 MAX_FUSED = 6_553_600
 """A batch on the host never waits for more elements than this: DDP's default bucket, 25 MiB of float32."""
@@ -118,7 +118,7 @@ class GradientExchange:
 
         self._priority = {name: -place for place, name in enumerate(parameters.tensors)}
         on_devices = sum(tensor.numel() for tensor in parameters.tensors.values() if not tensor.is_cpu)
-        self._min_batch: int = max(FUSED, on_devices // DEVICE_CALLS)
+        self._min_batch: int = max(MIN_FUSED_ELEMENTS, on_devices // DEVICE_CALLS)
         self._elements: int = sum(tensor.numel() for tensor in parameters.tensors.values())
         self._ready_elements = 0
         self._sent_elements = 0
@@ -161,17 +161,17 @@ class GradientExchange:
             ConfigError: Another exchange has taken over a parameter, a parameter that was frozen at first is being
                 trained, or a gradient was changed while in flight.
         """
-        with held(), self._lock:
+        with defer_interrupts(), self._lock:
             if self.has_means:
                 return
             if self._finished:
-                self._forget()  # The script has assigned further gradients since backward.
+                self._reset_step()  # The script has assigned further gradients since backward.
 
             self._send_rest()
             if errors := self._wait():
                 fatal = [error for error in errors if not is_aborted(error)]
                 if self._keys.store.num_workers == 1 or not fatal:  # All ranks are at the same step, and may continue.
-                    self._forget()
+                    self._reset_step()
                 raise _explained([*fatal, *errors][0])
             self._conclude()
 
@@ -180,10 +180,10 @@ class GradientExchange:
 
         A step that was begun but not finished is aborted on all ranks, so that their models stay identical.
         """
-        with held(), self._lock:
+        with defer_interrupts(), self._lock:
             if self.in_flight and not self._keys.failed:  # The other ranks are waiting for this step.
                 self._abandon()
-            self._forget()
+            self._reset_step()
 
     def _abandon(self) -> None:
         """Abort the step on all ranks, unless they already have all that they need to complete it. Then reset.
@@ -197,7 +197,7 @@ class GradientExchange:
             self._sent.update({name: (torch.empty(0), handle) for name in unsent})
 
         errors = self._wait()
-        self._forget()
+        self._reset_step()
         for error in errors:
             if not is_aborted(error):
                 raise _explained(error)
@@ -270,7 +270,7 @@ class GradientExchange:
         self._awaited = True
         return errors
 
-    def _forget(self) -> None:
+    def _reset_step(self) -> None:
         """Clear this step's bookkeeping, without communicating."""
         self._passes_seen.clear()
         self._sent.clear()
@@ -359,7 +359,7 @@ class GradientExchange:
 
         The wait comes only after all optimizers have sent theirs, and in a fixed order, since the other ranks wait too.
         """
-        with held(), self._lock, self._errors_left_to_step():
+        with defer_interrupts(), self._lock, self._errors_left_to_step():
             if not self._awaited:
                 self._send_rest()
                 awaited = _AWAITED.setdefault(self._keys.store, {})
@@ -371,7 +371,7 @@ class GradientExchange:
 
         Errors are raised here only with `sync_when`. Otherwise `step` raises them.
         """
-        with held(), self._lock:
+        with defer_interrupts(), self._lock:
             if self._awaited or self._unsent():  # An earlier pass has queued this call, and then failed.
                 return
             if self._timing.sync_when is not None:
@@ -439,7 +439,7 @@ class GradientExchange:
         dense = {name: gradient for name, gradient in gradients.items() if name not in tables}
 
         # Ctrl-C may end a wait in the store, but must not come between sending and updating `_sent`.
-        with held():
+        with defer_interrupts():
             if flags is not None:
                 # No rank can conclude the step without the flags, so they have the highest priority.
                 self._flags_handle = self._start(dense, partial(self._keys.exchange_async, flags=flags), priority=0)

@@ -38,7 +38,7 @@ _STEP_HOOKS: WeakKeyDictionary[torch.optim.Optimizer, tuple[Any, ...]] = WeakKey
 """The hooks on each wrapped optimizer. Wrapping it a second time replaces them."""
 
 
-class Stepping:
+class OptimizerStepHooks:
     """Hooks into `optimizer.step`, so that the optimizer sees mean gradients, whoever calls it."""
 
     def __init__(

@@ -20,7 +20,7 @@ import torch
 from kvstore.bindings.torch.communication.store import Store, open_store
 from kvstore.bindings.torch.internals import backward_pass_id
 from kvstore.bindings.torch.model.parameters import refused
-from kvstore.bindings.torch.sparse.table import Table
+from kvstore.bindings.torch.sparse.table import ServerTable
 from kvstore.errors import ArrayError, ConfigError
 from kvstore.optimizer.spec import make_spec
 from kvstore.store import KVStore
@@ -30,7 +30,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 log = logging.getLogger("kvstore")
 
-SUSPICIOUS = 1000
+MAX_GRADIENTS_WITHOUT_STEP = 1000
 """The number of gradients that a table may collect without a step before the user is warned."""
 
 _TRAINED: set[weakref.ref[ServerEmbedding]] = set()
@@ -133,7 +133,7 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
         seed = int(torch.randint(2**62, (), device="cpu")) if seed is None else seed
         like = torch.empty(0, dtype=self.anchor.dtype, device="cpu")
         initial = SeededTable((self.num_embeddings, self.embedding_dim), "normal", init_std, seed, like)
-        self._table: Table | None = Table(open_store(kvstore), name, initial, spec)
+        self._table: ServerTable | None = ServerTable(open_store(kvstore), name, initial, spec)
 
         self._trains = True
         self._hooked: weakref.ref[Tensor] | None = None
@@ -276,7 +276,7 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
                 kept &= gradient.isfinite().all(1)
             table.add(ids[kept], gradient[kept])
 
-        if table.passes >= SUSPICIOUS:
+        if table.passes >= MAX_GRADIENTS_WITHOUT_STEP:
             self._warn("%r collects gradients but does not step: give this module's parameters to an optimizer")
 
     def _follow_zero_grad(self) -> None:
@@ -284,7 +284,7 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
         if self.anchor.grad is None:
             self._connected().discard()
 
-    def _connected(self) -> Table:
+    def _connected(self) -> ServerTable:
         """Return the table. Raise ConfigError if this module was unpickled, and so has none."""
         if self._table is None:
             raise ConfigError(

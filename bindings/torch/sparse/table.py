@@ -16,7 +16,7 @@ _NAMES: WeakKeyDictionary[KVStore, set[str]] = WeakKeyDictionary()
 """The names of the tables in each store."""
 
 
-class Table:
+class ServerTable:
     """One embedding table in a store, and this worker's gradients for its next round.
 
     All ranks must create their tables in the same order, and `push` equally often.

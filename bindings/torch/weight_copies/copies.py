@@ -26,7 +26,7 @@ from kvstore.bindings.torch.model.parameters import Parameters, as_stored, has_e
 from kvstore.bindings.torch.weight_copies.named import NamedCopies, Names
 from kvstore.bindings.torch.weight_copies.search import (
     ORIGIN,
-    Search,
+    CopySearch,
     can_be_copy,
     held_by,
     is_in_eval_mode,
@@ -55,7 +55,7 @@ have changed the weights.
 
 
 @dataclass
-class _Known:
+class _OptimizerCopies:
     """The findings about one optimizer's weight copies.
 
     Attributes:
@@ -83,7 +83,7 @@ class _Copy(NamedTuple):
     tensor: Tensor
     entry: str | None
     """The copy's name in the optimizer's state, or None for a copy outside of that state."""
-    owner: _Known
+    owner: _OptimizerCopies
 
 
 class WeightCopies(StepObserver):
@@ -96,8 +96,8 @@ class WeightCopies(StepObserver):
         """Start without optimizers. `names` is the argument `weight_copies`, which `NamedCopies` validates."""
         self.named = NamedCopies(names, parameters)
         self._parameters = parameters
-        self._known: weakref.WeakKeyDictionary[Any, _Known] = weakref.WeakKeyDictionary()
-        self._no_optimizer = _Known()
+        self._known: weakref.WeakKeyDictionary[Any, _OptimizerCopies] = weakref.WeakKeyDictionary()
+        self._no_optimizer = _OptimizerCopies()
         """The owner of the named tensors whose optimizer is unknown."""
         self._hooks: list[Any] = []
         self._is_loading = False
@@ -126,7 +126,7 @@ class WeightCopies(StepObserver):
         """
         if optimizer in self._known or self.named.denies_copies:
             return False
-        self._known[optimizer] = _Known(set(self.named.entries))
+        self._known[optimizer] = _OptimizerCopies(set(self.named.entries))
         if takes_hooks(optimizer):
             self._hooks.append(optimizer.register_state_dict_post_hook(_weak_hook(self._on_save)))
             self._hooks.append(optimizer.register_load_state_dict_pre_hook(_weak_hook(self._on_load)))
@@ -280,7 +280,7 @@ class WeightCopies(StepObserver):
 
         Earlier findings are kept, because a copy need not round to its parameter at all times.
         """
-        search = Search(self._parameters, self._initial)
+        search = CopySearch(self._parameters, self._initial)
         for optimizer, known in self._known.items():
             rejected = {entry for entry, count in known.rejections.items() if count >= MAX_REJECTIONS}
             found, differing = search.entries(optimizer, known.entries | rejected)

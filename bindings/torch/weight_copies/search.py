@@ -76,7 +76,7 @@ def _is_schedule_free(optimizer: Any) -> bool:
     return any("weight_sum" in group for group in optimizer.param_groups)
 
 
-class Search:
+class CopySearch:
     """One search for weight copies, which compares tensors with the model's weights by checksum.
 
     A tensor may match the current weights or the `earlier` ones, whose checksums are given by parameter name.

@@ -18,11 +18,11 @@ from torch import Tensor
 
 SAMPLE = 2048
 """The maximum number of elements that are read from each parameter."""
-FEWEST_ELEMENTS = 32
+MIN_MOVED_ELEMENTS = 32
 """A round must have moved this many sampled elements to be judged. A step may reverse fewer by chance."""
-SHORTEST_ROUND = 3
+MIN_CHECKED_ROUND_STEPS = 3
 """The minimum length of a checked round, in steps. With fewer, one ordinary step may be as large as its change."""
-FEWEST_STEPS = 4
+MIN_STEPS_BEFORE_CHECK = 4
 """The minimum number of steps before the checked round, so that the progress until then can exceed `GRADUAL`."""
 KEPT = 0.3
 """A round counts as undone only if the next step leaves less than this fraction of its change."""
@@ -63,7 +63,7 @@ class Evidence(NamedTuple):
     @property
     def is_enough(self) -> bool:
         """Whether the round has moved enough sampled elements to be judged."""
-        return self.elements >= FEWEST_ELEMENTS
+        return self.elements >= MIN_MOVED_ELEMENTS
 
     @property
     def is_undone(self) -> bool:

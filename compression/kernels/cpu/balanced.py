@@ -33,11 +33,11 @@ from kvstore.compression.kernels.reference.balanced import (
     ONE,
     ROOT_TWO,
     SCALES,
-    least_live,
+    min_live_rows,
     row_count,
 )
 from kvstore.compression.kernels.reference.dense import blocks_of
-from kvstore.compression.kernels.reference.eden import LEAST_WIDTH, largest_scale, levels_of, padded_size
+from kvstore.compression.kernels.reference.eden import MIN_BLOCK_WIDTH, largest_scale, levels_of, padded_size
 from kvstore.compression.kernels.reference.twobit import Floats, Words
 from kvstore.validation import FLOAT32_MAX
 
@@ -136,11 +136,11 @@ def _column_scales(codes: Codes, table: Floats, length: int) -> Floats:
 
 @jit
 def _padded(n: int, block: int) -> int:
-    """Return the size of `n` elements after the last block is padded to a power of two, at least `LEAST_WIDTH`."""
+    """Return the size of `n` elements after the last block is padded to a power of two, at least `MIN_BLOCK_WIDTH`."""
     if not n:
         return 0
     whole = (n - 1) // block * block
-    width = LEAST_WIDTH
+    width = MIN_BLOCK_WIDTH
     while width < n - whole:
         width *= 2
     return whole + width
@@ -303,7 +303,7 @@ def encode(
     data: Codes = _encode(
         x,
         rows,
-        least_live(rows, columns),
+        min_live_rows(rows, columns),
         columns,
         first,
         INVERSES,

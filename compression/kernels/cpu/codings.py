@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from kvstore.compression.kernels.codings import Bytes, Code, Coding, Counts, Levels, Words, fixed_bits, words_of
 from kvstore.compression.kernels.cpu.pointers import address_of, carray, jit, longs_at, uint32
-from kvstore.compression.kernels.huffman import MOST_LENGTH, MOST_SIZE, BrokenCodeError
+from kvstore.compression.kernels.huffman import MAX_CODEWORD_BITS, MAX_NIBBLE_LEVEL, BrokenCodeError
 from kvstore.compression.kernels.huffman import canonical as canonical_python
 from kvstore.compression.kernels.huffman import code_lengths as code_lengths_python
 
@@ -87,8 +87,8 @@ def _pairs(twos: NDArray[np.uint32], pairs: NDArray[np.uint8]) -> None:
     """
     for i in range(len(pairs)):
         # Modulo 2^16, a level below -7 wraps to a large number, so one `min` handles both ends of the range.
-        first = uint32(uint32(twos[i] + uint32(MOST_SIZE)) & uint32(0xFFFF))
-        second = uint32(uint32(uint32(twos[i] >> uint32(16)) + uint32(MOST_SIZE)) & uint32(0xFFFF))
+        first = uint32(uint32(twos[i] + uint32(MAX_NIBBLE_LEVEL)) & uint32(0xFFFF))
+        second = uint32(uint32(uint32(twos[i] >> uint32(16)) + uint32(MAX_NIBBLE_LEVEL)) & uint32(0xFFFF))
         pairs[i] = uint32(min(first, uint32(15)) << uint32(4)) | min(second, uint32(15))
 
 
@@ -100,8 +100,8 @@ def _levels(pairs: NDArray[np.uint8], twos: NDArray[np.uint32]) -> None:
     """
     for i in range(len(pairs)):
         pair = uint32(pairs[i])
-        first = uint32(uint32(pair >> uint32(4)) - uint32(MOST_SIZE))
-        second = uint32(uint32(pair & uint32(15)) - uint32(MOST_SIZE))
+        first = uint32(uint32(pair >> uint32(4)) - uint32(MAX_NIBBLE_LEVEL))
+        second = uint32(uint32(pair & uint32(15)) - uint32(MAX_NIBBLE_LEVEL))
         twos[i] = uint32(uint32(first & uint32(0xFFFF)) | uint32(second << uint32(16)))
 
 
@@ -220,7 +220,7 @@ def _read(
 def _four(data: int, place: int | np.int64, heads: NDArray[np.uint32]) -> Any:
     """Decode four Huffman codewords from bit `place`. Return the next position, and their bytes as one uint32."""
     low = np.uint32(255)
-    top = np.uint64(64 - MOST_LENGTH)
+    top = np.uint64(64 - MAX_CODEWORD_BITS)
     found = uint32(0)
     word = _load(data, place)
     for i in range(4):
@@ -311,7 +311,7 @@ def _lookup(coding: Code, s: int) -> tuple[int, NDArray[np.uint32], NDArray[np.u
     entries = (symbols.astype(np.uint64) << np.uint64(8) | lengths)[order]
 
     # For each pattern of `head` bits, find the last codeword at or below it, and check that it is a prefix.
-    head = fixed_bits(s) if coding == Coding.FIXED else MOST_LENGTH
+    head = fixed_bits(s) if coding == Coding.FIXED else MAX_CODEWORD_BITS
     nexts = np.arange(1 << head, dtype=np.uint64) << np.uint64(64 - head)
     found = np.maximum(np.searchsorted(starts, nexts, side="right") - 1, 0)
     size = entries[found] & np.uint64(255)

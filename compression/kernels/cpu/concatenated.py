@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from kvstore.compression.codecs.twobit import SAMPLE
 from kvstore.compression.kernels.cpu.pointers import carray, jit, pointer_to, read, types
 from kvstore.compression.kernels.cpu.twobit import _address, _best_threshold, _decode2, _quantise2
-from kvstore.compression.kernels.reference.twobit import LINE, MOST_SUMMED, Bytes, Floats
+from kvstore.compression.kernels.reference.twobit import LINE, MAX_SUMMED_PAYLOADS, Bytes, Floats
 from kvstore.errors import ArrayError
 
 Longs = NDArray[np.int64]
@@ -139,8 +139,8 @@ def _sum_key(addresses: Longs, byte: int, thresholds: Doubles, key: int, alike: 
         if threshold == np.inf:
             return
 
-        for start in range(0, count, MOST_SUMMED):
-            _decode2(alike[start : min(start + MOST_SUMMED, count)], threshold, out, add)
+        for start in range(0, count, MAX_SUMMED_PAYLOADS):
+            _decode2(alike[start : min(start + MAX_SUMMED_PAYLOADS, count)], threshold, out, add)
             add = True
         previous = threshold
 

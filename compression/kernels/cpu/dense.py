@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from kvstore.compression.kernels.cpu.pointers import AHEAD, float32, jit, prefetch, read, uint8, uint32, uint64, write
 from kvstore.compression.kernels.cpu.vectors import LANES as LANES_OF_VECTOR
 from kvstore.compression.kernels.cpu.vectors import Memory, Scalar, routine
-from kvstore.compression.kernels.reference.dense import LANES, LARGEST, SHRINK, SMALLEST, Format, blocks_of
+from kvstore.compression.kernels.reference.dense import LANES, LARGEST, SHRINK, SMALLEST, FloatFormat, blocks_of
 from kvstore.compression.kernels.reference.twobit import Bytes, Floats, Words
 
 _PIECE = 512
@@ -23,7 +23,7 @@ _SHRINK = np.float32(SHRINK)
 _GROW = np.float32(1 / SHRINK)
 
 Kind: TypeAlias = tuple[int, int, int, int]
-"""The fields of a `Format` as a plain tuple: bytes, mantissa bits, exponent bias, and largest finite code."""
+"""The fields of a `FloatFormat` as a plain tuple: bytes, mantissa bits, exponent bias, and largest finite code."""
 
 
 @jit
@@ -368,13 +368,13 @@ def block_scales(x: Floats, block: int, top: float, scales: Floats) -> None:
     _block_scales(words, block, np.float32(top), write(scales, np.float32, blocks_of(x.size, block)))
 
 
-def encode_floats(x: Floats, scales: Floats, block: int, kind: Format, codes: NDArray[Any]) -> None:
+def encode_floats(x: Floats, scales: Floats, block: int, kind: FloatFormat, codes: NDArray[Any]) -> None:
     """Write `x` divided by its blocks' `scales` to `codes`, rounded to the format `kind` and clamped to its range."""
     x, scales = read(x, np.float32, x.size), read(scales, np.float32, blocks_of(x.size, block))
     _encode_floats(x, scales, block, tuple(kind), write(codes, kind.dtype, x.size))
 
 
-def decode_floats_add(codes: NDArray[Any], scales: Floats, block: int, kind: Format, out: Floats) -> None:
+def decode_floats_add(codes: NDArray[Any], scales: Floats, block: int, kind: FloatFormat, out: Floats) -> None:
     """Decode the finite small floats `codes`, and add them times their blocks' `scales` to the float32 `out`."""
     codes = read(codes, kind.dtype, out.size)
     scales = read(scales, np.float32, blocks_of(out.size, block))

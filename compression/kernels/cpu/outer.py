@@ -21,7 +21,7 @@ _PIECE = 16384
 """The number of elements that are summed in float32, before their sum is added to the float64 total."""
 _LINE = 16
 """The number of float32 elements in a cache line."""
-_LEAST_STREAMED = 65536
+_MIN_STREAMED_ELEMENTS = 65536
 """The minimum number of elements for which `copy` bypasses the caches."""
 
 
@@ -168,7 +168,7 @@ def keep_remainder(master: Array, rounded: Array, value: Array) -> Array:
 
 def copy(source: Array, target: Array) -> None:
     """Copy `source` into a `target` that will not be read soon. A large float32 copy bypasses the caches."""
-    large = target.size >= _LEAST_STREAMED and source.dtype == target.dtype == np.float32 and target.flags.carray
+    large = target.size >= _MIN_STREAMED_ELEMENTS and source.dtype == target.dtype == np.float32 and target.flags.carray
     if large and not np.may_share_memory(source, target):
         _copy(read(np.asarray(source).reshape(-1), np.float32, target.size), np.asarray(target).reshape(-1))
     else:

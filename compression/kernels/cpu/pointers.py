@@ -129,7 +129,7 @@ class Cache(_caching.FunctionCache):  # type: ignore[misc]
             _warn_once(self.cache_path, getattr(error, "strerror", None) or type(error).__name__)
 
 
-class _Compilations(_event.Listener):  # type: ignore[misc]  # numba has no types
+class _CompilationListener(_event.Listener):  # type: ignore[misc]  # numba has no types
     """A numba event listener that calls `compilation_begins` whenever one of this package's kernels is compiled.
 
     numba does not notify it of functions that it loads from the cache.
@@ -143,7 +143,7 @@ class _Compilations(_event.Listener):  # type: ignore[misc]  # numba has no type
         pass
 
 
-_event.register("numba:compile", _Compilations())
+_event.register("numba:compile", _CompilationListener())
 
 
 def jit(function: Callable[..., Any]) -> Any:

@@ -125,7 +125,7 @@ def spread(byte: np.uint8) -> Any:
 def _decode2(data: NDArray[np.int64], threshold: float, out: Floats, add: bool) -> None:
     """Write `threshold` times the sum of the 2-bit payloads to `out`, or add it with `add`.
 
-    `data` has the addresses of 1 to `MOST_SUMMED` payloads.
+    `data` has the addresses of 1 to `MAX_SUMMED_PAYLOADS` payloads.
     """
     t = float32(threshold)
     zero = float32(len(data))  # Each payload adds its value + 1, so this count means 0.

@@ -13,8 +13,8 @@ from kvstore.compression.kernels.reference.balanced import (
     INVERSES,
     SCALES,
     codes_of,
-    least_live,
     live_size,
+    min_live_rows,
     row_count,
     scales_of,
 )
@@ -28,7 +28,7 @@ def balance(x: Array, columns: int, first: int) -> tuple[Array, Array, Array]:
     """Divide each row of the float32 chunk `x` by its root mean square, then each column by its own.
 
     The chunk begins in column `first` of a matrix with `columns` columns. Return the row codes, the column codes (empty
-    with fewer than `least_live` non-zero rows), and the scaled elements of the non-zero rows.
+    with fewer than `min_live_rows` non-zero rows), and the scaled elements of the non-zero rows.
     """
     n = x.size
     rows = row_count(x.size, columns, first)
@@ -46,7 +46,7 @@ def balance(x: Array, columns: int, first: int) -> tuple[Array, Array, Array]:
     live, size = live_size(row_codes, n, columns, first)
     column_codes = row_codes[:0]
     row_factors = scales_of(row_codes, INVERSES)
-    if live >= least_live(rows, columns):
+    if live >= min_live_rows(rows, columns):
         sums = np.empty_like(sums, shape=(min(_LANES, rows), columns))
         launch("balanced_column_squares", sums.size, x, n, columns, first, rows, len(sums), row_factors, sums)
         column_codes = codes_of(sums.sum(axis=0) / live)

@@ -16,7 +16,7 @@ import numpy as np
 from kvstore.compression.codec import Array
 from kvstore.compression.conversions import empty_bytes, on_host
 from kvstore.compression.kernels.cuda.device import check, launch
-from kvstore.compression.kernels.reference.dense import LANES, Format, blocks_of
+from kvstore.compression.kernels.reference.dense import LANES, FloatFormat, blocks_of
 
 
 def max_abs(x: Array) -> float:
@@ -39,14 +39,14 @@ def block_scales(x: Array, block: int, top: float, scales: Array) -> None:
     launch("block_scales", blocks, scales, blocks, np.float32(top))
 
 
-def encode_floats(x: Array, scales: Array, block: int, kind: Format, codes: Array) -> None:
+def encode_floats(x: Array, scales: Array, block: int, kind: FloatFormat, codes: Array) -> None:
     """Write `x` divided by its blocks' `scales` to `codes`, rounded to the format `kind` and clamped to its range."""
     n = x.size
     arrays = check(x, np.float32, n), *_scaled(n, scales, block)
     launch("encode_floats", n, *arrays, *map(np.int32, kind), check(codes, kind.dtype.type, n))
 
 
-def decode_floats_add(codes: Array, scales: Array, block: int, kind: Format, out: Array) -> None:
+def decode_floats_add(codes: Array, scales: Array, block: int, kind: FloatFormat, out: Array) -> None:
     """Decode the finite small floats `codes`, and add them times their blocks' `scales` to the float32 `out`."""
     n = out.size
     arrays = check(codes, kind.dtype.type, n), *_scaled(n, scales, block)

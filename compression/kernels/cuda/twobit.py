@@ -15,7 +15,7 @@ from kvstore.compression.codec import Array
 from kvstore.compression.conversions import on_host
 from kvstore.compression.kernels.choose import kernels_for
 from kvstore.compression.kernels.cuda.device import address_of, check, launch, tiled, zeros
-from kvstore.compression.kernels.reference.twobit import LINE, MOST_SUMMED, packed_size
+from kvstore.compression.kernels.reference.twobit import LINE, MAX_SUMMED_PAYLOADS, packed_size
 
 
 class Chunk(NamedTuple):
@@ -115,7 +115,7 @@ def decode_all(outs: Sequence[Array], payloads: Sequence[Sequence[tuple[Array, f
         for codes, threshold in sorted(own, key=lambda payload: payload[1]):
             row += address_of(codes), _bits(threshold)
         rows.append(row)
-    launch("decode2", *tiled(outs[0], rows), *map(np.int32, (len(payloads[0]), MOST_SUMMED, add)))
+    launch("decode2", *tiled(outs[0], rows), *map(np.int32, (len(payloads[0]), MAX_SUMMED_PAYLOADS, add)))
 
 
 def _bits(number: float) -> int:

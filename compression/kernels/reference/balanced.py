@@ -37,7 +37,7 @@ _FEW_COLUMNS = 1024
 
 
 @lru_cache(maxsize=1024)
-def least_live(rows: int, columns: int) -> int:
+def min_live_rows(rows: int, columns: int) -> int:
     """Return how many of a chunk's rows must be live for it to have column scales.
 
     Short chunks need fewer, so that a classifier head, or a layer with inactive units, keeps its column scales.
@@ -75,7 +75,7 @@ def balance(x: Array, columns: int, first: int) -> tuple[Array, Array, Array]:
 
     Returns:
         The row codes, the column codes, and the scaled elements of the live rows. The column codes are empty if fewer
-        than `least_live` rows are live.
+        than `min_live_rows` rows are live.
     """
     row, column = _positions(x, columns, first)
     row_codes = codes_of(np.bincount(row, np.square(x, dtype=np.float64)) / np.bincount(row))
@@ -84,7 +84,7 @@ def balance(x: Array, columns: int, first: int) -> tuple[Array, Array, Array]:
     column = column[live]
 
     rows, _ = live_size(row_codes, x.size, columns, first)
-    if rows < least_live(row_codes.size - 1, columns):
+    if rows < min_live_rows(row_codes.size - 1, columns):
         return row_codes, row_codes[:0], y
     column_codes = codes_of(np.bincount(column, np.square(y, dtype=np.float64), columns) / rows)
     return row_codes, column_codes, y * scales_of(column_codes, INVERSES)[column]

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvstore.compression.kernels.codings import Bytes, Code, Counts, Levels, Words, codeword
-from kvstore.compression.kernels.huffman import MOST_SIZE, BrokenCodeError, canonical, code_lengths
+from kvstore.compression.kernels.huffman import MAX_NIBBLE_LEVEL, BrokenCodeError, canonical, code_lengths
 from kvstore.compression.kernels.reference.sparse import gaps_of
 
 __all__ = [
@@ -36,13 +36,15 @@ def pairs_of(levels: Levels) -> Bytes:
 
     A level z becomes the nibble z + 7, or 15 if |z| > 7. The first of two is the high nibble.
     """
-    nibbles = np.where(np.abs(levels.astype(np.int32)) <= MOST_SIZE, levels + MOST_SIZE, 15).astype(np.uint8)
+    nibbles = np.where(np.abs(levels.astype(np.int32)) <= MAX_NIBBLE_LEVEL, levels + MAX_NIBBLE_LEVEL, 15).astype(
+        np.uint8
+    )
     return nibbles[::2] << np.uint8(4) | nibbles[1::2]
 
 
 def levels_of(pairs: Bytes) -> Levels:
     """Unpack the bytes of `pairs_of` into int16 levels. Levels that did not fit a nibble become 8."""
-    return np.stack([pairs >> 4, pairs & 15], axis=1).reshape(-1).astype(np.int16) - np.int16(MOST_SIZE)
+    return np.stack([pairs >> 4, pairs & 15], axis=1).reshape(-1).astype(np.int16) - np.int16(MAX_NIBBLE_LEVEL)
 
 
 def sparse(symbols: NDArray[np.uint16], zero: int, largest: int) -> tuple[NDArray[np.uint16], NDArray[np.uint16]]:

@@ -12,7 +12,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvstore.compression.codecs.twobit import threshold_for
-from kvstore.compression.kernels.reference.twobit import MOST_SUMMED, Bytes, Floats, decode2, packed_size, quantise2
+from kvstore.compression.kernels.reference.twobit import (
+    MAX_SUMMED_PAYLOADS,
+    Bytes,
+    Floats,
+    decode2,
+    packed_size,
+    quantise2,
+)
 
 
 def quantise_keys(
@@ -48,8 +55,8 @@ def sum_keys(codes: Sequence[Bytes], thresholds: NDArray[np.float64], elements: 
     for key, (span, packed) in enumerate(_spans(elements)):
         for threshold in np.unique(thresholds[:, key]):
             alike = [codes[rank][packed] for rank in np.flatnonzero(thresholds[:, key] == threshold).tolist()]
-            for start in range(0, len(alike), MOST_SUMMED):
-                decode2(alike[start : start + MOST_SUMMED], threshold, total[span], True)
+            for start in range(0, len(alike), MAX_SUMMED_PAYLOADS):
+                decode2(alike[start : start + MAX_SUMMED_PAYLOADS], threshold, total[span], True)
     return total
 
 

@@ -30,7 +30,7 @@ LARGEST = np.float32(np.finfo(np.float32).max)
 SMALLEST = np.float32(np.finfo(np.float32).tiny)
 
 
-class Format(NamedTuple):
+class FloatFormat(NamedTuple):
     """A floating-point format of one or two bytes.
 
     Attributes:
@@ -62,10 +62,10 @@ class Format(NamedTuple):
         return float((1 + fraction / (1 << self.mantissa)) * 2.0 ** (exponent - self.bias))
 
 
-FP16 = Format(2, 10, 15, 0x7BFF)
-BF16 = Format(2, 7, 127, 0x7F7F)
-E4M3 = Format(1, 3, 7, 0x7E)  # It has no infinity, and one NaN.
-E5M2 = Format(1, 2, 15, 0x7B)
+FP16 = FloatFormat(2, 10, 15, 0x7BFF)
+BF16 = FloatFormat(2, 7, 127, 0x7F7F)
+E4M3 = FloatFormat(1, 3, 7, 0x7E)  # It has no infinity, and one NaN.
+E5M2 = FloatFormat(1, 2, 15, 0x7B)
 TYPES = {FP16: np.float16, BF16: ml_dtypes.bfloat16, E4M3: ml_dtypes.float8_e4m3fn, E5M2: ml_dtypes.float8_e5m2}
 
 
@@ -93,7 +93,7 @@ def block_scales(x: Floats, block: int, top: float, scales: Floats) -> None:
     scales[:] = np.where(scale < SMALLEST, np.float32(0), scale)
 
 
-def encode_floats(x: Floats, scales: Floats, block: int, kind: Format, codes: NDArray[Any]) -> None:
+def encode_floats(x: Floats, scales: Floats, block: int, kind: FloatFormat, codes: NDArray[Any]) -> None:
     """Write `x` divided by its blocks' `scales` to `codes`, in the small float format `kind`.
 
     Values are rounded to nearest, ties to even, and clamped to the largest finite value. A scale of 0 gives zeros.
@@ -103,7 +103,7 @@ def encode_floats(x: Floats, scales: Floats, block: int, kind: Format, codes: ND
     codes[:] = values.clip(-kind.largest, kind.largest).astype(TYPES[kind]).view(kind.dtype)
 
 
-def decode_floats_add(codes: NDArray[Any], scales: Floats, block: int, kind: Format, out: Floats) -> None:
+def decode_floats_add(codes: NDArray[Any], scales: Floats, block: int, kind: FloatFormat, out: Floats) -> None:
     """Decode the finite small floats `codes`, and add them times their blocks' `scales` to `out`."""
     with np.errstate(over="ignore", invalid="ignore"):
         out += codes.view(TYPES[kind]).astype(np.float32) * _spread(scales, block, out.size)

@@ -21,7 +21,7 @@ from kvstore.compression.kernels.philox import words
 from kvstore.compression.kernels.reference.dense import lane_sums
 from kvstore.validation import FLOAT32_MAX
 
-LEAST_WIDTH = 64
+MIN_BLOCK_WIDTH = 64
 """The minimum width of a block, in elements."""
 
 _MAGNITUDES = {
@@ -61,9 +61,9 @@ def largest_scale(bits: int, block: int) -> float:
 
 
 def last_width(n: int, block: int) -> int:
-    """Return the padded width of the last block of `n` elements: the next power of two, at least `LEAST_WIDTH`."""
+    """Return the padded width of the last block of `n` elements: the next power of two, at least `MIN_BLOCK_WIDTH`."""
     rest = n - (n - 1) // block * block
-    return max(LEAST_WIDTH, 1 << (rest - 1).bit_length())
+    return max(MIN_BLOCK_WIDTH, 1 << (rest - 1).bit_length())
 
 
 @lru_cache(maxsize=1024)
@@ -88,7 +88,7 @@ def encode(
     Args:
         x: Finite float32 values, which are not modified.
         key: With `chunk`, selects the Philox stream whose words are the signs of the rotation.
-        block: The number of elements that are rotated together, a power of two of at least `LEAST_WIDTH`.
+        block: The number of elements that are rotated together, a power of two of at least `MIN_BLOCK_WIDTH`.
         scaled: Use the scale of least error instead of the unbiased one.
         scales: Receives one float32 for each block.
         codes: Receives `bits * padded_size // 32` uint32 words. Each block has a plane of signs, then the planes of the

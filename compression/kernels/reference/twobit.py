@@ -18,7 +18,7 @@ Floats = NDArray[np.float32]
 Bytes = NDArray[np.uint8]
 Words = NDArray[np.uint32]
 
-MOST_SUMMED = 127
+MAX_SUMMED_PAYLOADS = 127
 """The maximum number of payloads that `decode2` sums at once: each adds 0, 1 or 2 to a counter of one byte."""
 
 LINE = 16

@@ -14,10 +14,10 @@ from kvstore.compression.kernels.reference.balanced import INVERSES, LAST, ONE, 
 from kvstore.compression.kernels.torch.tensors import Fragments, has_float64, joined, upload, widest_float
 
 _FIXED_POINT = 2.0**30
-"""The scale of the int32 fixed-point sums in `Scaling._roots`."""
+"""The scale of the int32 fixed-point sums in `LineScaler._roots`."""
 
 
-class Piece(NamedTuple):
+class MatrixPiece(NamedTuple):
     """A chunk's place in its row-major matrix: `n` consecutive elements, beginning in column `first`."""
 
     n: int
@@ -74,7 +74,7 @@ def _tables(device: torch.device, float64: bool) -> _Tables:
     return _Tables(*(torch.from_numpy(array).to(device) for array in arrays))
 
 
-class Runs:
+class RunIndex:
     """A compact index tensor made of runs: run i has `lengths[i]` >= 1 entries that rise from `firsts[i]` by `step`.
 
     It stores two numbers per run. The entries are as many as a gradient's elements, so they are recomputed for each
@@ -92,13 +92,13 @@ class Runs:
         return self._steps.index_copy(0, self._starts, self._jumps).cumsum(0, dtype=torch.int32)
 
 
-class Scaling:
+class LineScaler:
     """Divides or multiplies the *lines* of many chunks by their scales: all their rows, or all their columns.
 
     An instance holds the index tensors for one fixed list of pieces on one device.
     """
 
-    def __init__(self, pieces: Sequence[Piece], device: torch.device, *, by_columns: bool) -> None:
+    def __init__(self, pieces: Sequence[MatrixPiece], device: torch.device, *, by_columns: bool) -> None:
         self._device = device
         self._lines = [piece.columns if by_columns else piece.rows for piece in pieces]
 
@@ -114,7 +114,7 @@ class Scaling:
             counts = lengths
             first_lines = np.arange(lengths.size)
 
-        self._line_of_elements = Runs(first_lines, lengths, int(by_columns), device)
+        self._line_of_elements = RunIndex(first_lines, lengths, int(by_columns), device)
         self._counts = upload(counts, device, widest_float(device))
         self._piece_of_line = upload(np.repeat(np.arange(len(pieces)), self._lines), device, np.int64)
         self._least_top = upload([255] * len(pieces), device, np.int64)

@@ -1,4 +1,4 @@
-"""`Copy`: one worker's part of a periodic checkpoint, while it is in memory.
+"""`CheckpointCopy`: one worker's part of a periodic checkpoint, while it is in memory.
 
 `LocalSteps` makes a round's copy while the previous one is still in reserve. Two copies of AdamW's state would take
 four times the model's memory. So a large copy gives its memory to the next copy, and then shares that copy's moments,
@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.registry import UNSENT_PROGRESS, KeepSettings, WithSettings
-from kvstore.runtime.termination import PATIENCE
+from kvstore.runtime.termination import SIGTERM_GRACE_SECONDS
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
 
@@ -25,7 +25,7 @@ States = dict[str, NDArray]
 
 
 @dataclass(eq=False)
-class Copy:
+class CheckpointCopy:
     """One worker's in-memory copy of the state that changes between pushes, for the checkpoint of round `number`.
 
     Attributes:
@@ -44,7 +44,7 @@ class Copy:
     own: States | None = field(default_factory=dict)
     in_reserve: bool = False
     servers_part: Checkpoint | None = None
-    previous: Copy | None = None
+    previous: CheckpointCopy | None = None
     _settings: dict[str, WithSettings] = field(default_factory=dict)
     _was_large: bool = False
     _changing: threading.Lock = field(default_factory=threading.Lock)
@@ -99,7 +99,7 @@ class Copy:
         The memory is not reused while the writing thread holds the result.
         """
         # Gathering shards hangs if another process has died.
-        if not self._changing.acquire(timeout=PATIENCE):
+        if not self._changing.acquire(timeout=SIGTERM_GRACE_SECONDS):
             return None
         try:
             return self.own

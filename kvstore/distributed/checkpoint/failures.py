@@ -9,11 +9,11 @@ from kvstore.errors import KVStoreError
 
 T = TypeVar("T")
 Stage: TypeAlias = Literal["copy of the model", "own copy", "own files", "servers"]
-_LONGEST_CAUSE = 400
+_MAX_CAUSE_CHARS = 400
 """The maximum length in characters of a recorded cause."""
 
 
-class Failures:
+class CheckpointFailureCounter:
     """Counts the consecutive failures of each stage of a periodic checkpoint. Any thread may call it.
 
     The stages are counted separately, because one stage's success says nothing about the others.
@@ -31,7 +31,7 @@ class Failures:
         """
         count, last, _ = self._in_a_row.pop(stage, (0, -1, ""))
         if cause is not None:
-            text = str(cause)[:_LONGEST_CAUSE].encode(errors="replace").decode()  # A path need not be valid UTF-8.
+            text = str(cause)[:_MAX_CAUSE_CHARS].encode(errors="replace").decode()  # A path need not be valid UTF-8.
             self._in_a_row[stage] = count + (number != last), number, text
 
     def watching(self, stage: Stage, number: int, action: Callable[[], T]) -> Callable[[], T]:

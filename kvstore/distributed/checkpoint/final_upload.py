@@ -13,7 +13,7 @@ import numpy as np
 
 from kvstore.checkpoint.final import PACK_BYTES, Block, File, Manifest, Slice
 from kvstore.checkpoint.final_files import Files, Span, read_span
-from kvstore.distributed.calls import Calls
+from kvstore.distributed.calls import OperationRunner
 from kvstore.distributed.checkpoint.periodic import WRITE_TIMEOUT
 from kvstore.distributed.group import PIECE_BYTES
 from kvstore.distributed.operation import Request
@@ -23,7 +23,7 @@ from kvstore.runtime.state_machine import server_address
 from kvstore.shared_types import Key
 from kvstore.values.dtypes import NDArray
 
-_MOST_SLICES = 1024
+_MAX_SLICES = 1024
 """The most equal parts into which a value is cut in the search for a saved tensor.
 
 Libraries save a fused tensor in equal parts, such as two for each expert.
@@ -43,7 +43,7 @@ class FinalUpload:
     The caller serializes the calls, which may raise KVStoreError.
     """
 
-    def __init__(self, calls: Calls, rank: int, num_servers: int, current_round: Callable[[], int]) -> None:
+    def __init__(self, calls: OperationRunner, rank: int, num_servers: int, current_round: Callable[[], int]) -> None:
         self._calls = calls
         self._rank = rank
         self._num_servers = num_servers
@@ -103,7 +103,7 @@ class FinalUpload:
     def _send_packs(self, packs: Mapping[str, list[Span]]) -> None:
         """Send the blocks of each pack to server 0, followed by a request that completes the pack."""
         what = "sending the model's files"
-        with self._calls.showing(what, sum(len(block) for blocks in packs.values() for block in blocks)):
+        with self._calls.reporting_progress(what, sum(len(block) for blocks in packs.values() for block in blocks)):
             for name, blocks in packs.items():
                 requests = (
                     self._request("block", read_span(block).tobytes(), name=int(name, 16), number=number)
@@ -209,11 +209,11 @@ class _SliceIndex:
     def _slices_by_head(self, size: int) -> dict[bytes, list[Slice]]:
         """Cut each suitable value into parts of `size` bytes, and return these slices by their first bytes.
 
-        A value is suitable if it divides evenly into at most `_MOST_SLICES` parts.
+        A value is suitable if it divides evenly into at most `_MAX_SLICES` parts.
         """
         slices = defaultdict(list)
         for key, data in self._bytes.items():
-            if len(data) % size == 0 and len(data) <= _MOST_SLICES * size:
+            if len(data) % size == 0 and len(data) <= _MAX_SLICES * size:
                 for start in range(0, len(data), size):
                     slices[data[start : start + min(size, _HEAD_BYTES)].tobytes()].append(
                         Slice(key, start, start + size)

@@ -13,11 +13,11 @@ from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.interface import Checkpoints
 from kvstore.checkpoint.layouts import source_of
 from kvstore.checkpoint.periodic import resumed
-from kvstore.checkpoint.placement import Placement
+from kvstore.checkpoint.placement import MachinePlacement
 from kvstore.checkpoint.registry import Entry
 from kvstore.config import Config
-from kvstore.distributed.calls import Calls
-from kvstore.distributed.checkpoint.load import Loader
+from kvstore.distributed.calls import OperationRunner
+from kvstore.distributed.checkpoint.load import CheckpointLoader
 from kvstore.distributed.checkpoint.own_files import OwnFiles
 from kvstore.distributed.checkpoint.periodic import PeriodicWriter
 from kvstore.distributed.checkpoint.resume import Resumption
@@ -37,7 +37,7 @@ from kvstore.errors import (
 )
 from kvstore.network.addresses import is_on_another_host
 from kvstore.runtime.state_machine import server_address
-from kvstore.runtime.termination import Watch
+from kvstore.runtime.termination import SigtermWatch
 from kvstore.shared_types import Key, Role
 from kvstore.values.dtypes import NDArray
 
@@ -55,7 +55,7 @@ class DistCheckpoints(Checkpoints):
         self,
         config: Config,
         state_machine: WorkerStateMachine,
-        calls: Calls,
+        calls: OperationRunner,
         settings: JobSettings,
         keys: Mapping[Key, DistKey],
         locked: Callable[[], contextlib.AbstractContextManager[None]],
@@ -109,9 +109,9 @@ class DistCheckpoints(Checkpoints):
         self.failures = self._writer.failures
         self.on_stop = StopCheckpoint(self._writer, calls, self._member)
 
-        self._watch: Watch | None = None
+        self._watch: SigtermWatch | None = None
         if self._writer.enabled:
-            self._watch = Watch(self.on_stop.save)
+            self._watch = SigtermWatch(self.on_stop.save)
             self.steps = DistStepCheckpoints(
                 self._worker(), self._writer, lambda: self.user_state, locked, config.num_servers
             )
@@ -124,7 +124,7 @@ class DistCheckpoints(Checkpoints):
     def workers_replaceable(self) -> bool:
         return self._member.min_workers > 0
 
-    def placement(self) -> Placement:
+    def placement(self) -> MachinePlacement:
         """Return which of the job's processes start on this machine, and where its periodic checkpoints go.
 
         A worker knows only of the lower local ranks, so only the last worker on a machine counts them all.
@@ -140,12 +140,12 @@ class DistCheckpoints(Checkpoints):
             near = sum(not is_on_another_host(server, config) for server in servers)
 
         if not self._writer.enabled:
-            return Placement(workers, near / len(servers))
+            return MachinePlacement(workers, near / len(servers))
         folder = Path(config.snapshot_dir)
         if config.gateway or not os.path.isdir(folder):  # noqa: PTH112  # `Path.is_dir` may raise
             keeps_copy = self._writer.local_copy is not None
-            return Placement(workers, near / len(servers), self._own_files.local_disk.folder, True, keeps_copy)
-        return Placement(workers, near / len(servers), folder)
+            return MachinePlacement(workers, near / len(servers), self._own_files.local_disk.folder, True, keeps_copy)
+        return MachinePlacement(workers, near / len(servers), folder)
 
     def register(self, name: str, entry: Entry) -> NDArray | None:
         """Include an object in checkpoints, and return the state that was already read for `name`, or None.
@@ -227,14 +227,14 @@ class DistCheckpoints(Checkpoints):
         self._barrier()
 
     def load(self, path: str | os.PathLike[str], values: bool) -> Checkpoint:
-        """Wait for all ranks, discard the periodic checkpoints in memory, and load `path` with a `Loader`.
+        """Wait for all ranks, discard the periodic checkpoints in memory, and load `path` with a `CheckpointLoader`.
 
         Without `values`, only the optimizer's state is loaded. Return the checkpoint's header.
         """
         self._barrier()
         self.steps.discard()
         self._writer.latest = None
-        return Loader(self._worker(), path, values).load()
+        return CheckpointLoader(self._worker(), path, values).load()
 
     def _worker(self) -> WorkerState:
         """Return a `WorkerState` of this worker, with the ranks whose original processes are still in the rounds."""

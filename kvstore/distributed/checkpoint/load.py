@@ -27,7 +27,7 @@ from kvstore.values.progress import check_user_state
 from kvstore.values.state import CODEC
 
 
-class Loader:
+class CheckpointLoader:
     """One rank's part in one collective `load`. Without `values`, only the optimizer's state is loaded."""
 
     def __init__(self, worker: WorkerState, path: str | os.PathLike[str], values: bool) -> None:

@@ -21,7 +21,7 @@ import numpy as np
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.local_disk import LocalDisk
 from kvstore.checkpoint.memory import ReusedMemory
-from kvstore.checkpoint.periodic import HeldChunk, jobs_resumed, part_of, short_name
+from kvstore.checkpoint.periodic import CapturedChunk, job_hash, jobs_resumed, part_of
 from kvstore.distributed.checkpoint.copies import LARGE_BYTES
 from kvstore.distributed.settings import JobSettings
 from kvstore.errors import CheckpointError, KVStoreError
@@ -40,10 +40,10 @@ class LocalCopy:
 
     def __init__(self, settings: JobSettings, job: str, resume: str, disk: LocalDisk) -> None:
         self._settings = settings
-        self._job = short_name(job)
+        self._job = job_hash(job)
         self._disk = disk
         # A job that resumes from the copy is a new run; see `kvstore.checkpoint.continuations`.
-        self._earlier_jobs = [short_name(secrets.token_hex()), *jobs_resumed(resume)]
+        self._earlier_jobs = [job_hash(secrets.token_hex()), *jobs_resumed(resume)]
         self._optimizer: dict[str, Any] | None = None
         self._memory: dict[Key, ReusedMemory] = {}
 
@@ -65,7 +65,7 @@ class LocalCopy:
         if self._optimizer is None or not global_weights:
             return None
         chunks = [
-            HeldChunk(key, global_weights[key].shape, 0, 0, {VALUE: value})  # The outer optimizer starts at step 0.
+            CapturedChunk(key, global_weights[key].shape, 0, 0, {VALUE: value})  # The outer optimizer starts at step 0.
             for key, value in self._copies_of(global_weights).items()
         ]
         return part_of(self._job, chunks, self._optimizer, dict(user_state), self._earlier_jobs)
@@ -77,7 +77,7 @@ class LocalCopy:
         """
         if 2 * sum(array.nbytes for array in arrays.values()) >= LARGE_BYTES:
             with suppress(OSError, CheckpointError):  # Writing the checkpoint reports a full disk.
-                file = _TemporaryFile(self._disk.made_folder())
+                file = _TemporaryFile(self._disk.ensure_folder())
                 return {key: file.add(array) for key, array in arrays.items()}
 
         self._memory = {key: self._memory.get(key) or ReusedMemory() for key in arrays}

@@ -12,15 +12,15 @@ from kvstore.checkpoint.format import Checkpoint, read_header, write_checkpoint
 from kvstore.checkpoint.layouts import source_of
 from kvstore.checkpoint.local_disk import disk_of, match_files
 from kvstore.checkpoint.periodic import (
-    KEPT,
+    KEPT_CHECKPOINTS,
     PAUSE_BUDGET,
     PeriodicCheckpoint,
     WorkerFile,
+    job_hash,
     jobs_resumed,
     latest_worker_state,
     parts_in,
     resumed,
-    short_name,
     worker_files_in,
 )
 from kvstore.checkpoint.versions import discard
@@ -44,7 +44,7 @@ class OwnFiles:
         self._config = config
         self._member = member
         self._rank = member.rank or 0
-        self._job = short_name(member.job)
+        self._job = job_hash(member.job)
         self._folder = Path(config.snapshot_dir)
         self._resumed = resumed(config.resume)[0] if config.resume else None
         self.local_disk = disk_of(config.snapshot_dir, member.job, config.resume)
@@ -84,7 +84,7 @@ class OwnFiles:
             write_checkpoint(checkpoint.worker_file(self._rank), content, pauses)
             return
 
-        if self._config.gateway and not self._is_local and len(self._unconfirmed) < KEPT:
+        if self._config.gateway and not self._is_local and len(self._unconfirmed) < KEPT_CHECKPOINTS:
             # The servers may still be writing their first files. A directory of the same name proves nothing.
             with suppress(CheckpointError):
                 write_checkpoint(checkpoint.worker_file(self._rank), content, pauses)

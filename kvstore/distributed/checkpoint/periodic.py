@@ -27,22 +27,22 @@ from typing import TypeVar
 
 from kvstore.checkpoint.format import Checkpoint, in_a_hurry
 from kvstore.checkpoint.late_uploads import upload_rate, upload_seconds
-from kvstore.checkpoint.pending import Pending
+from kvstore.checkpoint.pending import PendingCheckpointTracker
 from kvstore.checkpoint.periodic import (
     PAUSE_BUDGET,
-    HeldChunk,
+    CapturedChunk,
     PeriodicCheckpoint,
+    job_hash,
     jobs_resumed,
-    short_name,
     write_part,
 )
 from kvstore.checkpoint.registry import Entry
 from kvstore.config import Config
-from kvstore.distributed.checkpoint.copies import Copy
-from kvstore.distributed.checkpoint.failures import Failures, Stage
+from kvstore.distributed.checkpoint.copies import CheckpointCopy
+from kvstore.distributed.checkpoint.failures import CheckpointFailureCounter, Stage
 from kvstore.distributed.checkpoint.local_copy import LocalCopy
 from kvstore.distributed.checkpoint.own_files import OwnFiles
-from kvstore.distributed.checkpoint.taken import Taken, warn_of_failure
+from kvstore.distributed.checkpoint.taken import CheckpointWriteTask, warn_of_failure
 from kvstore.distributed.checkpoint.worker_state import WorkerState
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import Request
@@ -52,7 +52,7 @@ from kvstore.errors import ClosedError, ConfigError, KVStoreError
 from kvstore.network.messages import AnnounceSnapshot, TakeSnapshot, WriteSnapshot
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.state_machine import server_address
-from kvstore.runtime.termination import PATIENCE, is_ending
+from kvstore.runtime.termination import SIGTERM_GRACE_SECONDS, is_ending
 from kvstore.shared_types import Key
 from kvstore.terminal import inform
 from kvstore.values.progress import UserState
@@ -61,11 +61,11 @@ from kvstore.values.state import VALUE
 log = logging.getLogger("kvstore")
 T = TypeVar("T")
 
-SHORTEST_INTERVAL = 2.0
+MIN_INTERVAL_SECONDS = 2.0
 """The minimum seconds between two checkpoints, unless the user sets a number of rounds."""
-USUAL_INTERVAL = 30.0
+USUAL_INTERVAL_SECONDS = 30.0
 """The seconds between two checkpoints of 30 to 500 MB."""
-LONGEST_INTERVAL = 900.0
+MAX_INTERVAL_SECONDS = 900.0
 """The maximum seconds between two checkpoints, however large they are."""
 SECONDS_PER_GB = 60.0
 """The interval for each gigabyte of a large checkpoint."""
@@ -79,8 +79,8 @@ def interval_for(size: int) -> float:
     The interval grows with the size. A failure costs the rounds since the last checkpoint. A small model is cheap to
     write, while a large one would keep the disk busy all the time.
     """
-    seconds = max(SHORTEST_INTERVAL, min(size / 1e6, USUAL_INTERVAL), size / 1e9 * SECONDS_PER_GB)
-    return min(seconds, LONGEST_INTERVAL)
+    seconds = max(MIN_INTERVAL_SECONDS, min(size / 1e6, USUAL_INTERVAL_SECONDS), size / 1e9 * SECONDS_PER_GB)
+    return min(seconds, MAX_INTERVAL_SECONDS)
 
 
 class PeriodicWriter:
@@ -123,7 +123,7 @@ class PeriodicWriter:
         self._uploading_workers = 1 if config.gateway else config.num_workers - config.remote_workers
 
         self._has_been_due = False
-        self.failures = Failures()
+        self.failures = CheckpointFailureCounter()
         self._last_round = round_offset
         self._last_time = time.monotonic()
         """When the last checkpoint was due, or else when this job began."""
@@ -144,11 +144,11 @@ class PeriodicWriter:
         """The bytes that this worker itself had to write for the last checkpoint."""
         self._writes_own_file = False
         self._writing: Handle | None = None
-        self._writers: list[Taken] = []
-        self.latest: Taken | None = None
-        self._latest_copy: Callable[[], Copy | None] = lambda: None
+        self._writers: list[CheckpointWriteTask] = []
+        self.latest: CheckpointWriteTask | None = None
+        self._latest_copy: Callable[[], CheckpointCopy | None] = lambda: None
         """A weak reference to the content of `latest`, which lives until it is written."""
-        self.pending = Pending()
+        self.pending = PendingCheckpointTracker()
         self.has_stopped = False
         self.is_urgent = False
         """Whether a worker that is told to stop is waiting for a checkpoint. This is never set under `LocalSteps`."""
@@ -282,7 +282,7 @@ class PeriodicWriter:
 
         A round has at most one checkpoint, so none would be written in that time.
         """
-        if key in self._pushed_in_step and time.monotonic() > self._step_began + 2 * USUAL_INTERVAL:
+        if key in self._pushed_in_step and time.monotonic() > self._step_began + 2 * USUAL_INTERVAL_SECONDS:
             self._step_began = math.inf
             log.warning(
                 "no checkpoints are written while kv.round does not advance: key %r has completed fewer rounds than "
@@ -297,7 +297,7 @@ class PeriodicWriter:
         self._writers = [writer for writer in self._writers if writer.is_being_written]
         return bool(self._writers) or (self._writing is not None and not self._writing.done())
 
-    def copy_if_announced(self, moments: Collection[int], number: int, user_state: UserState) -> Copy | None:
+    def copy_if_announced(self, moments: Collection[int], number: int, user_state: UserState) -> CheckpointCopy | None:
         """Copy the state for the checkpoint of round `number`, if one was announced for any of `moments`.
 
         Return None if none was, if this worker is too far behind with its files, or if copying fails.
@@ -311,16 +311,16 @@ class PeriodicWriter:
 
         if not (leads or follows):
             return None
-        return self._filled(Copy(number, leads, user_state))
+        return self._fill_copy(CheckpointCopy(number, leads, user_state))
 
-    def copy_for_reserve(self, number: int, user_state: UserState) -> Copy | None:
+    def copy_for_reserve(self, number: int, user_state: UserState) -> CheckpointCopy | None:
         """Copy the state of a round that has no checkpoint due. Return None if no copy can be made now."""
         member = self._state_machine.member
         if not self.enabled or (member.holds_model and self._is_busy()):  # The model's memory is being written.
             return None
-        return self._filled(Copy(number, member.roster.is_leader(self._rank), user_state, in_reserve=True))
+        return self._fill_copy(CheckpointCopy(number, member.roster.is_leader(self._rank), user_state, in_reserve=True))
 
-    def _filled(self, copy: Copy) -> Copy | None:
+    def _fill_copy(self, copy: CheckpointCopy) -> CheckpointCopy | None:
         """Serialize the registered state into `copy` and return it: the worker's own, and on the leader the model.
 
         Return None if the model cannot be serialized, or if a large previous copy is still being written.
@@ -329,7 +329,7 @@ class PeriodicWriter:
         previous = None if self.follows_pushes or self.latest is None else self._latest_copy()
         if previous is not None and previous.is_large:
             if in_a_hurry.is_set() or not copy.in_reserve:  # The other workers write this round.
-                self.join(PATIENCE)
+                self.join(SIGTERM_GRACE_SECONDS)
             if any(writer.is_being_written for writer in self._writers):
                 if not copy.in_reserve:
                     text = "worker %d skips the checkpoint of round %d: it is still writing the previous one"
@@ -348,7 +348,7 @@ class PeriodicWriter:
         self.copy_own(copy)
         return copy
 
-    def copy_own(self, copy: Copy, names: Collection[str] | None = None) -> None:
+    def copy_own(self, copy: CheckpointCopy, names: Collection[str] | None = None) -> None:
         """Serialize this worker's own registered entries into `copy`: all of them, or those in `names`."""
         if copy.own is not None:
             serialize = partial(self._worker.registry.states, replicated=False, periodic=True, names=names)
@@ -356,7 +356,7 @@ class PeriodicWriter:
             optimizers = {name: keep for name, keep in known.items() if names is None or name in names}
             copy.update_own(partial(self._serialized, "own copy", copy, serialize), optimizers)
 
-    def _serialized(self, stage: Stage, copy: Copy, serialize: Callable[[], T]) -> T | None:
+    def _serialized(self, stage: Stage, copy: CheckpointCopy, serialize: Callable[[], T]) -> T | None:
         """Return the result of `serialize`, or None if it raises KVStoreError.
 
         A failure is logged and counted for `stage`, unless `copy` is in reserve.
@@ -364,7 +364,7 @@ class PeriodicWriter:
         action = serialize if copy.in_reserve else self.failures.watching(stage, copy.number, serialize)
         return _logging_failure(copy.number, action, quietly=copy.in_reserve)
 
-    def write(self, copy: Copy, in_reserve: bool = False) -> None:
+    def write(self, copy: CheckpointCopy, in_reserve: bool = False) -> None:
         """Start writing `copy` on the servers and in a thread, or with `in_reserve` have all of them hold it.
 
         Errors are logged and not raised. This worker must not have pushed since it made the copy, because that would
@@ -372,7 +372,7 @@ class PeriodicWriter:
         """
         _logging_failure(copy.number, partial(self._write, copy, in_reserve), quietly=in_reserve)
 
-    def _write(self, copy: Copy, in_reserve: bool) -> None:
+    def _write(self, copy: CheckpointCopy, in_reserve: bool) -> None:
         """Notify the servers if this worker leads, add the codec state, and make `copy` the `latest` checkpoint.
 
         Its writing thread starts now, unless the copy is `in_reserve` and no stopping worker has asked for its round.
@@ -396,7 +396,7 @@ class PeriodicWriter:
         self._writes_own_file |= bool(arrays or copy.own)
         has_own_file = self._writes_own_file and copy.own is not None
         checkpoint = PeriodicCheckpoint(
-            self._folder, number, short_name(self._state_machine.member.job), self._num_servers + 1
+            self._folder, number, job_hash(self._state_machine.member.job), self._num_servers + 1
         )
 
         # The next round needs the memory of a large copy, so it is written without pauses.
@@ -417,13 +417,15 @@ class PeriodicWriter:
 
             self.own_files.write(checkpoint, content, copy.servers_part, pauses)
             if model:
-                chunks = [HeldChunk(name, data.shape, 0, 0, {VALUE: data}) for name, data in model.items()]
+                chunks = [CapturedChunk(name, data.shape, 0, 0, {VALUE: data}) for name, data in model.items()]
                 write_part(
                     checkpoint, self._num_servers, chunks, {}, user_state, self._earlier_jobs, (), self._upload_rate
                 )
 
         watched = self.failures.watching("own files", number, write)
-        self.latest = taken = Taken(number, watched if has_own_file or model or copy.servers_part else None)
+        self.latest = taken = CheckpointWriteTask(
+            number, watched if has_own_file or model or copy.servers_part else None
+        )
         self._latest_copy = weakref.ref(copy)
         copy.previous = None
 
@@ -431,7 +433,7 @@ class PeriodicWriter:
             taken.start()
         self._writers = [*(writer for writer in self._writers if writer.is_being_written), taken]
 
-    def _tell_servers(self, copy: Copy, pushed: list[DistKey], in_reserve: bool) -> None:
+    def _tell_servers(self, copy: CheckpointCopy, pushed: list[DistKey], in_reserve: bool) -> None:
         """Send each server a `TakeSnapshot` with the rounds of its `pushed` keys, without waiting for the answers.
 
         With `in_reserve`, the servers hold the checkpoint instead of writing it. Otherwise the outcome is recorded in
@@ -479,12 +481,12 @@ class PeriodicWriter:
         if self._every:
             return rounds // self._every > self._last_round // self._every
         seconds = now - self._last_time
-        return seconds >= SHORTEST_INTERVAL and seconds >= self._interval(busy)
+        return seconds >= MIN_INTERVAL_SECONDS and seconds >= self._interval(busy)
 
     def _interval(self, busy: bool) -> float:
-        """Return the seconds between checkpoints of this store's size, and at least `USUAL_INTERVAL` while `busy`."""
+        """Return the seconds between checkpoints of this size, and at least `USUAL_INTERVAL_SECONDS` if `busy`."""
         seconds = interval_for(max(sum(key.nbytes for key in self._worker.keys.values()), self._copied_bytes))
-        return max(seconds, USUAL_INTERVAL) if busy else seconds
+        return max(seconds, USUAL_INTERVAL_SECONDS) if busy else seconds
 
     def _upload_seconds(self) -> float:
         """Return the minimum seconds between two checkpoints that their upload needs, from their estimated size.

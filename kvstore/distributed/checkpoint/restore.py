@@ -82,7 +82,7 @@ class Restorer:
 
     def write_keys(self, keys: Collection[DistKey], states: Iterable[KeyState]) -> None:
         """Send the values and optimizer state of `keys` to the servers, and show the progress."""
-        with self._worker.calls.showing("restoring keys", sum(key.nbytes for key in keys)):
+        with self._worker.calls.reporting_progress("restoring keys", sum(key.nbytes for key in keys)):
             write_states(self._worker.calls, list(keys), states)
 
 

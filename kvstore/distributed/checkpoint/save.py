@@ -192,7 +192,7 @@ class Saver:
         """Read the state of all keys from the servers with `read_states`, and show the progress."""
         calls = self._worker.calls
         keys = self._worker.keys.values()
-        with calls.showing("saving keys", sum(key.nbytes for key in keys)):
+        with calls.reporting_progress("saving keys", sum(key.nbytes for key in keys)):
             return read_states(calls, keys, values, self._worker.all_live)
 
     def _server_state(self, rounds_are_complete: bool = False) -> Checkpoint:

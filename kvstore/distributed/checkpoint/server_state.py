@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.state import saved_table
-from kvstore.distributed.calls import Calls
+from kvstore.distributed.calls import OperationRunner
 from kvstore.distributed.key import DistKey, listed
 from kvstore.distributed.operation import Answer, Request
 from kvstore.distributed.rows.key import RowKey
@@ -34,7 +34,7 @@ PUSH_TIMEOUT = 2.0
 
 
 def read_states(
-    calls: Calls, keys: Iterable[DistKey], values: bool, all_live: bool
+    calls: OperationRunner, keys: Iterable[DistKey], values: bool, all_live: bool
 ) -> tuple[Checkpoint, dict[Key, set[int]]]:
     """Read the keys' optimizer state and update counts from the servers into a `Checkpoint`.
 
@@ -69,7 +69,7 @@ def read_states(
 
 
 def _read_keys(
-    calls: Calls, keys: Sequence[DistKey], values: bool, timeout: float
+    calls: OperationRunner, keys: Sequence[DistKey], values: bool, timeout: float
 ) -> Iterator[tuple[DistKey, list[Answer]]]:
     """Yield each key with the servers' answers for its chunks. Requests run ahead, to save round trips.
 
@@ -121,7 +121,7 @@ class KeyState(NamedTuple):
     round_offset: int | None = None
 
 
-def write_states(calls: Calls, keys: Sequence[DistKey], states: Iterable[KeyState]) -> None:
+def write_states(calls: OperationRunner, keys: Sequence[DistKey], states: Iterable[KeyState]) -> None:
     """Send `states`, which belong to some of the `keys`, to the servers chunk by chunk, and wait for the answers.
 
     The states are consumed one by one, so they may be made as they are needed.
@@ -152,12 +152,12 @@ def write_states(calls: Calls, keys: Sequence[DistKey], states: Iterable[KeyStat
     calls.run_in_waves(f"writing the state of {listed(keys)}", requests())
 
 
-def set_values(calls: Calls, values: Sequence[tuple[DistKey, Any]], reset_optimizer: bool) -> None:
+def set_values(calls: OperationRunner, values: Sequence[tuple[DistKey, Any]], reset_optimizer: bool) -> None:
     """Replace the values of keys on the servers. With `reset_optimizer`, also reset their optimizer state."""
     keys = [key for key, _ in values]
     step = 0 if reset_optimizer else None
     states = (
         KeyState(key, {VALUE: host_view(array, key.key, key.dtype)}, step, key.encoder.earlier) for key, array in values
     )
-    with calls.showing("sending values", sum(key.nbytes for key in keys)):
+    with calls.reporting_progress("sending values", sum(key.nbytes for key in keys)):
         write_states(calls, keys, states)

@@ -7,9 +7,9 @@ import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 
-from kvstore.checkpoint.pending import Event, State
+from kvstore.checkpoint.pending import PendingCheckpointEvent, PendingCheckpointState
 from kvstore.checkpoint.steps import GlobalWeights, StepCheckpoints
-from kvstore.distributed.checkpoint.copies import Copy
+from kvstore.distributed.checkpoint.copies import CheckpointCopy
 from kvstore.distributed.checkpoint.final_upload import FinalUpload
 from kvstore.distributed.checkpoint.own_files import OwnFiles
 from kvstore.distributed.checkpoint.periodic import PeriodicWriter
@@ -43,7 +43,7 @@ class DistStepCheckpoints(StepCheckpoints):
         self._writer = writer
         self._user_state = user_state
         self._locked = locked
-        self._copy: Copy | None = None
+        self._copy: CheckpointCopy | None = None
         self._pending = writer.pending
         self._last_round = -1
         """The store's round at the last call of `announce`."""
@@ -80,7 +80,7 @@ class DistStepCheckpoints(StepCheckpoints):
         if not (keys and self._writer.enabled):
             return
 
-        self._advance(Event.ANNOUNCE)
+        self._advance(PendingCheckpointEvent.ANNOUNCE)
         self._writer.stop_if_ending()
         with self._locked():
             if self._writer.local_copy is not None:
@@ -108,7 +108,7 @@ class DistStepCheckpoints(StepCheckpoints):
         if self._copy is None and (writer.latest is None or writer.latest.number != number):
             self._copy = writer.copy_for_reserve(number, user_state)
 
-        self._advance(Event.DISCARD if self._copy is None else Event.COPY)
+        self._advance(PendingCheckpointEvent.DISCARD if self._copy is None else PendingCheckpointEvent.COPY)
         if self._copy is not None and self._copy.own is not None:
             self._copy.own |= more()
 
@@ -122,26 +122,26 @@ class DistStepCheckpoints(StepCheckpoints):
         if self._copy is not None:
             self._copy.user_state |= user_state
 
-    def has_result(self) -> None:
+    def note_result(self) -> None:
         """Record that the round's result has arrived, and settle the copy at once if no state is registered."""
-        self._advance(Event.RESULT)
+        self._advance(PendingCheckpointEvent.RESULT)
         if not self._worker.registry.in_use:
             self.settle()
 
     def settle(self) -> None:
-        """Put the complete copy in reserve, so that SIGTERM can write it. Before `has_result`, do nothing."""
-        if self._pending.allows(Event.SETTLE):
+        """Put the complete copy in reserve, so that SIGTERM can write it. Before `note_result`, do nothing."""
+        if self._pending.allows(PendingCheckpointEvent.SETTLE):
             # A copy that is due on disk still waits for `write`, since the framework or `finish` may correct it.
-            self._hand_over(Event.SETTLE, in_reserve=True)
+            self._hand_over(PendingCheckpointEvent.SETTLE, in_reserve=True)
 
     def write(self) -> None:
         """Hand the pending copy to the writer, which writes it if it is due and otherwise keeps it in reserve."""
         if self._copy is None:
             return
-        if self._pending.state is State.SETTLED and self._copy.in_reserve:
-            self._advance(Event.WRITE)
+        if self._pending.state is PendingCheckpointState.SETTLED and self._copy.in_reserve:
+            self._advance(PendingCheckpointEvent.WRITE)
         else:
-            self._hand_over(Event.WRITE, self._copy.in_reserve)
+            self._hand_over(PendingCheckpointEvent.WRITE, self._copy.in_reserve)
 
     def discard(self, own_only: bool = False) -> None:
         """Drop the pending copy, or with `own_only` just this worker's own state in it.
@@ -152,7 +152,7 @@ class DistStepCheckpoints(StepCheckpoints):
             self._copy.distrust()
         if not own_only:
             self._last_round = -1
-            self._advance(Event.DISCARD)
+            self._advance(PendingCheckpointEvent.DISCARD)
         elif self._copy is not None:
             self._copy.own = None
 
@@ -162,7 +162,7 @@ class DistStepCheckpoints(StepCheckpoints):
         If so, a successful exit removes the local files and marks the checkpoints as finished.
         """
         if finished:
-            self._advance(Event.FINISH)
+            self._advance(PendingCheckpointEvent.FINISH)
         if self._at_exit is not None:
             self._at_exit.cancel()
         self._at_exit = AtExit(partial(_conclude_unless_failed, self._writer.own_files)) if finished else None
@@ -176,14 +176,14 @@ class DistStepCheckpoints(StepCheckpoints):
         with self._locked():
             yield self._final
 
-    def _advance(self, event: Event) -> None:
+    def _advance(self, event: PendingCheckpointEvent) -> None:
         """Apply `event` to the pending checkpoint's state, and drop the copy if it can no longer be written."""
         self._pending.advance(event)
-        self.has_copy = self._pending.allows(Event.WRITE)
+        self.has_copy = self._pending.allows(PendingCheckpointEvent.WRITE)
         if not self.has_copy:
             self._copy = None
 
-    def _hand_over(self, event: Event, in_reserve: bool) -> None:
+    def _hand_over(self, event: PendingCheckpointEvent, in_reserve: bool) -> None:
         """Pass the pending copy to the writer, with a local copy of the servers' part if needed, then apply `event`."""
         assert self._copy is not None
         try:

@@ -15,15 +15,15 @@ import time
 from collections.abc import Callable
 
 from kvstore.checkpoint.format import in_a_hurry
-from kvstore.distributed.calls import Calls
+from kvstore.distributed.calls import OperationRunner
 from kvstore.distributed.checkpoint.periodic import PeriodicWriter
-from kvstore.distributed.checkpoint.taken import Taken
+from kvstore.distributed.checkpoint.taken import CheckpointWriteTask
 from kvstore.distributed.settings import to_all_servers
 from kvstore.errors import KVStoreError
 from kvstore.network.messages import WriteSnapshot
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.member import Member, MemberState
-from kvstore.runtime.termination import PATIENCE, POLL, Stop
+from kvstore.runtime.termination import POLL, SIGTERM_GRACE_SECONDS, SigtermState
 from kvstore.terminal import inform
 
 log = logging.getLogger("kvstore")
@@ -35,19 +35,19 @@ class StopCheckpoint:
     `save` runs beside the training thread. It takes no lock of the store, because that thread may never release it.
     """
 
-    def __init__(self, writer: PeriodicWriter, calls: Calls, member: Member) -> None:
+    def __init__(self, writer: PeriodicWriter, calls: OperationRunner, member: Member) -> None:
         self._writer = writer
         self._calls = calls
         self._member = member
 
-    def save(self, stop: Stop) -> None:
+    def save(self, stop: SigtermState) -> None:
         """Write the checkpoint in reserve, wait briefly for a newer one and write that too, and log the outcome.
 
         This returns when this worker's files are written, or after a timeout.
         """
         writer = self._writer
         in_a_hurry.set()
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + SIGTERM_GRACE_SECONDS
 
         def wait_while(condition: Callable[[], bool]) -> None:
             """Poll until `condition` is false, the deadline passes, the program ends, or the worker leaves the job."""
@@ -75,7 +75,7 @@ class StopCheckpoint:
         if not stop.is_fatal:
             in_a_hurry.clear()  # The program may continue training.
 
-    def _write(self, taken: Taken) -> Handle:
+    def _write(self, taken: CheckpointWriteTask) -> Handle:
         """Start writing this worker's files, ask the servers to write theirs, and return that request's handle."""
         taken.start()
         return self._ask(taken.number)
@@ -88,7 +88,7 @@ class StopCheckpoint:
         message = WriteSnapshot(sequence=0, rank=self._member.rank or 0, round=number)
         return self._calls.start("the checkpoint on SIGTERM", to_all_servers(len(self._member.servers), message))
 
-    def _report(self, taken: Taken, request: Handle) -> None:
+    def _report(self, taken: CheckpointWriteTask, request: Handle) -> None:
         """Wait for the servers' files and this worker's, and log whether the checkpoint is complete."""
         name = self._member.name
         timeout = self._member.config.timeout

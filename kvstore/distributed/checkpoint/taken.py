@@ -1,4 +1,4 @@
-"""`Taken`: one worker's files of a periodic checkpoint, from their copy in memory until they are on disk."""
+"""`CheckpointWriteTask`: one worker's files of a periodic checkpoint, on their way from memory to disk."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvstore.errors import KVStoreError
 log = logging.getLogger("kvstore")
 
 
-class Taken:
+class CheckpointWriteTask:
     """The task that writes this worker's files of the checkpoint of round `number`.
 
     The files stay in memory until any thread calls `start`.

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from kvstore.checkpoint.registry import Registry
 from kvstore.compression.registry import codec_named
-from kvstore.distributed.calls import Calls
+from kvstore.distributed.calls import OperationRunner
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.settings import JobSettings
 from kvstore.errors import KVStoreError
@@ -22,7 +22,7 @@ WORKERS = "workers"
 class WorkerState:
     """One worker's keys, registry and connections. `live` has the ranks that take part in a save or load."""
 
-    calls: Calls
+    calls: OperationRunner
     settings: JobSettings
     keys: Mapping[Key, DistKey]
     registry: Registry

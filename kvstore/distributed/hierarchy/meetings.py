@@ -57,7 +57,7 @@ class Withdrawal(msgspec.Struct, tag=True):
 Notice: TypeAlias = Offers | Vote | Withdrawal
 
 
-class Meetings:
+class TransferAgreement:
     """One worker's state machine for agreeing with its peers on the next NCCL transfers.
 
     It does no I/O. The caller sends the notices in `outbox` to every peer, in order, and passes theirs to `receive`.

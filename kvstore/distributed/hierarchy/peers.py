@@ -44,14 +44,14 @@ class _Header(msgspec.Struct, array_like=True):
     failure: Failure | None
 
 
-class Message(NamedTuple):
+class PeerMessage(NamedTuple):
     """The bytes of a gradient or a result from a peer. `data` is None if it has none, and `failure` may say why."""
 
     data: NDArray | None = None
     failure: Failure | None = None
 
 
-class Peers:
+class MachinePeers:
     """One worker's connections to the other workers of its machine, with an inbox by peer, key and round.
 
     It is thread-safe, and `send` and `take` never block. Each connection has one direction and one thread, so a worker
@@ -67,7 +67,7 @@ class Peers:
         self._changed = threading.Condition()
         self.changes = 0
         """A counter of arrivals, completed sends, departures and calls of `notify`, which `wait` watches."""
-        self._inbox: defaultdict[tuple[int, Key], dict[int, Message]] = defaultdict(dict)
+        self._inbox: defaultdict[tuple[int, Key], dict[int, PeerMessage]] = defaultdict(dict)
         self._ended: set[int] = set()
         self._unsent: Counter[int] = Counter()
         self._queues: dict[int, SimpleQueue[tuple[_Header, NDArray | None] | None]] = {}
@@ -96,7 +96,7 @@ class Peers:
         with self._changed:
             return set(self._ended)
 
-    def take(self, peer: int, key: Key, round: int) -> Message:
+    def take(self, peer: int, key: Key, round: int) -> PeerMessage:
         """Remove and return the peer's message for this key and round, and drop those of earlier rounds.
 
         The message is empty if it has not arrived.
@@ -104,7 +104,7 @@ class Peers:
         with self._changed:
             rounds = self._inbox[peer, key]
             self._inbox[peer, key] = {number: message for number, message in rounds.items() if number > round}
-            return rounds.get(round, Message())
+            return rounds.get(round, PeerMessage())
 
     def sending_to(self) -> set[int]:
         """Return the peers for which messages are queued."""
@@ -167,14 +167,14 @@ class Peers:
         header = msgspec.msgpack.decode(_received(connection, _received_number(connection)).data, type=_Header)
         data = None if header.nbytes is None else _received(connection, header.nbytes)
         with self._changed:
-            self._inbox[peer, header.key][header.round] = Message(data, header.failure)
+            self._inbox[peer, header.key][header.round] = PeerMessage(data, header.failure)
             self.notify()
 
 
 class Topic:
     """An ordered channel for small messages of the type `kind`, which each worker sends to all of its peers."""
 
-    def __init__(self, peers: Peers, name: str, kind: Any) -> None:
+    def __init__(self, peers: MachinePeers, name: str, kind: Any) -> None:
         self._peers = peers
         self._key = f"\0{name}"  # No parameter has such a key.
         self._decoder = msgspec.msgpack.Decoder(kind)
@@ -204,7 +204,7 @@ class Topic:
         return self._decoder.decode(self._next.pop(peer).data) if self.has_next(peer) else None
 
 
-def connect(group: Group, job: str, machine: str, timeout: float) -> Peers | None:
+def connect(group: Group, job: str, machine: str, timeout: float) -> MachinePeers | None:
     """Connect this worker to the workers of the job that pass the same `machine`, and return the connections.
 
     Return None if this worker is alone on its machine, if all workers are on it, or if the system is not Linux. Every
@@ -259,7 +259,7 @@ def connect(group: Group, job: str, machine: str, timeout: float) -> Peers | Non
             for lost in connections.keys() - peers:
                 connections.pop(lost).close()
         unless_used.pop_all()
-    return Peers(rank, outgoing, incoming)
+    return MachinePeers(rank, outgoing, incoming)
 
 
 def _agree_on_peers(group: Group, reached: Iterable[int]) -> tuple[set[int], int]:

@@ -46,11 +46,11 @@ import numpy as np
 
 from kvstore.compression.conversions import saturated
 from kvstore.compression.registry import codec_class
-from kvstore.distributed.hierarchy.peers import Peers, connect
+from kvstore.distributed.hierarchy.peers import MachinePeers, connect
 from kvstore.distributed.store import DistStore
 from kvstore.errors import KVStoreError, OperationTimeoutError
 from kvstore.runtime.handle import Handle
-from kvstore.runtime.interrupts import held, interruptible
+from kvstore.runtime.interrupts import defer_interrupts, interruptible
 from kvstore.shared_types import Failure, Key
 from kvstore.validation import convert_timeout
 from kvstore.values.arrays import host_view, sum_in_order, write_into
@@ -71,7 +71,7 @@ It yields the ranks of the awaited peers, or an empty set if it waits for the st
 """
 
 
-def find_peers(store: DistStore, machine: str) -> Peers | None:
+def find_peers(store: DistStore, machine: str) -> MachinePeers | None:
     """Connect the workers that pass the same `machine` on this host. Every worker calls it at the same point.
 
     Return None if this worker is to exchange its own gradients: it is alone on its machine, the job has only one
@@ -97,13 +97,13 @@ def _warn_if_machine_is_shared(store: DistStore) -> None:
         )
 
 
-class Hierarchy:
+class MachineReducer:
     """One worker's part in the all-reduces that first sum within its machine, and then through the servers.
 
     All workers of the machine must make the same calls for each key.
     """
 
-    def __init__(self, store: DistStore, peers: Peers) -> None:
+    def __init__(self, store: DistStore, peers: MachinePeers) -> None:
         self._store: DistStore = weakref.proxy(store)
         self._rank = store.rank
         self._peers = peers
@@ -161,7 +161,7 @@ class Hierarchy:
 
     def advance(self) -> None:
         """Run each unfinished reduction until it has to wait, and forget those that are done."""
-        with held(), self._lock:
+        with defer_interrupts(), self._lock:
             for reduction in self._running:
                 reduction.resume()
             self._running = [reduction for reduction in self._running if not reduction.done()]
@@ -176,7 +176,7 @@ class Hierarchy:
         store = self._store
         end = math.inf if timeout is None else started + timeout
 
-        with held():
+        with defer_interrupts():
             while True:
                 changes = self._peers.changes
                 self._peers.disconnect(set(self._others).difference(store.original_workers))
@@ -194,7 +194,7 @@ class Hierarchy:
 
     def cancel(self, reduction: Reduction, error: KVStoreError) -> None:
         """Fail `reduction` with `error`. Afterwards it no longer writes to the caller's arrays."""
-        with held(), self._lock:
+        with defer_interrupts(), self._lock:
             reduction.steps.close()
             reduction.fail(error)
 
@@ -202,7 +202,7 @@ class Hierarchy:
         """Create a reduction from the generator function `steps`, run its first steps, and return it."""
         reduction = Reduction(self)
         reduction.steps = steps(reduction.parts)
-        with held(), self._lock:
+        with defer_interrupts(), self._lock:
             self._running.append(reduction)
             self.advance()
         return reduction
@@ -405,7 +405,7 @@ class Hierarchy:
 
 
 class Reduction(Handle):
-    """The handle of one `Hierarchy.all_reduce`. It makes progress only while a caller waits, or calls `advance`.
+    """The handle of one `MachineReducer.all_reduce`. It makes progress only while a caller waits, or calls `advance`.
 
     Attributes:
         steps: The generator that does the work.
@@ -415,7 +415,7 @@ class Reduction(Handle):
 
     steps: Steps
 
-    def __init__(self, hierarchy: Hierarchy) -> None:
+    def __init__(self, hierarchy: MachineReducer) -> None:
         super().__init__("exchange of gradients")
         self._hierarchy = hierarchy
         self._claimed = False

@@ -35,7 +35,7 @@ class RowKey(DistKey):
         ends = itertools.accumulate((self.rows_in(chunk) * self.width for chunk in self.chunks), initial=0)
         self._parts = list(itertools.starmap(slice, itertools.pairwise(ends)))  # Only their sizes have a meaning.
 
-    def follow(self, policy: CompressionPolicy | None) -> None:
+    def choose_receiver(self, policy: CompressionPolicy | None) -> None:
         """Raise ParameterError if `policy` would compress this key. Its receiver never changes."""
         check_compression(policy, self.key, self.template)
 

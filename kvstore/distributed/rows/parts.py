@@ -10,7 +10,7 @@ from msgspec import field, structs
 
 from kvstore.distributed.destination import Destination, NoDestination
 from kvstore.distributed.key import DistKey
-from kvstore.distributed.operation import Pull, Push
+from kvstore.distributed.operation import PullPart, PushPart
 from kvstore.distributed.pushes import KeyPush, Produced
 from kvstore.distributed.rows.key import RowKey
 from kvstore.errors import ProtocolError
@@ -21,7 +21,7 @@ from kvstore.optimizer.table import Selection
 from kvstore.runtime.state_machine import server_address
 from kvstore.runtime.trace import Trace
 from kvstore.shared_types import Frame
-from kvstore.values.cupy_batches import Writes
+from kvstore.values.cupy_batches import WriteBatch
 from kvstore.values.dtypes import NDArray, from_bytes
 from kvstore.values.keys import returns_rows
 from kvstore.values.machine_sum import MachineSum
@@ -38,7 +38,7 @@ class RowPush(KeyPush):
         super().__init__(key, sum(map(len, self._pieces)), rows.values)
 
     def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
-        """Yield a `Push` for each piece of each chunk, and update the key's statistics.
+        """Yield a `PushPart` for each piece of each chunk, and update the key's statistics.
 
         A `TouchedRows` destination keeps the pushed frames, because the server may omit these rows from its answer.
         """
@@ -56,10 +56,10 @@ class RowPush(KeyPush):
                     destination.pushed[chunk].append(frame)
                 meta: dict[str, Any] = {"piece": piece, "pieces": len(pieces)} if len(pieces) > 1 else {}
                 entry = PushEntry(key.key, chunk, self.round, ROWS, meta, terms=key.terms)
-                yield [Push(key.server(chunk), entry, frame, priority)], len(frame)
+                yield [PushPart(key.server(chunk), entry, frame, priority)], len(frame)
 
 
-class _RowPull(Pull):
+class _RowPull(PullPart):
     """A pull of `count` known rows, which are written to `positions` of `target`, an array of shape (rows, width)."""
 
     positions: Selection = field(default_factory=lambda: slice(0, 0))
@@ -81,7 +81,7 @@ class _RowPull(Pull):
         put_rows(self.target, self.positions, values.reshape(self.count, width))
 
 
-class _TouchedPull(Pull):
+class _TouchedPull(PullPart):
     """A pull of the rows that a round has updated. Only the server knows how many `pieces` its answer has.
 
     `omits_own` says that the server has left out the rows whose result equals this worker's push.
@@ -116,7 +116,7 @@ class RowDestination(Destination):
     def parts(self) -> int:
         return sum(len(self.key.ranges(chunk)) for chunk in self.key.chunks)
 
-    def pulls(self, priority: int) -> Sequence[Pull]:
+    def pulls(self, priority: int) -> Sequence[PullPart]:
         """Return a pull for each frame-sized range of rows of each chunk."""
         key = self.key
         table = self.flat.reshape(-1, self.key.width)
@@ -147,7 +147,7 @@ class ChosenRows(RowDestination):
         self._rows = Rows(ids, np.empty((ids.size, key.width), key.dtype))
         self._pieces = key.split(ids)
 
-    def pulls(self, priority: int) -> Sequence[Pull]:
+    def pulls(self, priority: int) -> Sequence[PullPart]:
         """Return a pull for each piece of the chosen rows, which carries their row numbers."""
         return [
             _RowPull(
@@ -162,7 +162,7 @@ class ChosenRows(RowDestination):
             for positions, numbers in pieces
         ]
 
-    def finish(self, writes: Writes) -> Any:
+    def finish(self, writes: WriteBatch) -> Any:
         """Count the pull, and return the received rows in the caller's form, written to `outs` if given."""
         self.key.counters.pulls += 1
         return pulled_rows(self.key.template, self._rows, self.outs, self.key.key)
@@ -186,7 +186,7 @@ class TouchedRows(RowDestination):
     def parts(self) -> int:
         return len(self.key.chunks)
 
-    def pulls(self, priority: int) -> Sequence[Pull]:
+    def pulls(self, priority: int) -> Sequence[PullPart]:
         """Return one pull for each chunk, which asks for all rows that the round has updated."""
         self._pulls = [
             _TouchedPull(**_query(self.key, chunk, touched=True), target=_NOTHING, priority=priority)
@@ -194,7 +194,7 @@ class TouchedRows(RowDestination):
         ]
         return self._pulls
 
-    def finish(self, writes: Writes) -> Any:
+    def finish(self, writes: WriteBatch) -> Any:
         """Decode the received rows, add the omitted ones from this worker's push, and return them sorted by id."""
         key = self.key
         key.counters.pulls += 1

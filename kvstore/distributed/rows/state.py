@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from kvstore.distributed.calls import Calls
+from kvstore.distributed.calls import OperationRunner
 from kvstore.distributed.operation import Request
 from kvstore.distributed.rows.key import RowKey
 from kvstore.network.messages import ReadState, State, WriteState
@@ -24,7 +24,7 @@ from kvstore.values.state import MASTER, OPTIMIZER, VALUE, Arrays
 from kvstore.values.streamed import PIECE, Streamed, dealt, row_range
 
 
-def write_value(calls: Calls, key: RowKey, value: Rows | SeededTable | Streamed | NDArray) -> None:
+def write_value(calls: OperationRunner, key: RowKey, value: Rows | SeededTable | Streamed | NDArray) -> None:
     """Send the initial value of a row-sparse key to the servers, where the key is still all zeros.
 
     The value is some listed rows, a table that the servers generate from a seed, or a whole array.
@@ -36,7 +36,7 @@ def write_value(calls: Calls, key: RowKey, value: Rows | SeededTable | Streamed 
     calls.run_in_waves(f"value of key {key.key!r}", requests)
 
 
-def write_table(calls: Calls, key: RowKey, arrays: Arrays, step: int | None, earlier: int | None) -> None:
+def write_table(calls: OperationRunner, key: RowKey, arrays: Arrays, step: int | None, earlier: int | None) -> None:
     """Send a row-sparse key's value and optimizer state to the servers, as `write_states` does for dense keys.
 
     Unless `step` is None, the update count, the round offset `earlier` and the names of the state are set first.
@@ -105,7 +105,7 @@ def _whole(key: RowKey, name: str, array: NDArray | Streamed) -> Iterator[Reques
             yield _write(key, chunk, end - first, [as_bytes_view(rows[positions].copy())], start=first, name=name)
 
 
-def streamed_arrays(calls: Calls, key: RowKey, states: Sequence[State]) -> dict[str, Any]:
+def streamed_arrays(calls: OperationRunner, key: RowKey, states: Sequence[State]) -> dict[str, Any]:
     """Return the arrays that the chunks' `states` name, as `Streamed` objects that fetch rows as they are read."""
     dtypes = {name: dtype for state in states for name, dtype in zip(state.names, state.dtypes, strict=True)}
     arrays = {}
@@ -118,7 +118,9 @@ def streamed_arrays(calls: Calls, key: RowKey, states: Sequence[State]) -> dict[
     return arrays
 
 
-def _read(calls: Calls, key: RowKey, name: str, dtype: DType, chunks: Sequence[int], start: int, stop: int) -> NDArray:
+def _read(
+    calls: OperationRunner, key: RowKey, name: str, dtype: DType, chunks: Sequence[int], start: int, stop: int
+) -> NDArray:
     """Fetch the rows from `start` to `stop` of the key's array `name`, and return them with shape (rows, width).
 
     Only `chunks` have this array. The rows of the other chunks are zeros.
@@ -142,7 +144,7 @@ def _read(calls: Calls, key: RowKey, name: str, dtype: DType, chunks: Sequence[i
     return rows
 
 
-def own_optimizer(calls: Calls, key: RowKey) -> OptimizerSpec | None:
+def own_optimizer(calls: OperationRunner, key: RowKey) -> OptimizerSpec | None:
     """Fetch the optimizer that was set for this key, with its current learning rate, or None if it has none."""
     message = ReadState(sequence=0, rank=key.rank, key=key.key, chunk=0, values=False)
     ((state, _),) = calls.run(f"optimizer of key {key.key!r}", [Request(server_address(key.server(0)), message)])

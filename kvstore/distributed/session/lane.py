@@ -18,10 +18,10 @@ import msgspec
 
 from kvstore.config import DEFAULT_CREDIT, Config
 from kvstore.distributed.destination import BucketPull
-from kvstore.distributed.operation import Operation, Pull, Push, Request, receiver_timeout
+from kvstore.distributed.operation import Operation, PullPart, PushPart, Request, receiver_timeout
 from kvstore.errors import KVStoreError
 from kvstore.network import messages
-from kvstore.network.bandwidth import Departure, LinkEstimate
+from kvstore.network.bandwidth import LinkEstimate, SendRecord
 from kvstore.network.messages import ChunkEntry
 from kvstore.runtime.state_machine import Action, Reconnect, Send
 from kvstore.shared_types import MAX_ENTRIES, Key
@@ -37,18 +37,18 @@ FAR_MESSAGES = 64
 
 No result returns before the first message has arrived whole, so the link's other direction is idle for that long.
 """
-LEAST_FAR_BYTES = 4 << 10
+MIN_FAR_MESSAGE_BYTES = 4 << 10
 """The minimum size of such a message, so that its header and its handling cost little."""
-LEAST_FAR_SECONDS = 0.01
+MIN_FAR_MESSAGE_SECONDS = 0.01
 """The minimum time that such a message takes on the link, for the same reason."""
 FAR_PULL_CREDIT = 4
 """The factor on the credit of pulls on a far link. A pull that waits for credit is sent behind all queued pushes."""
 MAX_CARRIED = MAX_ENTRIES // 2
 """The most keys whose pull may ride in a push message. Two longer headers together might exceed the limit."""
-PAUSE = 0.2
+MIN_RECONNECT_SECONDS = 0.2
 """The minimum seconds between two reconnections. A peer that refuses our messages closes each new connection too."""
 
-P = TypeVar("P", Push, Pull)
+P = TypeVar("P", PushPart, PullPart)
 
 
 @dataclass
@@ -65,10 +65,10 @@ class _Window(Generic[P]):
     flights: dict[int, dict[P, int]] = field(default_factory=dict)
     bytes: int = 0
     link: LinkEstimate = field(default_factory=LinkEstimate)
-    _departures: dict[int, Departure] = field(default_factory=dict)
+    _departures: dict[int, SendRecord] = field(default_factory=dict)
     _order: int = 0
     _is_sorted: bool = True
-    _answered: dict[int, tuple[Departure, int]] = field(default_factory=dict)
+    _answered: dict[int, tuple[SendRecord, int]] = field(default_factory=dict)
     """By message, the answered bytes that have not been reported to `link` yet."""
 
     def put(self, part: P) -> None:
@@ -89,7 +89,7 @@ class _Window(Generic[P]):
 
         parts: dict[P, int] = {}
         size = 0
-        least = max(LEAST_FAR_BYTES, LEAST_FAR_SECONDS * self.link.bandwidth)
+        least = max(MIN_FAR_MESSAGE_BYTES, MIN_FAR_MESSAGE_SECONDS * self.link.bandwidth)
         keys = 0
         for _, _, part in self.queue:
             more = part.size
@@ -164,15 +164,15 @@ class _ChunkOrder(msgspec.Struct, gc=False):
     `pulls` maps each pull to the sequence number of its message, or to None while it is queued.
     """
 
-    pulls: dict[Pull, int | None] = {}
-    blocked: tuple[Push, ...] = ()
+    pulls: dict[PullPart, int | None] = {}
+    blocked: tuple[PushPart, ...] = ()
 
-    def holds(self, push: Push) -> bool:
+    def holds(self, push: PushPart) -> bool:
         """Return whether `push` has to wait, because a pull of an earlier round is unanswered."""
         return any(pull.entry.round < push.entry.round for pull in self.pulls)
 
 
-def _chunks_of(part: Push | Pull) -> Iterable[tuple[Key, int, int]]:
+def _chunks_of(part: PushPart | PullPart) -> Iterable[tuple[Key, int, int]]:
     """Return the (key, chunk, round) of a part, or of each key in its bucket."""
     bucket = part.asked if isinstance(part, BucketPull) else part.entry.bucket
     if bucket is None:
@@ -208,15 +208,15 @@ class Lane:
         self._config = config
         self._rank = rank
         self._numbers = numbers
-        self._pushes: _Window[Push] = _Window()
-        self._pulls: _Window[Pull] = _Window()
+        self._pushes: _Window[PushPart] = _Window()
+        self._pulls: _Window[PullPart] = _Window()
         self._stretched = 1
         self._order: defaultdict[tuple[Key, int], _ChunkOrder] = defaultdict(_ChunkOrder)
         self._bucket_pulls: dict[Key, BucketPull] = {}
         """The unanswered pulls of buckets, under each of their keys. `_order` has them only under the first."""
         self._reconnected_at = -math.inf
 
-    def queue_push(self, push: Push, first: int = 0) -> None:
+    def queue_push(self, push: PushPart, first: int = 0) -> None:
         """Queue a push, or hold it back until the pulls of earlier rounds of its chunks are answered.
 
         Chunks before `first` are not checked again. A bucket is split if one of its keys has an unanswered pull.
@@ -232,14 +232,14 @@ class Lane:
             bucket.blocked.append(push)
             return
 
-        for chunk in range(max(first, push.entry.chunk), push.entry.chunk + push.stands_for) if self._order else ():
+        for chunk in range(max(first, push.entry.chunk), push.entry.chunk + push.num_chunks) if self._order else ():
             order = self._order.get((push.entry.key, chunk))
             if order is not None and (order.blocked or order.holds(push)):
                 order.blocked += (push,)
                 return
         self._pushes.put(push)
 
-    def queue_pull(self, pull: Pull) -> None:
+    def queue_pull(self, pull: PullPart) -> None:
         """Queue a pull. A bucket is split if one of its keys already has an unanswered pull."""
         if isinstance(pull, BucketPull):
             if self._is_pulling(pull.asked.keys):
@@ -270,7 +270,7 @@ class Lane:
         """
         actions: list[Action] = []
         self._pulls.report_answers(now)
-        if self.disconnected and now - self._reconnected_at >= PAUSE:
+        if self.disconnected and now - self._reconnected_at >= MIN_RECONNECT_SECONDS:
             self.disconnected = False
             self._reconnected_at = now
             actions += [Reconnect(self.address), *self.repeat(now)]
@@ -370,17 +370,17 @@ class Lane:
         pushes = self._pushes.flights.get(sequence)
         return [self._push_message(sequence, pushes)] if pushes else []
 
-    def acknowledge(self, sequence: int, now: float) -> list[Push]:
+    def acknowledge(self, sequence: int, now: float) -> list[PushPart]:
         """Give back the credit of an acknowledged message, and return its pushes. A repeat returns none."""
         return self._pushes.answer(sequence, now)
 
-    def sent_pull(self, entry: ChunkEntry) -> Pull | None:
+    def sent_pull(self, entry: ChunkEntry) -> PullPart | None:
         """Return an unanswered pull that was sent with exactly this entry, or None."""
         order = self._order.get((entry.key, entry.chunk))
         pulls = order.pulls.items() if order else ()
         return next((pull for pull, sequence in pulls if sequence is not None and pull.entry == entry), None)
 
-    def take_pulls(self, entry: ChunkEntry) -> list[Pull]:
+    def take_pulls(self, entry: ChunkEntry) -> list[PullPart]:
         """Mark the pulls that were sent with exactly this entry as answered, and return them.
 
         Pass each to `end_pull`, or to `queue_pull` again. Until it ends, it holds back the pushes of later rounds. The
@@ -420,7 +420,10 @@ class Lane:
         """Return the operations that wait for the message `sequence`, or for its parts that `entries` name."""
         if sequence in self.requests:
             return {self.requests[sequence].operation}
-        flight: list[Push | Pull] = [*self._pushes.flights.get(sequence, ()), *self._pulls.flights.get(sequence, ())]
+        flight: list[PushPart | PullPart] = [
+            *self._pushes.flights.get(sequence, ()),
+            *self._pulls.flights.get(sequence, ()),
+        ]
         named = {(entry.key, entry.chunk, entry.round) for entry in entries}
         return {part.operation for part in flight if not named or not named.isdisjoint(_chunks_of(part))}
 
@@ -439,7 +442,7 @@ class Lane:
         for push in self._pushes.drop(lambda push: self.lost is not None):
             push.operation.release(push)
 
-    def end_pull(self, pull: Pull) -> None:
+    def end_pull(self, pull: PullPart) -> None:
         """Forget a finished pull, and queue the pushes that were waiting only for it."""
         key = pull.entry.key
         chunk = pull.entry.chunk
@@ -459,13 +462,13 @@ class Lane:
             for push in pull.blocked:
                 self.queue_push(push)
 
-    def _push_message(self, sequence: int, parts: Collection[Push]) -> Send:
-        """Return the `Push` message that carries the entries and frames of `parts`."""
+    def _push_message(self, sequence: int, parts: Collection[PushPart]) -> Send:
+        """Return the `PushPart` message that carries the entries and frames of `parts`."""
         message = messages.Push(sequence=sequence, rank=self._rank, entries=[part.entry for part in parts])
         return Send(self.address, message, [part.frame for part in parts])
 
-    def _pull_message(self, sequence: int, parts: Collection[Pull], now: float) -> Send:
-        """Return the `Pull` message for `parts`, whose timeout ends shortly before their latest deadline."""
+    def _pull_message(self, sequence: int, parts: Collection[PullPart], now: float) -> Send:
+        """Return the `PullPart` message for `parts`, whose timeout ends shortly before their latest deadline."""
         timeout = receiver_timeout(max([part.operation.deadline for part in parts]) - now)
         entries = [part.ask() for part in parts]
         message = messages.Pull(sequence=sequence, rank=self._rank, entries=entries, timeout=timeout)

@@ -56,7 +56,7 @@ from operator import attrgetter
 
 from kvstore.compression.kernels.threads import RunTasks, in_order
 from kvstore.config import Config
-from kvstore.distributed.operation import Answer, Operation, Part, Pull, Push, part_address
+from kvstore.distributed.operation import Answer, Operation, Part, PullPart, PushPart, part_address
 from kvstore.distributed.pull_costs import LinkTimer, PullCosts
 from kvstore.distributed.receiver import PullAgainError
 from kvstore.distributed.session.lane import Lane
@@ -86,7 +86,7 @@ from kvstore.runtime.trace import DECODE, SEND, Timer
 from kvstore.runtime.transfer import Transfer
 from kvstore.shared_types import Frame, Key
 
-QUIET = 20.0
+PROGRESS_DELAY_SECONDS = 20.0
 """Seconds before the progress of a push or pull is shown, so that ordinary training steps print nothing."""
 
 LARGE_TRANSFER = 500_000
@@ -134,7 +134,7 @@ class Session:
         """When a transfer of this worker last made progress."""
         self.extended_at = -math.inf
         """When deadlines were last extended, for any progress in the job."""
-        self.covered = 0
+        self.answered_bytes = 0
         """The total bytes of all answered pulls and requests, by their `size`. It measures a transfer's progress."""
         self._has_progress = False
         self._heartbeat = config.heartbeat
@@ -173,13 +173,13 @@ class Session:
                 operation.release(part)
                 continue
 
-            if isinstance(part, Push):
+            if isinstance(part, PushPart):
                 self._awaited.clear()
                 part.departure = push_departure = push_departure or self._uplink.depart(now, idle=not self._pushing)
                 lane.queue_push(part)
             elif operation.done:
                 continue
-            elif isinstance(part, Pull):
+            elif isinstance(part, PullPart):
                 pull_departure = pull_departure or self._downlink.depart(
                     now, not any(map(_PULLING, self._lanes.values()))
                 )
@@ -260,7 +260,7 @@ class Session:
         oldest = min(moving, key=lambda operation: operation.started, default=None)
         if oldest is None or self.progressed_at < oldest.started + self._heartbeat:  # It only waits for other workers.
             return None
-        return Transfer(oldest.what, oldest.started, 1 - oldest.parts / oldest.all_parts, QUIET)
+        return Transfer(oldest.what, oldest.started, 1 - oldest.parts / oldest.all_parts, PROGRESS_DELAY_SECONDS)
 
     def stall(self) -> Stall | None:
         """Return the oldest operation that may be waiting for other workers, with the start of its wait, or None."""
@@ -346,7 +346,7 @@ class Session:
 
         # Find the waiting pulls. A bucket's entry without a version says that its keys are answered separately, and the
         # answer to a pull of rows may come in several pieces.
-        fills: list[tuple[Pull, ValueEntry, Frame]] = []
+        fills: list[tuple[PullPart, ValueEntry, Frame]] = []
         for value, frame in zip(entries, frames, strict=True):
             if value.asked.bucket is not None and not value.version:
                 lane.split_pull(value.asked)
@@ -386,13 +386,13 @@ class Session:
                 lane.queue_pull(pull)
                 continue
             lane.end_pull(pull)
-            self.covered += pull.size
+            self.answered_bytes += pull.size
             if error is not None:
                 self.fail(pull.operation, error)
             self._part_done(pull.operation, now)
 
     def _note_transfer(
-        self, lane: Lane, fills: Sequence[tuple[Pull, ValueEntry, Frame]], sent_at: float, now: float
+        self, lane: Lane, fills: Sequence[tuple[PullPart, ValueEntry, Frame]], sent_at: float, now: float
     ) -> None:
         """Count the uncompressed bytes of a message from a nearby server, or time a message from a remote one."""
         if lane.address not in self._remote:
@@ -403,7 +403,9 @@ class Session:
             saved = sum([max(pull.size - frame_bytes(frame), 0) for pull, value, frame in fills if value.lossless])
             self._link_timer.note_values(lane.address, sent_at, now, chunks, size, size + saved)
 
-    def _fill_all(self, fills: Sequence[tuple[Pull, ValueEntry, Frame]]) -> list[KVStoreError | PullAgainError | None]:
+    def _fill_all(
+        self, fills: Sequence[tuple[PullPart, ValueEntry, Frame]]
+    ) -> list[KVStoreError | PullAgainError | None]:
         """Decode each value into its pull's target, and return each one's error or None.
 
         Compressed values of distinct chunks go through `run`, which may decode them in parallel.
@@ -413,7 +415,7 @@ class Session:
             return self._run([partial(self._fill, *fill) for fill in fills])
         return list(itertools.starmap(self._fill, fills))
 
-    def _fill(self, part: Pull, value: ValueEntry, frame: Frame) -> KVStoreError | PullAgainError | None:
+    def _fill(self, part: PullPart, value: ValueEntry, frame: Frame) -> KVStoreError | PullAgainError | None:
         """Write one value to its pull's target, unless the operation has ended. Return the error, or None."""
         if part.operation.done:
             return None  # Its caller has got an error, and may use the memory for something else.
@@ -437,7 +439,7 @@ class Session:
         """
         if request := lane.requests.pop(sequence, None):
             request.answer = answer
-            self.covered += request.size
+            self.answered_bytes += request.size
             if request.size or request.frames or answer[1]:
                 self._progressed(request.operation, now)
             self._part_done(request.operation, now)

@@ -21,7 +21,7 @@ from typing import Any, TypeAlias
 from msgspec import structs
 
 from kvstore.config import Config
-from kvstore.distributed.calls import Calls
+from kvstore.distributed.calls import OperationRunner
 from kvstore.distributed.key import DistKey, listed
 from kvstore.distributed.operation import UNTIL_DEADLINE, Answer, Request
 from kvstore.distributed.rows.key import RowKey
@@ -49,7 +49,7 @@ class Assigner:
     It also remembers the placement of each key.
     """
 
-    def __init__(self, calls: Calls, config: Config, rank: int, incarnation: int) -> None:
+    def __init__(self, calls: OperationRunner, config: Config, rank: int, incarnation: int) -> None:
         """`incarnation` is the number of processes that held this rank before."""
         self.entered = not incarnation
         """Whether the servers wait for this worker's pushes. It is False at first for a replacement."""
@@ -63,12 +63,12 @@ class Assigner:
 
     def place(self, keys: Iterable[DistKey]) -> None:
         """Choose the first server of each key, largest first, if this rank sends the values. Placed keys stay put."""
-        if self._gives:
+        if self._sends_values:
             for key in sorted(keys, key=lambda key: key.nbytes, reverse=True):
-                key.first = self._placement.place(key.key, key.held_together)
+                key.first = self._placement.place(key.key, key.placement_sizes)
 
     @property
-    def _gives(self) -> bool:
+    def _sends_values(self) -> bool:
         """Whether this worker sends the values: it is rank 0, and has entered the rounds."""
         return self._rank == 0 and self.entered
 
@@ -91,14 +91,14 @@ class Assigner:
         tables = {
             key: initial_value(key.template, value, key.key) for key, value in values.items() if isinstance(key, RowKey)
         }
-        if self._gives:
+        if self._sends_values:
             self._give({key: None if key in tables else value for key, value in values.items()}, supplied, tables)
         else:
             self._declare(list(values))
 
     def defined_dtypes(self, keys: Sequence[DistKey]) -> dict[DistKey, DType]:
         """Wait until rank 0 has defined `keys`, and return their dtypes there. On rank 0, return an empty dict."""
-        if self._gives:
+        if self._sends_values:
             return {}
         answers = self._send_declarations(f"rank 0's value of {listed(keys)}", keys, any_dtype=True)
         names = {entry.definition.key: entry.definition.dtype for declared, _ in answers for entry in declared.entries}
@@ -153,7 +153,7 @@ class Assigner:
         what = f"value of {listed(keys)}"
         size = sum(key.nbytes for key, flat in flats if flat is not None or key in tables)
         size -= sum(key.chunk_bytes(chunk) for key, chunk in supplied or ())
-        with self._calls.showing("sending values", size):
+        with self._calls.reporting_progress("sending values", size):
             try:
                 self._calls.run_in_waves(what, assignments(flats, self._message_bytes, supplied))
             except KeyNotInitializedError:  # A supplier has failed, so send all chunks.

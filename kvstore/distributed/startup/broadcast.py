@@ -21,9 +21,9 @@ import numpy.typing as npt
 from msgspec import structs
 
 from kvstore.config import Config
-from kvstore.distributed.calls import Calls
+from kvstore.distributed.calls import OperationRunner
 from kvstore.distributed.destination import Destination, avoid_overlap, pull_parts
-from kvstore.distributed.exchange import Rounds
+from kvstore.distributed.exchange import RoundSubmitter
 from kvstore.distributed.key import DistKey, listed
 from kvstore.distributed.operation import Request
 from kvstore.distributed.receiver import Receiver
@@ -84,10 +84,10 @@ class _Holdings(msgspec.Struct, array_like=True):
     beside: list[int]
 
 
-class Comparer:
+class Broadcaster:
     """One rank's part in a broadcast: it compares digests, supplies nearby servers, and pulls differing chunks."""
 
-    def __init__(self, calls: Calls, group: Group, config: Config, servers: Sequence[str]) -> None:
+    def __init__(self, calls: OperationRunner, group: Group, config: Config, servers: Sequence[str]) -> None:
         """`servers` has the servers' endpoints, by rank."""
         self._calls = calls
         self._group = group
@@ -168,7 +168,7 @@ class Comparer:
         values: Mapping[DistKey, Any],
         comparison: Comparison,
         outs: Mapping[Key, Sequence[Any]],
-        rounds: Rounds,
+        rounds: RoundSubmitter,
         priority: int,
     ) -> list[Destination]:
         """Pull the keys that are in `outs` and not shared, wait for them, and return their unfinished destinations.
@@ -185,7 +185,7 @@ class Comparer:
         for part in parts:
             part.receiver = own.get(part.entry.key, part.receiver)
 
-        with self._calls.showing("receiving values", sum(key.nbytes for key in keys)):
+        with self._calls.reporting_progress("receiving values", sum(key.nbytes for key in keys)):
             self._calls.wait(rounds.pull(keys, parts, lambda: None))
         return destinations
 

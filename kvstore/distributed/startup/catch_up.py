@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias, cast
 
-from kvstore.distributed.calls import Calls
+from kvstore.distributed.calls import OperationRunner
 from kvstore.distributed.destination import Destination, finish_all, pull_parts
 from kvstore.distributed.key import DistKey, listed
 from kvstore.distributed.operation import Part, Request
@@ -42,9 +42,9 @@ Where rounds are shorter than a few round trips, no pass ends before the next ro
 """
 STALLED_PASSES = 3
 """The link counts as too slow after this many consecutive passes that were no faster than an earlier one."""
-POLLS = 50
+POLLS_PER_ROUND = 50
 """How many times the servers are polled within the time that a round may take."""
-SHORTEST_POLL = 0.01
+MIN_POLL_SECONDS = 0.01
 """The minimum seconds between two polls."""
 
 ENTRY_ATTEMPTS = 1000
@@ -132,7 +132,7 @@ def steps_to_catch_up(
     # Wait until the next round completes.
     seen = answers.position
     while seen is not None and not seen.final and answers.position == seen and answers.wait:
-        yield max(answers.wait / POLLS, SHORTEST_POLL)
+        yield max(answers.wait / POLLS_PER_ROUND, MIN_POLL_SECONDS)
         answers = yield from _ask(keys[:1], incarnation)
 
     # Propose the rounds at which to enter, until all servers agree.
@@ -145,7 +145,7 @@ def steps_to_catch_up(
         if all(answers.rounds[key.key] == key.round for key in keys):
             break
         if answers.position == own:  # A push has overtaken its announcement, after a lost connection.
-            yield SHORTEST_POLL
+            yield MIN_POLL_SECONDS
     else:
         text = f"rank {keys[0].rank} found no round at which to enter: only LocalSteps may push {listed(keys)}"
         raise JoinError(text, rank=keys[0].rank)
@@ -179,7 +179,7 @@ class DistParticipation(Participation):
 
     def __init__(
         self,
-        calls: Calls,
+        calls: OperationRunner,
         assigner: Assigner,
         keys: Mapping[Key, DistKey],
         locked: Callable[[], contextlib.AbstractContextManager[None]],
@@ -280,5 +280,5 @@ class DistParticipation(Participation):
                 with interruptible():
                     time.sleep(step)
             else:
-                with self._calls.showing("catching up with the model", sum(part.size for part in step)):
+                with self._calls.reporting_progress("catching up with the model", sum(part.size for part in step)):
                     self._calls.wait(self._calls.start(f"catching up with {listed(keys)}", step))

@@ -8,13 +8,13 @@ from typing import Any, NamedTuple
 from kvstore.config import Config
 from kvstore.distributed.checkpoint.interface import DistCheckpoints
 from kvstore.distributed.destination import Destination
-from kvstore.distributed.exchange import Rounds
+from kvstore.distributed.exchange import RoundSubmitter
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.lossless import LosslessContext
 from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.settings import JobSettings
 from kvstore.distributed.startup.assign import Assigner
-from kvstore.distributed.startup.broadcast import Comparer, Comparison
+from kvstore.distributed.startup.broadcast import Broadcaster, Comparison
 from kvstore.distributed.update_counts import UpdateCounts
 from kvstore.piggyback import is_piggyback_key
 from kvstore.runtime.attachment import check_attached
@@ -37,7 +37,7 @@ class KeySettings(NamedTuple):
     is_extrapolated: Callable[[Key], bool]
 
 
-class Definitions:
+class KeyCreator:
     """Creates a worker's keys for `init` and `broadcast`, and gives them their values on the servers.
 
     Callers hold the store's lock.
@@ -50,7 +50,7 @@ class Definitions:
         keys: KeyTable[DistKey],
         settings: JobSettings,
         assigner: Assigner,
-        comparer: Comparer,
+        comparer: Broadcaster,
         counts: UpdateCounts,
         checkpoints: DistCheckpoints,
     ) -> None:
@@ -72,7 +72,7 @@ class Definitions:
         self,
         pairs: Sequence[tuple[Key, Any]],
         outs: Sequence[tuple[Key, list[Any]]],
-        rounds: Rounds,
+        rounds: RoundSubmitter,
         priority: int,
         needed: bool,
         trainable: bool | None,
@@ -166,7 +166,7 @@ class Definitions:
         )
 
         new.encoder.earlier = self._checkpoints.round_offset
-        new.follow(self._settings.compression)
+        new.choose_receiver(self._settings.compression)
         if old := self._keys.get(key):  # A broadcast redefines the key.
-            new.succeed(old)
+            new.continue_from(old)
         return new

@@ -35,7 +35,7 @@ _SIGNIFICANT_BITS = 6
 
 More would hardly change G, and far links compress the zeros that follow.
 """
-_LARGEST = 2.0**10
+_MAX_COORDINATE = 2.0**10
 """Coordinates are clipped to this magnitude, so that the sum of thousands of workers fits the table's integers."""
 _WIDTH = COORDINATES // SECTIONS
 _PROJECTION, _LACKS_DIRECTION, _NORMS = range(_WIDTH, _WIDTH + 3)
@@ -69,7 +69,7 @@ class Diversity(Piggyback):
     def set_coordinates(self, values: NDArray) -> None:
         """Fill this worker's table from its sampled `values`: their fixed-point form, norms and projections."""
         # Convert to fixed point, and keep only the leading bits of each section.
-        values = np.rint(np.nan_to_num(values).clip(-_LARGEST, _LARGEST) * _FIXED_POINT)
+        values = np.rint(np.nan_to_num(values).clip(-_MAX_COORDINATE, _MAX_COORDINATE) * _FIXED_POINT)
         sections = np.pad(values, (0, COORDINATES - len(values))).reshape(SECTIONS, -1)
         _, bits = np.frexp(np.abs(sections).max(axis=1, keepdims=True))
         unit = np.ldexp(1.0, np.maximum(bits - _SIGNIFICANT_BITS, 0))

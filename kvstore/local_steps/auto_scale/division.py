@@ -22,11 +22,11 @@ class Division(NamedTuple):
 
     Attributes:
         parts: The current number of steps. It need not be a whole number.
-        most: The largest number that the job's machines and accumulations allow. It need not be whole either.
+        max_parts: The largest number that the job's machines and accumulations allow. It need not be whole either.
     """
 
     parts: float = 1.0
-    most: float = 1.0
+    max_parts: float = 1.0
 
 
 def disagreement(diversity: float, machines: float) -> float:
@@ -62,9 +62,9 @@ def next_division(
     most = accumulation / fewest_batches
 
     wanted = current.parts
-    if not math.isclose(most, current.most, rel_tol=0.01):
+    if not math.isclose(most, current.max_parts, rel_tol=0.01):
         # Machines have come or gone. Keep the batch size of the job as a whole.
-        wanted *= most / current.most
+        wanted *= most / current.max_parts
     elif diversity is not None and most > 1:
         if disagreement(diversity, machines) < AGREEING:
             wanted *= 2

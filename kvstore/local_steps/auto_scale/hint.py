@@ -6,7 +6,7 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from kvstore.local_steps.auto_scale.division import Division, batches_per_step, next_division
-from kvstore.local_steps.auto_scale.machine_count import AutoScale
+from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.settings import Settings
 
 
@@ -20,7 +20,7 @@ class DivisionHint:
         self._is_due = replace(settings, divide_accumulation=True).follows_diversity
         self._ends_by_data = ends_by_data
 
-    def take(self, accumulations: Collection[int], auto_scale: AutoScale | None) -> str | None:
+    def take(self, accumulations: Collection[int], auto_scale: MachineCounter | None) -> str | None:
         """Return the hint the first time that dividing would give more than one part, and otherwise None.
 
         `accumulations` has the batches per step of each worker in the last round, with 0 for a worker that opts out.

@@ -17,7 +17,7 @@ STEADY_ROUNDS = 2
 """The number of rounds for which such a change must last before it is reported."""
 
 
-class AutoScale(Piggyback):
+class MachineCounter(Piggyback):
     """The piggyback that counts the job's machines by speed, for `auto_scale`.
 
     The table has the steps that each rank took in the last round, so joins, departures and stragglers all show in it.

@@ -30,7 +30,7 @@ MOMENTUM_EXPONENT = 0.5
 """The outer momentum lengthens a steady step by this power of the parts. Restoring its whole length overshoots."""
 FRESH_ROUND = 9
 """The length, in steps, beyond which results are stale enough to tolerate less momentum."""
-LEAST_MOMENTUM_EXPONENT = 0.3
+MIN_MOMENTUM_EXPONENT = 0.3
 """The lower limit of the momentum's exponent, which falls in rounds that are longer than `FRESH_ROUND`."""
 FIRST_BETA1_POWER = 4
 """The limit of beta1's power until the gain first exceeds 1.
@@ -104,7 +104,7 @@ def scaling_for(
         beta1_power = min(round(machines), 1 << round(math.log2(max(wanted_power, parts))))
 
     # A momentum of 1 - 1/x lengthens a steady step x times.
-    exponent = max(MOMENTUM_EXPONENT * math.sqrt(min(FRESH_ROUND / sync_every, 1)), LEAST_MOMENTUM_EXPONENT)
+    exponent = max(MOMENTUM_EXPONENT * math.sqrt(min(FRESH_ROUND / sync_every, 1)), MIN_MOMENTUM_EXPONENT)
     momentum = 1 - 1 / (momentum_factor * parts**exponent)
     faded_momentum = momentum ** max(sync_every / parts / SHORT_ROUND, 1)
 

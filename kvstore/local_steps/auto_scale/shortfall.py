@@ -7,7 +7,7 @@ import math
 from kvstore.local_steps.auto_scale.rule import RATE_EXPONENT, Scaling
 from kvstore.wording import setting
 
-ENOUGH = 0.75
+MIN_MEAN_REACH = 0.75
 """The mean `reach` below which a job warns. Such jobs were worth as little as a quarter of their machines."""
 
 
@@ -36,11 +36,11 @@ class Shortfall:
         self._lost_steps += steps * (1 - reach)
 
     def describe(self, remaining_steps: int, obstacle: str | None) -> str | None:
-        """Return a warning if the mean reach cannot attain `ENOUGH` even in the remaining steps, and otherwise None.
+        """Return a warning if the mean reach cannot attain `MIN_MEAN_REACH` in the remaining steps, or else None.
 
         `obstacle` is the reason why `auto_scale` is off, if it is. The remaining steps then cannot help.
         """
-        if self._lost_steps <= (1 - ENOUGH) * (self.steps + (0 if obstacle else remaining_steps)):
+        if self._lost_steps <= (1 - MIN_MEAN_REACH) * (self.steps + (0 if obstacle else remaining_steps)):
             return None
 
         remedy = (

@@ -12,9 +12,9 @@ PARTS = 10
 """The number of parts into which the run is divided, to compare their mean losses."""
 STANDARD_ERRORS = 5
 """The number of standard errors by which a rise must exceed the noise of the loss."""
-LEAST_RATIO = 0.05
+MIN_RISE_OF_BEST_LOSS = 0.05
 """The smallest rise that is reported, as a fraction of the best loss."""
-LEAST_SHARE = 0.1
+MIN_RISE_OF_PROGRESS = 0.1
 """The smallest rise that is reported, as a fraction of the drop from the first loss to the best.
 
 For a loss near 0, a large ratio alone means little.
@@ -55,6 +55,6 @@ def find_rise(losses: Sequence[float]) -> Rise | None:
     # Estimate the noise from the differences between consecutive rounds.
     deviation = median(abs(after - before) for before, after in pairwise(losses)) / _MEDIAN_DIFFERENCE
     noise = STANDARD_ERRORS * deviation * math.sqrt(2 / size)
-    if last - best <= max(noise, LEAST_RATIO * abs(best), LEAST_SHARE * (losses[0] - best)):
+    if last - best <= max(noise, MIN_RISE_OF_BEST_LOSS * abs(best), MIN_RISE_OF_PROGRESS * (losses[0] - best)):
         return None
     return Rise(best, end / len(losses), last)

@@ -23,7 +23,7 @@ A joiner's learning-rate scheduler may follow the job only after a round.
 _TOLERANCE = 1e-4
 
 
-class Difference(NamedTuple):
+class SettingDifference(NamedTuple):
     """An optimizer setting that differs between two workers: its name, this worker's value and the other's."""
 
     setting: str
@@ -48,7 +48,7 @@ class SettingsComparison:
         """Drop the recorded settings of the steps before `step`."""
         self._history = {one: values for one, values in self._history.items() if one >= step}
 
-    def compare(self, rank: int, step: int, values: Sequence[float]) -> list[Difference]:
+    def compare(self, rank: int, step: int, values: Sequence[float]) -> list[SettingDifference]:
         """Compare the settings of worker `rank` at `step` with this worker's, and return the differences to report.
 
         A difference is reported after `STEADY_ROUNDS` consecutive comparisons, and only once for each rank and setting
@@ -63,5 +63,5 @@ class SettingsComparison:
             if self._rounds[rank, place] >= STEADY_ROUNDS and (rank, NAMES[index]) not in self._named:
                 self._named.add((rank, NAMES[index]))
                 name = f"{NAMES[index]} of parameter group {group}" if group else NAMES[index]
-                found.append(Difference(name, own, other))
+                found.append(SettingDifference(name, own, other))
         return found

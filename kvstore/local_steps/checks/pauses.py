@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from statistics import median
 from typing import NamedTuple
 
-LEAST_SHARE = 0.1
+MIN_EXCESS_SHARE = 0.1
 """The smallest excess of pauses that is reported, as a fraction of the job's time."""
-LEAST_SECONDS = 5.0
+MIN_EXCESS_SECONDS = 5.0
 """The smallest excess of pauses that is reported, in seconds."""
 _RECENT_STEPS = 9
 """The number of recent steps whose median is the usual duration of a step."""
@@ -26,7 +26,7 @@ class Holdup(NamedTuple):
     seconds: float
 
 
-class Pauses:
+class PauseTracker:
     """Measures this worker's pauses, and adds up how much longer each worker pauses than the others."""
 
     def __init__(self) -> None:
@@ -54,13 +54,15 @@ class Pauses:
     def after_round(self, pauses: Mapping[int, float], job_seconds: float) -> Holdup | None:
         """Add up each worker's excess over the round's shortest pause, and return a worker to warn about, or None.
 
-        A worker is returned only once, when its total reaches both `LEAST_SECONDS` and `LEAST_SHARE` of `job_seconds`.
-        `pauses` has the seconds by rank, for the workers that have trained in the round.
+        A worker is returned only once, when its total reaches both `MIN_EXCESS_SECONDS` and `MIN_EXCESS_SHARE` of
+        `job_seconds`. `pauses` has the seconds by rank, for the workers that have trained in the round.
         """
         shortest = min(pauses.values(), default=0.0)
         for rank, seconds in pauses.items():
             self._excess[rank] += seconds - shortest
-            if rank not in self._named and self._excess[rank] >= max(LEAST_SECONDS, LEAST_SHARE * job_seconds):
+            if rank not in self._named and self._excess[rank] >= max(
+                MIN_EXCESS_SECONDS, MIN_EXCESS_SHARE * job_seconds
+            ):
                 self._named.add(rank)
                 return Holdup(rank, self._excess[rank])
         return None

@@ -10,7 +10,7 @@ import numpy as np
 
 from kvstore.local_steps.checks.loss_curve import find_rise
 from kvstore.local_steps.checks.optimizer_settings import WIDTH, SettingsComparison
-from kvstore.local_steps.checks.pauses import Pauses
+from kvstore.local_steps.checks.pauses import PauseTracker
 from kvstore.local_steps.checks.update_sizes import FACTOR, STEADY_ROUNDS, UpdateSizes, warning_factor
 from kvstore.piggyback import Piggyback
 from kvstore.values.dtypes import NDArray
@@ -32,7 +32,7 @@ class _Loss(SupportsFloat, Protocol):
     def __add__(self, other: Any, /) -> _Loss: ...
 
 
-class _Facts(NamedTuple):
+class _Measurements(NamedTuple):
     """One worker's measurements for one round, which form its row in the table of `JobChecks`.
 
     Attributes:
@@ -63,7 +63,7 @@ class _Facts(NamedTuple):
         return [*counts, *numbers.view(np.int32).tolist()]
 
     @classmethod
-    def of(cls, row: NDArray) -> _Facts:
+    def of(cls, row: NDArray) -> _Measurements:
         """Decode a row of the table. This is the inverse of `row`."""
         numbers = row[_COUNTS:].astype(np.int32).view(np.float32).tolist()
         return cls._make([*row[:_COUNTS].tolist(), *numbers[:_NUMBERS], numbers[_NUMBERS:]])
@@ -82,7 +82,7 @@ class JobChecks(Piggyback):
         self._speaker = 0
 
         self._settings = SettingsComparison()
-        self._pauses = Pauses()
+        self._pauses = PauseTracker()
         self._sizes = UpdateSizes()
 
         self._update = Magnitude(0.0, 0, FACTOR)
@@ -130,7 +130,9 @@ class JobChecks(Piggyback):
         loss_sum = float(self._loss_sum)
         pause_seconds = self._pauses.take_own()
         update = self._update.steps, self._update.norm
-        facts = _Facts(True, step, self._own_steps, self._steps_with_loss, *update, loss_sum, pause_seconds, settings)
+        facts = _Measurements(
+            True, step, self._own_steps, self._steps_with_loss, *update, loss_sum, pause_seconds, settings
+        )
         self.own[self._rank] = facts.row()
         self._start_counting()
         return self.own
@@ -141,7 +143,7 @@ class JobChecks(Piggyback):
             return
 
         super().after_round()
-        present = {rank: facts for rank, facts in enumerate(map(_Facts.of, self.result)) if facts.is_present}
+        present = {rank: facts for rank, facts in enumerate(map(_Measurements.of, self.result)) if facts.is_present}
         self._speaker = min(present, default=self._speaker)
 
         trained = {rank: facts for rank, facts in present.items() if facts.own_steps}
@@ -204,7 +206,7 @@ class JobChecks(Piggyback):
         self._own_steps = self._steps_with_loss = 0
         self._loss_sum = 0.0
 
-    def _compare_settings(self, trained: dict[int, _Facts]) -> None:
+    def _compare_settings(self, trained: dict[int, _Measurements]) -> None:
         """Queue a warning for each optimizer setting that keeps differing between this worker and another.
 
         The speaker compares itself with all other workers, and they compare themselves with the speaker. Settings of
@@ -223,7 +225,7 @@ class JobChecks(Piggyback):
         if trained:
             self._settings.forget_before(min(facts.step for facts in trained.values()))
 
-    def _compare_updates(self, present: dict[int, _Facts]) -> None:
+    def _compare_updates(self, present: dict[int, _Measurements]) -> None:
         """Queue a warning for each worker whose updates keep being far larger, on that worker and on the speaker."""
         factor = self._update.factor
         updates = {rank: Magnitude(facts.update_norm, facts.update_steps, factor) for rank, facts in present.items()}
@@ -236,7 +238,7 @@ class JobChecks(Piggyback):
                     "worker, and go back to an earlier checkpoint"
                 )
 
-    def _compare_pauses(self, trained: dict[int, _Facts]) -> None:
+    def _compare_pauses(self, trained: dict[int, _Measurements]) -> None:
         """Queue a warning if one worker's pauses hold up the job, on that worker and on the speaker."""
         pauses = {rank: facts.pause_seconds for rank, facts in trained.items()}
         holdup = self._pauses.after_round(pauses, self._seconds)

@@ -30,7 +30,7 @@ Larger matrices are cut, since the work per element grows with the shorter side.
 """
 NOISE_FLOOR = 1e-5
 """Directions with a smaller share of the squared norm all get the same gain, so that rounding errors stay small."""
-MOST_FOR_TWO = 1.2
+MAX_GAIN_FOR_TWO = 1.2
 """The maximum gain for two workers, in place of sqrt(2).
 
 The mean of two is still so noisy that a longer step gives worse results at high learning rates.
@@ -83,11 +83,11 @@ def scaled_merge(mean: Array, shape: tuple[int, ...], offset: int, workers: floa
 def _largest_gain(workers: float) -> float:
     """Return the most by which the step may be longer than the mean: sqrt(`workers`) from three workers on.
 
-    Below three, the gain is interpolated linearly through 1 for one worker and `MOST_FOR_TWO` for two.
+    Below three, the gain is interpolated linearly through 1 for one worker and `MAX_GAIN_FOR_TWO` for two.
     """
     if workers >= 3:
         return math.sqrt(workers)
-    return float(np.interp(workers, (1, 2, 3), (1, MOST_FOR_TWO, math.sqrt(3))))
+    return float(np.interp(workers, (1, 2, 3), (1, MAX_GAIN_FOR_TWO, math.sqrt(3))))
 
 
 def take_roots(matrix: Array, degree: float) -> None:

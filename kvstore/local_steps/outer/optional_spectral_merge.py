@@ -25,7 +25,7 @@ SHORT_ROW = 512
 Blocks of such short rows hold little of their matrix. With longer rows, a chunk's columns are short, and the second
 pass would cost several times as much as the first.
 """
-_LARGEST_FACTOR = 1.5
+_MAX_STEP_FACTOR = 1.5
 """The maximum ratio of the step's norm to the mean's."""
 _SAFE = (1e-12, 1e12)
 """The range of squared norms in which no float32 product overflows, and none that matters underflows."""
@@ -53,8 +53,8 @@ def flatten_spectra(grad: Array, shape: tuple[int, ...], offset: int) -> None:
 def flatten_rows_and_columns(matrix: Array) -> None:
     """Flatten the singular values of the blocks of rows of `matrix`, and then of its blocks of columns, in place.
 
-    The second pass turns the step further away from the mean. So the result is scaled up, by at most `_LARGEST_FACTOR`,
-    to go as far along the mean as the first pass does, since a shorter step slows fine-tuning down.
+    The second pass turns the step further away from the mean. So the result is scaled up, by at most
+    `_MAX_STEP_FACTOR`, to go as far along the mean as the first pass does, since a shorter step slows fine-tuning down.
     """
     mean = matrix.copy()
     flatten_spectrum(matrix)
@@ -63,7 +63,7 @@ def flatten_rows_and_columns(matrix: Array) -> None:
 
     factor = after_rows / _inner_product(mean, matrix)
     if 1 < factor < math.inf:
-        matrix *= matrix.dtype.type(min(factor, _LARGEST_FACTOR))
+        matrix *= matrix.dtype.type(min(factor, _MAX_STEP_FACTOR))
         np.nan_to_num(matrix, copy=False)  # An overflow becomes the largest float.
 
 

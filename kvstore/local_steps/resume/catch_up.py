@@ -20,7 +20,7 @@ log = logging.getLogger("kvstore")
 
 
 @dataclass(frozen=True)
-class Entry:
+class CatchUpResult:
     """The outcome of catching up: the step count at which a worker has entered the job's rounds."""
 
     steps: int
@@ -75,7 +75,7 @@ class CatchUp:
             self.is_behind = True
             self.has_announced = False
 
-    def enter(self, steps: int, rounds_adapt: bool) -> Entry:
+    def enter(self, steps: int, rounds_adapt: bool) -> CatchUpResult:
         """Pull the current global weights, drop the pending rounds, and return the step at which this worker continues.
 
         The piggybacks receive the job's latest tables, and the worker logs that it has joined or was late. The caller
@@ -120,4 +120,4 @@ class CatchUp:
 
         keeps_step = initial_checksum is not None and new_steps == steps and initial_checksum == fragments.checksum()
         is_final = position is not None and position.final
-        return Entry(new_steps, is_final, keeps_step and not is_final)
+        return CatchUpResult(new_steps, is_final, keeps_step and not is_final)

@@ -24,7 +24,7 @@ from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray, accumulator, rounded
 
 
-class PeriodicSteps:
+class PeriodicCheckpointDriver:
     """Drives the store's periodic checkpoints, `store.checkpoints.steps`, from one worker's steps and rounds.
 
     A checkpoint is announced with a round of the first fragment. The worker's state is copied in the step in which a
@@ -53,7 +53,7 @@ class PeriodicSteps:
     def after_step(self) -> None:
         """Mark the copied checkpoint as having its result, if the first fragment's round has delivered its tables."""
         if self._checkpoints.has_copy and not self._fragments.first.awaits_tables:
-            self._checkpoints.has_result()
+            self._checkpoints.note_result()
 
     def after_finish(self) -> None:
         """Mark the training as finished, for the scheduler and for the checkpoints."""

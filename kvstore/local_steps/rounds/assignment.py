@@ -15,7 +15,7 @@ from kvstore.shared_types import Key
 
 _TOLERANCE = 1.02
 """The search for a seed may stop once the largest fragment is within this factor of its lower bound."""
-_MOST_SEEDS = 1000
+_MAX_SEEDS = 1000
 """The maximum number of seeds that `even_split` tries."""
 
 
@@ -46,7 +46,7 @@ def even_split(sizes: Mapping[Key, int], count: int) -> Split:
     bound = max([total / count, *sizes.values()])
 
     candidates = []
-    for seed in range(_MOST_SEEDS):
+    for seed in range(_MAX_SEEDS):
         totals = [0] * count
         for key, size in sizes.items():
             totals[fragment_of(key, count, seed)] += size

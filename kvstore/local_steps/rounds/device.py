@@ -21,7 +21,7 @@ from torch import Tensor
 from torch.profiler import record_function
 
 from kvstore.compression.batched.batch import forget_plans
-from kvstore.compression.batched.pulls import Update, apply_updates, updates_of
+from kvstore.compression.batched.pulls import ChunkUpdate, apply_updates, updates_of
 from kvstore.compression.batched.transfers import to_host
 from kvstore.compression.codec import chunk_length
 from kvstore.compression.kernels.choose import encodes_on_device
@@ -144,14 +144,14 @@ class DeviceWeights:
         Each copy is updated from the pulled payloads if possible, and is otherwise uploaded from `on_host`. It is then
         compared with `on_host`, and a difference raises `_WrongCopyError`. No pull of these keys may be in flight.
         """
-        updates: list[Update] = []
+        updates: list[ChunkUpdate] = []
         current = {}
         for key, weight in weights.items():
             differences = self._kv.take_pulled_differences(key)
             copy = self._copies.pop(key, None)  # After an error, the copy is uploaded again.
             found = None if copy is None or differences is None else updates_of(copy, differences)
             if copy is None or found is None:
-                copy = _beside(weight, on_host[key])
+                copy = _on_device_of(weight, on_host[key])
             else:
                 updates += found
             current[key] = copy
@@ -172,7 +172,7 @@ class DeviceWeights:
         gradients = {}
         for device in {tensor.device for tensor in sent.values()}:
             keys = [key for key, tensor in sent.items() if tensor.device == device]
-            starts = [_beside(sent[key], origins[key]).to(sent[key].dtype) for key in keys]
+            starts = [_on_device_of(sent[key], origins[key]).to(sent[key].dtype) for key in keys]
             differences = for_each("sub", starts, [sent[key] for key in keys])
             differences = [one.to(self._job_dtypes[key]) for key, one in zip(keys, differences, strict=True)]
 
@@ -195,7 +195,7 @@ class DeviceWeights:
 
         def operands() -> tuple[list[Tensor], list[Tensor]]:
             """Return the sent weights, if there are any, and the global weights, as two lists of device tensors."""
-            starts = [] if sent is None else [_beside(weight, sent[key]) for key, weight in weights.items()]
+            starts = [] if sent is None else [_on_device_of(weight, sent[key]) for key, weight in weights.items()]
             return starts, list(self.global_weights(on_host, weights).values())
 
         found = self.attempt(operands)
@@ -278,7 +278,7 @@ def _has_room(device: torch.device, needed: int) -> bool:
     return False
 
 
-def _beside(weight: Tensor, value: Tensor | NDArray) -> Tensor:
+def _on_device_of(weight: Tensor, value: Tensor | NDArray) -> Tensor:
     """Return `value` as a tensor on the device of `weight`. Small host values are uploaded without blocking."""
     tensor = value if isinstance(value, Tensor) else torch_tensor(value)
     if tensor.is_cpu and tensor.nbytes <= _PINNED_BYTES:

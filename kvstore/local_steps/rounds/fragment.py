@@ -32,7 +32,7 @@ from kvstore.local_steps.rounds.external_updates import (
 )
 from kvstore.local_steps.rounds.precision import in_job_dtype
 from kvstore.local_steps.rounds.pseudo_gradient import pseudo_gradients
-from kvstore.local_steps.rounds.round import Round
+from kvstore.local_steps.rounds.round import RoundInFlight
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.local_steps.timing.source import Stopwatch
 from kvstore.piggyback import Piggyback
@@ -78,7 +78,7 @@ class Fragment:
         self.sent_norm = 0.0
         self.sent_steps = 0
         """The number of steps in the last pseudo-gradient, whose norm is `sent_norm`."""
-        self.pending: Round | None = None
+        self.pending: RoundInFlight | None = None
         self.external_updates: dict[Key, NDArray] = {}
         """Values from `set_weights`, which the next round sends."""
 
@@ -130,7 +130,7 @@ class Fragment:
         on_device = self._on_device(weights, self.global_weights)
         on_host = dict(read({key: weights[key] for key in self.global_weights if key not in on_device}))
         sent = {key: on_device[key] if key in on_device else on_host[key] for key in self.global_weights}
-        round = Round(sent, borrowed=True, stopwatch=stopwatch)
+        round = RoundInFlight(sent, borrowed=True, stopwatch=stopwatch)
         origins = {key: self.origin(key) for key in sent}
         chunk_elements = getattr(self._kv, "chunk_elements", CHUNK_ELEMENTS)  # only a distributed store has its own
         gradients: dict[Key, PseudoGradient | DevicePseudoGradient] = {}
@@ -251,7 +251,7 @@ class Fragment:
         if round is not None and round.handle is not None and round.join() is None:
             self._read_tables(round)
 
-    def _read_tables(self, round: Round) -> None:
+    def _read_tables(self, round: RoundInFlight) -> None:
         """Call each piggyback's `after_round` once for `round`, and put its user state into the store's checkpoints.
 
         Entries that have changed are also amended in the checkpoint copy that waits for this round.
@@ -378,7 +378,7 @@ class Fragment:
         self.pending = None
         own_sent = self._select(sent)
         if own_sent:
-            self.pending = Round(own_sent)
+            self.pending = RoundInFlight(own_sent)
 
     def _select(self, arrays: Mapping[Key, Any]) -> dict[Key, NDArray]:
         """Return host views of the entries of `arrays` whose keys belong to this fragment."""
@@ -446,7 +446,7 @@ class Fragment:
         self._idle = idle
         return {key: self.global_weights[key].copy() for key in newly_idle} | updates
 
-    def _make_pending(self, round: Round) -> None:
+    def _make_pending(self, round: RoundInFlight) -> None:
         """Make `round` the pending round, keep the previous one as its fallback, and reset `local_steps`."""
         previous = self.pending
         if previous is not None:
@@ -458,7 +458,7 @@ class Fragment:
         self.pending = round
         self.local_steps = 0
 
-    def _send_external_updates(self, round: Round, norms: Mapping[Key, float]) -> None:
+    def _send_external_updates(self, round: RoundInFlight, norms: Mapping[Key, float]) -> None:
         """Set the round's external updates on the servers and clear their momentum, if this is the lowest live rank.
 
         Other ranks only compute tolerances, with which `wait` checks that the lowest rank had the same values.
@@ -481,7 +481,7 @@ class Fragment:
         with suppress(KVStoreError):  # The caller raises the original error.
             self._kv.pull(list(self.global_weights), out=list(self.global_weights.values()))
 
-    def _undo(self, round: Round) -> None:
+    def _undo(self, round: RoundInFlight) -> None:
         """Restore the state from before the aborted `round`, so that the next round sends its progress."""
         self.pending = round.fallback
         self.external_updates = round.external_updates | self.external_updates

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from kvstore.errors import is_aborted
-from kvstore.local_steps.arrays import broadcast, checksum, read
+from kvstore.local_steps.arrays import broadcast_to_host, checksum, read
 from kvstore.local_steps.rounds.assignment import even_split, fragment_of
 from kvstore.local_steps.rounds.fragment import Fragment
 from kvstore.local_steps.rounds.precision import in_job_dtype, with_same_progress
@@ -51,7 +51,7 @@ class Partition:
         All ranks must call this.
         """
         self._kv = kv
-        items = list(broadcast(kv, arrays).items())
+        items = list(broadcast_to_host(kv, arrays).items())
         self._schedule = schedule
         self._outlier_factor = outlier_factor
         self._device = device
@@ -223,7 +223,7 @@ class Partition:
                 new[key] = array
 
         self.join()
-        added = broadcast(self._kv, new)
+        added = broadcast_to_host(self._kv, new)
         for fragment in self:
             fragment.retain(unchanged)
 

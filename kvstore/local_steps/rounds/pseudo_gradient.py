@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from kvstore.local_steps.rounds.round import Round
+from kvstore.local_steps.rounds.round import RoundInFlight
 from kvstore.shared_types import Key
 from kvstore.values.arrays import host_view
 from kvstore.values.contribution import DevicePseudoGradient, PseudoGradient
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def pseudo_gradients(
-    round: Round,
+    round: RoundInFlight,
     origins: Mapping[Key, Any],
     global_weights: dict[Key, NDArray],
     device: DeviceWeights | None,

@@ -1,4 +1,4 @@
-"""`Round`: the state that a worker keeps between the push of a round and the application of its result."""
+"""`RoundInFlight`: the state that a worker keeps between the push of a round and the application of its result."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kvstore.values.magnitude import reason_for
 
 
 @dataclass
-class Round:
+class RoundInFlight:
     """A round that this worker has pushed, and whose result it has not applied yet."""
 
     sent: dict[Key, Any]
@@ -34,7 +34,7 @@ class Round:
     """The values that replace the global weights in this round."""
     tolerances: dict[Key, float] = field(default_factory=dict)
     """How far the result may be from each external update, if rank 0 made the same one."""
-    fallback: Round | None = None
+    fallback: RoundInFlight | None = None
     """The preceding round, if its result was never applied. It is pending again if this one is aborted."""
     contribution: Contribution | None = None
     """The data by which the servers judge this worker's push, if they may leave it out."""

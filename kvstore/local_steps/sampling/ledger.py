@@ -23,14 +23,14 @@ from typing import NamedTuple, TypeVar
 import msgspec
 import numpy as np
 
-from kvstore.local_steps.sampling.progress import Plan
+from kvstore.local_steps.sampling.progress import ProgressPlan
 from kvstore.values.dtypes import NDArray
 
 SHARDS = 256
 """The number of shards of a dataset, unless it has fewer samples."""
 MAX_WORKERS = SHARDS // 2
 """The maximum number of workers. Shards can change owners only if there are more shards than workers."""
-MARGIN = 2
+SUPPLY_ROUNDS = 2
 """The number of rounds for which each rank gets samples, at its last speed, before other ranks get more."""
 _VERSION, _SPEED, _FIRST_SHARD = range(3)
 """The columns of a row. No cell is 0, or a row of which a chunk is missing would pass for a whole one."""
@@ -108,7 +108,7 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
     version: int
     cursors: list[int]
     owners: list[int]
-    plan: Plan | None = None
+    plan: ProgressPlan | None = None
     goal: Goal | None = None
     keeps_order: bool = False
 
@@ -175,8 +175,8 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
     def read_up_to(self, count: int, is_shuffled: bool) -> Ledger:
         """Return a copy with the cursors after one process has read `count` samples, and the shards dealt evenly.
 
-        With `is_shuffled` the shards interleave, as in `Reader.index`. Otherwise they follow each other, as in
-        `Reader.position`.
+        With `is_shuffled` the shards interleave, as in `SampleReader.index`. Otherwise they follow each other, as in
+        `SampleReader.position`.
         """
         epochs, rest = divmod(count, self.size)
         cursors = []
@@ -254,7 +254,7 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         merged = self.merged(table)
         return self if merged is None else merged.ledger.dealt_by(merged.speeds, merged.free)
 
-    def merged(self, table: NDArray) -> Merged | None:
+    def merged(self, table: NDArray) -> MergedRound | None:
         """Merge the complete rows of a round's `table` into a new ledger without a plan, and find its free shards.
 
         Each cursor is the maximum over the rows, and the owners are those of the newest row. A shard is free if its
@@ -274,10 +274,10 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
 
         kept = (table[:, _FIRST_SHARD:] >> _IS_KEPT & 1).tolist()
         free = [shard for shard, owner in enumerate(merged.owners) if owner not in speeds or not kept[owner][shard]]
-        return Merged(merged, free, speeds)
+        return MergedRound(merged, free, speeds)
 
 
-class Merged(NamedTuple):
+class MergedRound(NamedTuple):
     """The result of a round, before its free shards are dealt.
 
     Attributes:
@@ -310,7 +310,7 @@ class _Dealer:
 
             # Present ranks that run short begin later epochs, even beyond the goal. Joiners take the lowest slots.
             spare = max(sum(supplies) // 2 - sum(speeds.values()), 0)
-            del self._absent[spare // (MARGIN * max(speeds.values())) :]
+            del self._absent[spare // (SUPPLY_ROUNDS * max(speeds.values())) :]
 
         self._speeds = dict.fromkeys(self._absent, max(speeds.values())) | dict(speeds)
         self._owners = list(ledger.owners)
@@ -339,18 +339,18 @@ class _Dealer:
         """Assign all free shards, and return the owner of each shard.
 
         Present ranks get the most urgent shards, so that none of those stays unread with an absent rank. Absent ranks
-        then get up to `MARGIN` rounds of samples, and the present ranks get the rest.
+        then get up to `SUPPLY_ROUNDS` rounds of samples, and the present ranks get the rest.
         """
-        self._fill(self._present, MARGIN)
+        self._fill(self._present, SUPPLY_ROUNDS)
 
         # Absent ranks keep their previous shards where possible.
         for shard in list(self._free):
             owner = self._owners[shard]
-            if owner in self._absent and self._rounds(owner) < MARGIN and self._may_take(owner):
+            if owner in self._absent and self._rounds(owner) < SUPPLY_ROUNDS and self._may_take(owner):
                 self._free.remove(shard)
                 self._give(shard, owner)
 
-        self._fill([*self._absent, *self._present], MARGIN)
+        self._fill([*self._absent, *self._present], SUPPLY_ROUNDS)
         self._fill(self._present, float("inf"))
         return self._owners
 

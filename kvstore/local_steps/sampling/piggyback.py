@@ -1,4 +1,4 @@
-"""Connects a worker's `Reader` to the rounds and the checkpoints of `LocalSteps`."""
+"""Connects a worker's `SampleReader` to the rounds and the checkpoints of `LocalSteps`."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from kvstore.group.description import DATASET_LENGTH, STREAM_SHARDS
 from kvstore.local_steps.auto_scale.division import batches_per_step
 from kvstore.local_steps.sampling import plan
 from kvstore.local_steps.sampling.ledger import MAX_WORKERS, SHARDS, BatchCount, Goal, Ledger
-from kvstore.local_steps.sampling.plan import Planner, Report
-from kvstore.local_steps.sampling.progress import Plan
-from kvstore.local_steps.sampling.reader import Reader
+from kvstore.local_steps.sampling.plan import Planner, ThroughputReport
+from kvstore.local_steps.sampling.progress import ProgressPlan
+from kvstore.local_steps.sampling.reader import SampleReader
 from kvstore.local_steps.sampling.stream import ShardCount, StreamLedger, StreamReader
 from kvstore.local_steps.timing.agreement import convert_steps
 from kvstore.local_steps.timing.schedule import Schedule
@@ -45,7 +45,7 @@ class _Saved(msgspec.Struct, omit_defaults=True):
 
     format: Literal[1, 2, 3, 4, 5]
     ledger: Ledger
-    reader: Reader | None = None
+    reader: SampleReader | None = None
     arrived: Ledger | None = None
 
 
@@ -125,7 +125,7 @@ class LedgerPiggyback(Piggyback):
             )
             raise wrong_parameter("share_data or ElasticSampler", "len(dataset)", size, allowed)
 
-        ledger_type, reader_type = (StreamLedger, StreamReader) if is_stream else (Ledger, Reader)
+        ledger_type, reader_type = (StreamLedger, StreamReader) if is_stream else (Ledger, SampleReader)
         self.reader = reader_type.new(ledger_type.new(int(size), seed, kv.num_workers), kv.rank)
         workers, self._ledger_columns = self.reader.ledger.table_shape
         super().__init__("sampler", (workers, self._ledger_columns + plan.COLUMNS))
@@ -138,7 +138,7 @@ class LedgerPiggyback(Piggyback):
 
         self._planner: Planner | None = None
         self._throughput = 0
-        self._reported: Report | None = None
+        self._reported: ThroughputReport | None = None
         self._initial_throughputs: Mapping[int, int] = {}
         self.accumulation = 1
         self._initial_accumulations: Mapping[int, int] = {}
@@ -157,7 +157,7 @@ class LedgerPiggyback(Piggyback):
         self._is_alone = False
 
     @property
-    def plan(self) -> Plan | None:
+    def plan(self) -> ProgressPlan | None:
         """The current ledger's plan, or None unless the script has said when the job ends."""
         return self.reader.ledger.plan
 
@@ -194,14 +194,14 @@ class LedgerPiggyback(Piggyback):
         kv.group.check_settings("share_data", ends | {"divide_accumulation": by_data and planner.epochs is None})
 
         self._throughput = throughput
-        self._initial_throughputs = self._of_initial_workers(throughput, "batch sizes")
+        self._initial_throughputs = self._gather_from_initial_workers(throughput, "batch sizes")
         if by_data and planner.epochs is None:
             planner = planner.for_data_of_steps(self.reader.ledger.size, self._first_throughput)
         self._planner = planner
 
         if self.schedule.diversity is not None:
-            self._initial_accumulations = self._of_initial_workers(accumulation, "accumulations")
-            self.offer(accumulation)
+            self._initial_accumulations = self._gather_from_initial_workers(accumulation, "accumulations")
+            self.offer_accumulation(accumulation)
 
         # A joiner continues from the table of the job's last round.
         if self.result.any():
@@ -215,7 +215,7 @@ class LedgerPiggyback(Piggyback):
             self.repeats_goal = saved.plan is not None and planner.has_same_goal(saved.plan, saved)
         self.plan_start()
 
-    def _of_initial_workers(self, own: int, topic: str) -> dict[int, int]:
+    def _gather_from_initial_workers(self, own: int, topic: str) -> dict[int, int]:
         """Gather `own` from the workers that begin the job, and return their values by rank, also in a joiner.
 
         All ranks must call this. `topic` names the value.
@@ -232,7 +232,7 @@ class LedgerPiggyback(Piggyback):
         """The initial throughput of the lowest rank among the workers that began the job."""
         return self._initial_throughputs[min(self._initial_throughputs)]
 
-    def offer(self, accumulation: int) -> None:
+    def offer_accumulation(self, accumulation: int) -> None:
         """Allow the job to divide this worker's step of `accumulation` batches. With 1, there is nothing to divide."""
         self.accumulation = self.schedule.auto.accumulation = accumulation
         self.schedule.auto.keeps_steps = self._planner is not None and self._planner.epochs is None
@@ -252,7 +252,7 @@ class LedgerPiggyback(Piggyback):
 
         Call this for a schedule that is new or was loaded.
         """
-        self.offer(self.accumulation)
+        self.offer_accumulation(self.accumulation)
         accumulation = min(self._initial_accumulations.values()) if self.divides else 1
         self.schedule.auto.start_division(max(len(self._initial_throughputs), 1), accumulation)
 
@@ -273,7 +273,7 @@ class LedgerPiggyback(Piggyback):
         planner = self._planner
         reports = {}
         if self.divides:
-            planner = planner.counting_as(self.reader.ledger.size, self._first_throughput)
+            planner = planner.with_steps_alone(self.reader.ledger.size, self._first_throughput)
         for rank, throughput in self._initial_throughputs.items():
             share = self.share_of_accumulation(self._initial_accumulations.get(rank, 1))
             reports[rank] = self._report_at(self.step, int(throughput * share))
@@ -377,8 +377,8 @@ class LedgerPiggyback(Piggyback):
     def before_round(self) -> NDArray:
         """Fill this worker's row with its cursors and the shards that it keeps, and return the table to push.
 
-        With a plan, the row also has that plan and this worker's `Report`. A worker gives up all its shards if it is on
-        standby, or if keeping them would delay the end of the job.
+        With a plan, the row also has that plan and this worker's `ThroughputReport`. A worker gives up all its shards
+        if it is on standby, or if keeping them would delay the end of the job.
         """
         self._arrived = None
         reader = self.reader
@@ -528,8 +528,8 @@ class LedgerPiggyback(Piggyback):
         ledger = self.reader.ledger
         return self._trained if isinstance(ledger, StreamLedger) else max(self._trained, sum(ledger.cursors))
 
-    def _reports_in(self, table: NDArray) -> list[Report]:
-        """Return the `Report` of each row of `table` that has arrived completely."""
+    def _reports_in(self, table: NDArray) -> list[ThroughputReport]:
+        """Return the `ThroughputReport` of each row of `table` that has arrived completely."""
         return [plan.report_in(row) for row in table[table[:, : self._ledger_columns].all(axis=1)].tolist()]
 
     @property
@@ -537,8 +537,8 @@ class LedgerPiggyback(Piggyback):
         """This worker's samples in the planner's period, with the share of its accumulation that the next step uses."""
         return int(self._throughput * self.share_of_accumulation())
 
-    def _report(self) -> Report:
-        """Return this worker's `Report` for the round that begins.
+    def _report(self) -> ThroughputReport:
+        """Return this worker's `ThroughputReport` for the round that begins.
 
         With `balance`, the throughput is scaled by the worker's share of the round's steps, and the report includes its
         rounding and the straggler's delay.
@@ -559,7 +559,7 @@ class LedgerPiggyback(Piggyback):
             denominator=length,
         )
 
-    def _steps_in_flight(self, report: Report) -> list[int]:
+    def _steps_in_flight(self, report: ThroughputReport) -> list[int]:
         """Return the step counts that this worker may reach before it has the result of the round of `report`."""
         steps = [report.step]
         next_round = self.schedule.grid.next_start(report.step)
@@ -567,11 +567,11 @@ class LedgerPiggyback(Piggyback):
             steps.append(step)
         return steps[1:]
 
-    def _report_at(self, step: int, throughput: int, prefetched: int = 0) -> Report:
-        """Return a `Report` for a round at `step`, with the delay and the next plan's step taken from the schedule."""
+    def _report_at(self, step: int, throughput: int, prefetched: int = 0) -> ThroughputReport:
+        """Return the report for a round at `step`, with the schedule's delay and the next plan's step."""
         next_round = self.schedule.grid.next_start(step)
         next_plan_at = next_round + self.schedule.max_delay_at(next_round)
-        return Report(step, throughput, self.schedule.max_delay_at(step), next_plan_at, prefetched)
+        return ThroughputReport(step, throughput, self.schedule.max_delay_at(step), next_plan_at, prefetched)
 
     def _last_length(self) -> int:
         """Return the length of the round whose steps are being sent."""
@@ -641,7 +641,7 @@ def _data_of(ledger: Ledger) -> tuple[type, int, int]:
     return type(ledger), ledger.size, ledger.seed
 
 
-def _saved(ledger: Ledger, reader: Reader | None = None) -> _Saved:
+def _saved(ledger: Ledger, reader: SampleReader | None = None) -> _Saved:
     """Wrap `ledger` and `reader` for a checkpoint, in the lowest format that has the ledger's features."""
     if isinstance(ledger, StreamLedger):
         return _Saved(3, ledger, reader)

@@ -17,15 +17,15 @@ from typing import NamedTuple
 import msgspec
 
 from kvstore.errors import ConfigError
-from kvstore.local_steps.sampling.ledger import MARGIN, Ledger, Merged
-from kvstore.local_steps.sampling.progress import Plan
+from kvstore.local_steps.sampling.ledger import SUPPLY_ROUNDS, Ledger, MergedRound
+from kvstore.local_steps.sampling.progress import ProgressPlan
 from kvstore.values.tally import TOLERATED_SHORTFALL
 
 LAST_ROUNDS = 4
 """The number of rounds before the job's end in which workers give up shards that the others would wait for."""
 
 
-class Report(NamedTuple):
+class ThroughputReport(NamedTuple):
     """A worker's step, throughput and sample counts, which it sends with each round for the next plan."""
 
     step: int
@@ -64,18 +64,18 @@ class Report(NamedTuple):
         return self.throughput - Fraction(self.rounded_up_by, self.denominator)
 
 
-_PLAN_COLUMNS = tuple(name for name in Plan.__struct_fields__ if name != "earlier")
-COLUMNS = len(_PLAN_COLUMNS) + len(Report._fields)
+_PLAN_COLUMNS = tuple(name for name in ProgressPlan.__struct_fields__ if name != "earlier")
+COLUMNS = len(_PLAN_COLUMNS) + len(ThroughputReport._fields)
 
 
-def row(plan: Plan, report: Report) -> list[int]:
+def row(plan: ProgressPlan, report: ThroughputReport) -> list[int]:
     """Return a worker's planning cells in the round's table: the plan's fields except `earlier`, then the report."""
     return [*(getattr(plan, name) for name in _PLAN_COLUMNS), *report]
 
 
-def report_in(cells: Sequence[int]) -> Report:
-    """Return the `Report` in the last cells of a row."""
-    return Report(*cells[-len(Report._fields) :])
+def report_in(cells: Sequence[int]) -> ThroughputReport:
+    """Return the `ThroughputReport` in the last cells of a row."""
+    return ThroughputReport(*cells[-len(ThroughputReport._fields) :])
 
 
 @dataclass(frozen=True)
@@ -84,7 +84,7 @@ class Planner:
 
     Attributes:
         period: The number of steps over which throughput is counted. It stays the same if the round length changes.
-        steps_alone: The steps that one machine would need. If set, they become `Plan.initial_steps`.
+        steps_alone: The steps that one machine would need. If set, they become `ProgressPlan.initial_steps`.
     """
 
     epochs: float | None
@@ -103,7 +103,7 @@ class Planner:
         # Subtract half a sample, so that no rounding error adds a step.
         return Planner(epochs + (rest and (rest * throughput / self.period - 0.5) / size), None, self.period)
 
-    def counting_as(self, size: int, throughput: int) -> Planner:
+    def with_steps_alone(self, size: int, throughput: int) -> Planner:
         """Return a copy whose `steps_alone` is the steps that one machine of this throughput needs for `epochs`."""
         assert self.epochs is not None
         return Planner(self.epochs, None, self.period, math.ceil(self.epochs * self._steps_for(size, throughput)))
@@ -144,10 +144,10 @@ class Planner:
             end_samples = math.ceil(self.epochs * ledger.size)
             steps = math.ceil(self.epochs * round(step / epoch))
             end = step if samples >= end_samples else max(steps, step + 1)
-            plan = Plan(step, min(samples, end_samples), end, end_samples, steps, throughput=0)
+            plan = ProgressPlan(step, min(samples, end_samples), end, end_samples, steps, throughput=0)
         return msgspec.structs.replace(ledger, plan=plan)
 
-    def at_start(self, ledger: Ledger, reports: Mapping[int, Report]) -> Ledger:
+    def at_start(self, ledger: Ledger, reports: Mapping[int, ThroughputReport]) -> Ledger:
         """Return the ledger, with its shards dealt and its plan, for a job that begins or resumes.
 
         A checkpoint's plan is kept if the target and the throughput are unchanged. `reports` has the initial workers'
@@ -163,7 +163,9 @@ class Planner:
             free = ledger.shards
         elif ledger.goal is not None:  # A present rank may have read further than the ledger says.
             free = [shard for shard, owner in enumerate(ledger.owners) if owner not in reports]
-        dealt, loads = self._deal(Merged(ledger, free, {rank: reports[rank].throughput for rank in reports}), reports)
+        dealt, loads = self._deal(
+            MergedRound(ledger, free, {rank: reports[rank].throughput for rank in reports}), reports
+        )
 
         if saved is not None and self.has_same_goal(saved, ledger):
             if self._still_holds(saved, ledger, step, throughput):
@@ -178,7 +180,7 @@ class Planner:
         plan = msgspec.structs.replace(plan, initial_steps=self.steps_alone or initial_steps)
         return msgspec.structs.replace(dealt, plan=plan)
 
-    def after_round(self, merged: Merged, rows: Sequence[Sequence[int]]) -> Ledger:
+    def after_round(self, merged: MergedRound, rows: Sequence[Sequence[int]]) -> Ledger:
         """Deal the free shards of a round's `merged` result, and return the next ledger with a new plan.
 
         `rows` has each rank's cells from `row`. The new plan starts at the step at which the result is applied. The
@@ -186,7 +188,7 @@ class Planner:
         """
         reports = {rank: report_in(rows[rank]) for rank in merged.speeds}
         fastest = max(reports, key=lambda rank: reports[rank].step)
-        earlier = msgspec.convert(dict(zip(_PLAN_COLUMNS, rows[fastest], strict=False)), Plan)
+        earlier = msgspec.convert(dict(zip(_PLAN_COLUMNS, rows[fastest], strict=False)), ProgressPlan)
         applied_at = reports[fastest].step + reports[fastest].delay
 
         reports = {rank: report for rank, report in reports.items() if report.throughput}
@@ -203,7 +205,7 @@ class Planner:
         plan = self._plan(ledger, reports, loads, start, samples, earlier.initial_steps)
         return msgspec.structs.replace(ledger, plan=msgspec.structs.replace(plan, earlier=earlier))
 
-    def delays_the_end(self, ledger: Ledger, report: Report) -> bool:
+    def delays_the_end(self, ledger: Ledger, report: ThroughputReport) -> bool:
         """Return whether the shards that the worker of `report` keeps would delay the end of the job.
 
         That worker should then give up even the shards that it has begun, although some samples will repeat. It is
@@ -218,7 +220,7 @@ class Planner:
         late_by = self._steps_for(report.until_complete, report.exact_throughput) - steps
         return late_by > self._steps_for(report.until_new_shards, plan.throughput)
 
-    def _deal(self, merged: Merged, reports: Mapping[int, Report]) -> tuple[Ledger, dict[int, int]]:
+    def _deal(self, merged: MergedRound, reports: Mapping[int, ThroughputReport]) -> tuple[Ledger, dict[int, int]]:
         """Deal the free shards, and return the ledger together with each rank's samples until the goal.
 
         The second result is empty unless the goal is near. The last samples are then dealt so that the ranks finish
@@ -231,17 +233,17 @@ class Planner:
         # Compute the speeds from the reports, since the next round may be much longer than the last one.
         steps = max(report.next_plan_at for report in reports.values()) - min(one.step for one in reports.values())
         speeds = {
-            rank: math.ceil(report.exact_throughput * steps / self.period) + report.prefetched // MARGIN
+            rank: math.ceil(report.exact_throughput * steps / self.period) + report.prefetched // SUPPLY_ROUNDS
             for rank, report in reports.items()
         }
 
         missing = list(map(ledger.missing, ledger.shards, ledger.cursors))
-        if sum(missing) > MARGIN * sum(speeds.values()):
+        if sum(missing) > SUPPLY_ROUNDS * sum(speeds.values()):
             return ledger.dealt_by(speeds, free), {}
         ledger, loads = _deal_last_samples(ledger, free, missing, reports)
         return ledger.dealt_by(speeds, [shard for shard in free if not missing[shard]]), loads
 
-    def _still_holds(self, plan: Plan, ledger: Ledger, step: int, throughput: int) -> bool:
+    def _still_holds(self, plan: ProgressPlan, ledger: Ledger, step: int, throughput: int) -> bool:
         """Return whether a checkpoint's `plan` is still valid for a job that resumes at `step`.
 
         Before the plan's end, the throughput must be unchanged. From its end on, a job that ends by epochs may have
@@ -251,7 +253,7 @@ class Planner:
             return plan.throughput == throughput
         return self.epochs is None or remaining(ledger, self.epochs) <= TOLERATED_SHORTFALL * plan.end_samples
 
-    def has_same_goal(self, plan: Plan, ledger: Ledger) -> bool:
+    def has_same_goal(self, plan: ProgressPlan, ledger: Ledger) -> bool:
         """Return whether `plan` ends at this planner's target: the same step, or the same number of samples."""
         if self.epochs is None:
             return plan.end == self.steps
@@ -260,12 +262,12 @@ class Planner:
     def _plan(
         self,
         ledger: Ledger,
-        reports: Mapping[int, Report],
+        reports: Mapping[int, ThroughputReport],
         loads: Mapping[int, int],
         start: int,
         samples: float,
         initial_steps: int,
-    ) -> Plan:
+    ) -> ProgressPlan:
         """Return a plan that starts at step `start` with `samples` trained, and ends at this planner's target.
 
         A target in steps determines the final number of samples by the reported throughput. A target in epochs
@@ -281,9 +283,11 @@ class Planner:
             end_samples = math.ceil(self.epochs * ledger.size)
             # The job is ahead of the earlier plan if that did not know of a joiner.
             samples = max(samples, end_samples - (end - start) * throughput / self.period)
-        return Plan(start, min(round(samples), end_samples), end, end_samples, initial_steps, throughput)
+        return ProgressPlan(start, min(round(samples), end_samples), end, end_samples, initial_steps, throughput)
 
-    def _last_step(self, ledger: Ledger, reports: Mapping[int, Report], loads: Mapping[int, int], epochs: float) -> int:
+    def _last_step(
+        self, ledger: Ledger, reports: Mapping[int, ThroughputReport], loads: Mapping[int, int], epochs: float
+    ) -> int:
         """Return the step by which all samples of the whole epochs, and enough of a partial one, will be counted.
 
         The estimate uses the total throughput. If no later plan can correct it, the step also allows for stragglers'
@@ -314,7 +318,7 @@ def remaining(ledger: Ledger, epochs: float) -> int:
 
 
 def _deal_last_samples(
-    ledger: Ledger, free: Sequence[int], missing: Sequence[int], reports: Mapping[int, Report]
+    ledger: Ledger, free: Sequence[int], missing: Sequence[int], reports: Mapping[int, ThroughputReport]
 ) -> tuple[Ledger, dict[int, int]]:
     """Give each free shard that still lacks samples to the rank that would complete it first, longest first.
 
@@ -338,6 +342,6 @@ def _deal_last_samples(
     return msgspec.structs.replace(ledger, owners=owners), loads
 
 
-def _throughput(reports: Mapping[int, Report]) -> int:
+def _throughput(reports: Mapping[int, ThroughputReport]) -> int:
     """Return the sum of the reported throughputs."""
     return sum(report.throughput for report in reports.values())

@@ -1,4 +1,4 @@
-"""`Plan`: a job's progress at each step. The ledger carries it, and `plan.py` computes it."""
+"""`ProgressPlan`: a job's progress at each step. The ledger carries it, and `plan.py` computes it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import math
 import msgspec
 
 
-class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
+class ProgressPlan(msgspec.Struct, frozen=True, omit_defaults=True):
     """A job's progress in samples, rising linearly from `start_samples` at step `start` to `end_samples` at `end`.
 
     Attributes:
@@ -23,7 +23,7 @@ class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
     end_samples: int
     initial_steps: int
     throughput: int
-    earlier: Plan | None = None
+    earlier: ProgressPlan | None = None
 
     def intervals_at(self, step: int, share: float) -> int:
         """Return how many intervals, each the fraction `share` of the job, have ended at `step`.

@@ -1,4 +1,4 @@
-"""`Reader`: tracks one worker's samples, which it draws from its shards, trains on in that order, and reports."""
+"""`SampleReader`: tracks one worker's samples, which it draws from its shards, trains on in that order, and reports."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from kvstore.local_steps.sampling.ledger import MARGIN, Ledger
+from kvstore.local_steps.sampling.ledger import SUPPLY_ROUNDS, Ledger
 from kvstore.local_steps.sampling.order import shuffled
 
 Sample: TypeAlias = tuple[int, int]
@@ -17,7 +17,7 @@ Order: TypeAlias = Callable[[int], Sequence[int]]
 """Returns an epoch's permutation of the dataset."""
 
 
-class Reader(msgspec.Struct):
+class SampleReader(msgspec.Struct):
     """One worker's position in a shared dataset: the samples that it has drawn and trained on since the ledger.
 
     All fields are saved in checkpoints.
@@ -43,7 +43,7 @@ class Reader(msgspec.Struct):
     speed: int = 0
 
     @classmethod
-    def new(cls, ledger: Ledger, rank: int) -> Reader:
+    def new(cls, ledger: Ledger, rank: int) -> SampleReader:
         """Return a reader for `rank` that starts at the ledger's cursors."""
         reader = cls(ledger, rank)
         reader.discard_progress()
@@ -148,7 +148,7 @@ class Reader(msgspec.Struct):
         self.current = None
 
         # The worker's supply has to cover the prefetched samples too, or it would run ahead into later epochs.
-        demand = self.speed + len(self.drawn) // MARGIN
+        demand = self.speed + len(self.drawn) // SUPPLY_ROUNDS
         self.speed = 0
         return self.ledger.row(self.cursors, kept, demand)
 

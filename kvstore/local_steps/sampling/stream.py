@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from kvstore.errors import ConfigError
 from kvstore.local_steps.sampling.ledger import Ledger
-from kvstore.local_steps.sampling.reader import Reader, Sample
+from kvstore.local_steps.sampling.reader import Sample, SampleReader
 
 LENGTH = 2**30
 """The virtual number of samples of every shard in each epoch."""
@@ -135,8 +135,8 @@ class _Dealer:
         return min(supply, 2), rank in self._has_shard, supply / self._speeds[rank], rank
 
 
-class StreamReader(Reader):
-    """A `Reader` for a stream, which finds the ends of its shards while it draws with `read_until`.
+class StreamReader(SampleReader):
+    """A `SampleReader` for a stream, which finds the ends of its shards while it draws with `read_until`.
 
     Attributes:
         ends: The cursors at which it has found a shard to end, until the ledger has passed them.
@@ -176,13 +176,13 @@ class StreamReader(Reader):
                 self._end(shard)
 
     def row(self, share_in_flight: float) -> list[int]:
-        """Return the row as `Reader.row` does, and reset the count of ended shards."""
+        """Return the row as `SampleReader.row` does, and reset the count of ended shards."""
         row = super().row(share_in_flight)
         self.ended = 0
         return row
 
     def adopt(self, ledger: Ledger) -> None:
-        """Adopt `ledger` as `Reader` does, forget the ends that it has passed, and stop drawing from empty shards."""
+        """Adopt `ledger` as `SampleReader` does, forget the ends it has passed, and stop drawing from empty shards."""
         super().adopt(ledger)
         self.ends = {(shard, cursor) for shard, cursor in self.ends if cursor >= ledger.cursors[shard]}
         self.next = {shard: cursor for shard, cursor in self.next.items() if cursor < EMPTY}

@@ -8,12 +8,12 @@ from dataclasses import replace
 
 from kvstore.errors import listed_ranks
 from kvstore.local_steps.auto_scale.division import batches_per_step
-from kvstore.local_steps.auto_scale.machine_count import AutoScale
+from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.auto_scale.shortfall import Shortfall, reach
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import TimeSplit
-from kvstore.local_steps.timing.auto_length_rule import STALENESS_DIVISOR, Load
-from kvstore.local_steps.timing.length_agreement import AutoLength
+from kvstore.local_steps.timing.auto_length_rule import STALENESS_DIVISOR, JobLoad
+from kvstore.local_steps.timing.length_agreement import AgreementPiggyback
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.local_steps.timing.slow_links import harmful_links
 from kvstore.wording import setting, settings
@@ -118,7 +118,7 @@ class Advisor:
 
         return f"'auto' depends on timing, so runs can differ. To repeat a run bit for bit, set {settings(**pins)}"
 
-    def scaling(self) -> str | None:
+    def scaling_message(self) -> str | None:
         """Return a description of the factors of `auto_scale` if they are new or have changed much.
 
         Call it each step.
@@ -175,7 +175,7 @@ class Advisor:
             f"step has only one batch, or the division is off. {remedy}, with the other machines' settings"
         )
 
-    def _too_slow_to_divide(self, auto_scale: AutoScale, ranks: list[int]) -> str | None:
+    def _too_slow_to_divide(self, auto_scale: MachineCounter, ranks: list[int]) -> str | None:
         """Return, once, a warning that the other workers are too slow for the job to divide its accumulation.
 
         The job must have counted as one machine for `STEADY_ROUNDS` rounds, since a new joiner has few steps too.
@@ -195,7 +195,7 @@ class Advisor:
             f"{100 * (auto_scale.machines - 1):.0f} % to those of the fastest machine, and the division needs 50 %"
         )
 
-    def standby(self, rank: int) -> str | None:
+    def standby_warning(self, rank: int) -> str | None:
         """Return, once, a warning that this worker has been on standby for many rounds."""
         balancer = self._schedule.balancer
         if self._has_reported_standby or balancer is None or balancer.standby_rounds < LONG_STANDBY:
@@ -221,12 +221,12 @@ class Advisor:
         if self._reported_links & auto.costs.keys() or harmful_links(auto.rule, auto.costs):
             return True  # A worker's own link or CPU is the limit.
 
-        load = Load.of(list(auto.costs.values()))
+        load = JobLoad.of(list(auto.costs.values()))
         load = load._replace(flight=max(cost.transfer for cost in auto.costs.values()))
         length = min(auto.agreement.length_after, auto.rule.length_for(load))
         return length <= HARMLESS_LENGTH or auto.rule.is_cpu_bound(load)
 
-    def slow_link(self, rank: int, speaker: int) -> str | None:
+    def slow_link_warning(self, rank: int, speaker: int) -> str | None:
         """Return, once, a warning that a worker's slow link or overloaded CPU makes all rounds longer.
 
         Only the slow worker itself and the rank `speaker`, which logs for the job, get the text. `rank` is the
@@ -328,7 +328,7 @@ class Advisor:
         self._has_reported_shortfall = text is not None
         return text
 
-    def _long_exchange(self, auto: AutoLength) -> str | None:
+    def _long_exchange(self, auto: AgreementPiggyback) -> str | None:
         """Return, once, a warning that exchanges outlast the delay that a fixed `sync_every` allows."""
         durations = [math.ceil(cost.flight) for cost in auto.costs.values()]
         longest = self._schedule.max_delay
@@ -361,7 +361,7 @@ class Advisor:
         self._reported_lengths.add(length)
 
         fastest = min(auto.costs.values())
-        load = Load.of(list(auto.costs.values()))
+        load = JobLoad.of(list(auto.costs.values()))
         fragments = auto.fragments_at(auto.agreement.pivot)
         split = f" in {fragments} fragments" if fragments > 1 else ""
 

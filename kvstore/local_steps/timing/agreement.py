@@ -71,7 +71,7 @@ class Agreement:
 
     def with_division(self, division: Division) -> Agreement:
         """Return a copy that uses `division` from the pivot on."""
-        return replace(self, parts_after=quantize(division.parts), max_parts=quantize(division.most))
+        return replace(self, parts_after=quantize(division.parts), max_parts=quantize(division.max_parts))
 
     def parts_at(self, step: int) -> float:
         """Return the number of parts for the step that follows the step count `step`."""

@@ -17,7 +17,7 @@ from kvstore.local_steps.timing.agreement import (
     float32_from_bits,
     float32_to_bits,
 )
-from kvstore.local_steps.timing.auto_length_rule import Costs
+from kvstore.local_steps.timing.auto_length_rule import RoundCosts
 from kvstore.local_steps.timing.decision import WorkerReport
 
 NO_REPORT = WorkerReport(accumulation=0, beta1=0.0)
@@ -43,7 +43,7 @@ def decode_row(cells: Sequence[int]) -> tuple[Agreement, WorkerReport]:
         has_new_parts=bool(has_new_parts),
         learning_rate=float32_from_bits(learning_rate),
         beta1=beta1 / FIXED_POINT,
-        costs=Costs._make([*(cost / FIXED_POINT for cost in costs), has_faster_link]),
+        costs=RoundCosts._make([*(cost / FIXED_POINT for cost in costs), has_faster_link]),
     )
     return Agreement.from_integers(cells[:STORED_INTEGERS]), report
 

@@ -20,7 +20,7 @@ STALENESS_DIVISOR = 3
 
 A result that is a third of `sync_every` late costs little accuracy. One that is a whole round late costs much.
 """
-LEAST_SECONDS_TO_SPLIT = 2.0
+MIN_SECONDS_TO_SPLIT = 2.0
 """The seconds per exchange that a split must hide, since each fragment pays for round trips and TCP's slow start."""
 BLOCKED_SHARE = 0.09
 """The largest share of the time for which rounds may block training."""
@@ -29,7 +29,7 @@ LOST_SHARE = 0.18
 
 That work is measured as a difference of step times, whose noise must not lengthen the rounds.
 """
-LONGEST_WAIT = 0.3
+MAX_WAIT_STEPS = 0.3
 """The wait for each result, in steps, that is tolerated because it costs less than the next longer round would."""
 HEADROOM = 1.25
 """A new length is this many times the shortest possible one, so that jitter does not change it again."""
@@ -43,7 +43,7 @@ LINK_SECONDS_PER_PARAMETER = 28e-9
 """The time that each remote worker adds to an exchange, if the first machine's link has 100 Mbit/s."""
 
 
-class Costs(NamedTuple):
+class RoundCosts(NamedTuple):
     """The times that a round costs one worker, in steps. They are 0 until the worker has measured two rounds."""
 
     flight: float = 0.0
@@ -69,21 +69,21 @@ class Costs(NamedTuple):
     has_faster_link: float = 0.0
     """1 if the link, at its best recent rate, explains little of the transfer time. Only the advice reads this."""
 
-    def in_steps_of(self, parts: float) -> Costs:
+    def in_steps_of(self, parts: float) -> RoundCosts:
         """Return these costs counted in steps that are `parts` times shorter."""
         times = ("flight", "transfer", "overhead", "longest_flight", "background", "upload")
         return self._replace(**{name: parts * getattr(self, name) for name in times})
 
 
-class Load(NamedTuple):
-    """The times that a round costs the job as a whole, in steps. The fields have the meanings of those in `Costs`."""
+class JobLoad(NamedTuple):
+    """The times that a round costs the job as a whole, in steps. `RoundCosts` describes the fields."""
 
     flight: float = 0.0
     overhead: float = 0.0
     background: float = 0.0
 
     @classmethod
-    def of(cls, costs: Sequence[Costs]) -> Load:
+    def of(cls, costs: Sequence[RoundCosts]) -> JobLoad:
         """Combine the workers' costs: the shortest flight, the longest overhead and the median background work."""
         # The last worker to push waits for nobody. Longer rounds would not hide the others' wait for that straggler.
         flight = min(cost.flight for cost in costs)
@@ -123,19 +123,19 @@ class LengthRule:
 
         Its rounds are as short as allowed, since speeds and costs are still unknown.
         """
-        length = self.allowed(1)
+        length = self.round_up_length(1)
         return Agreement(pivot=0, length_before=length, length_after=length, rule_version=RULE_VERSION)
 
     def estimate(self, parameters: int, step_seconds: float, workers: int = 2) -> int:
         """Return the length of a round for a model of this size, from assumed instead of measured costs."""
         seconds = max(SECONDS_PER_PARAMETER * parameters, assumed_transfer(parameters, workers))
-        return self.length_for(Load(flight=seconds / self.fragments / step_seconds))
+        return self.length_for(JobLoad(flight=seconds / self.fragments / step_seconds))
 
-    def length_for(self, load: Load) -> int:
+    def length_for(self, load: JobLoad) -> int:
         """Return the length, with headroom, that a job without stragglers chooses for this load."""
         return self._with_headroom(self._needed(load, self.fragments))
 
-    def decide(self, current: Agreement, costs: Sequence[Costs]) -> Agreement:
+    def decide(self, current: Agreement, costs: Sequence[RoundCosts]) -> Agreement:
         """Return `current` with the length and the split that the workers' reported costs call for.
 
         Rounds grow at once if they are too short. They shrink only if a much shorter length would have sufficed for
@@ -143,7 +143,7 @@ class LengthRule:
         """
         speeds = [cost.speed for cost in costs]
         costs = [cost for cost in costs if not cost.stands_by]
-        load = Load.of(costs)
+        load = JobLoad.of(costs)
         if self.pinned is not None:
             return replace(current, split_at=current.pivot) if self._needs_split(current, min(costs)) else current
 
@@ -158,7 +158,7 @@ class LengthRule:
             share = max(1 / STALENESS_DIVISOR, *(cost.fragment_share for cost in costs))
             saved_seconds = (1 - share) * min(cost.flight_seconds for cost in costs)
             length = self._with_headroom(self._needed(load._replace(flight=share * load.flight), STALENESS_DIVISOR))
-            if saved_seconds >= LEAST_SECONDS_TO_SPLIT and length <= WORTH_SHRINKING * self._with_headroom(needed):
+            if saved_seconds >= MIN_SECONDS_TO_SPLIT and length <= WORTH_SHRINKING * self._with_headroom(needed):
                 return replace(current, split_at=current.pivot, length_after=length, has_shrunk=False, slack_rounds=0)
 
         # Lengthen rounds that are too short. If this undoes a shortening, wait longer before the next one.
@@ -177,28 +177,28 @@ class LengthRule:
             return replace(current, slack_rounds=current.slack_rounds + 1)
         return replace(current, length_after=enough, has_shrunk=True, slack_rounds=0)
 
-    def _needs_split(self, current: Agreement, fastest: Costs) -> bool:
+    def _needs_split(self, current: Agreement, fastest: RoundCosts) -> bool:
         """Return whether a job with a pinned length should split its model, since an exchange outlasts the delay.
 
-        Only fragments can hide such an exchange. The delay must also last at least `LEAST_SECONDS_TO_SPLIT`.
+        Only fragments can hide such an exchange. The delay must also last at least `MIN_SECONDS_TO_SPLIT`.
         """
         delay = longest_delay(current.length_after)
-        would_help = delay < fastest.flight <= delay * fastest.flight_seconds / LEAST_SECONDS_TO_SPLIT
+        would_help = delay < fastest.flight <= delay * fastest.flight_seconds / MIN_SECONDS_TO_SPLIT
         return self.may_split and not current.split_at and would_help and current.length_after >= 2 * STALENESS_DIVISOR
 
-    def overlapped_exchange(self, costs: Sequence[Costs]) -> float:
+    def overlapped_exchange(self, costs: Sequence[RoundCosts]) -> float:
         """Return the steps for which an exchange overlaps with training: the shortest flight, or 0 without a delay."""
         return min(cost.flight for cost in costs) if self.overlaps else 0.0
 
-    def is_too_long(self, length: int, load: Load) -> bool:
+    def is_too_long(self, length: int, load: JobLoad) -> bool:
         """Return whether the link and the CPU would allow rounds that are much shorter than `length`."""
         return self.length_for(load) <= WORTH_SHRINKING * length
 
-    def is_cpu_bound(self, load: Load) -> bool:
+    def is_cpu_bound(self, load: JobLoad) -> bool:
         """Return whether the CPU work of a round alone needs longer rounds than its exchange alone does."""
-        return self.length_for(load._replace(flight=0.0)) > self.length_for(Load(load.flight))
+        return self.length_for(load._replace(flight=0.0)) > self.length_for(JobLoad(load.flight))
 
-    def _needed(self, load: Load, fragments: int) -> float:
+    def _needed(self, load: JobLoad, fragments: int) -> float:
         """Return the shortest round, in steps, that hides the exchange and limits the blocked and lost time."""
         exchanges = fragments * load.flight
         overlapped_share = min(fragments / STALENESS_DIVISOR, 1.0) if self.overlaps else 0.0
@@ -210,7 +210,7 @@ class LengthRule:
             return max(work / allowance, (work + exchanges) / (allowance + overlapped_share))
 
         return max(
-            max(STALENESS_DIVISOR, fragments) * (load.flight - LONGEST_WAIT),
+            max(STALENESS_DIVISOR, fragments) * (load.flight - MAX_WAIT_STEPS),
             shortest(load.overhead, BLOCKED_SHARE),
             shortest(load.overhead + load.background, LOST_SHARE),
         )
@@ -220,10 +220,10 @@ class LengthRule:
 
         Short rounds get no headroom, since the next allowed length would be up to twice as long.
         """
-        shortest = self.allowed(needed)
-        return shortest if shortest <= TIGHT_LENGTH * self.parts else self.allowed(HEADROOM * needed)
+        shortest = self.round_up_length(needed)
+        return shortest if shortest <= TIGHT_LENGTH * self.parts else self.round_up_length(HEADROOM * needed)
 
-    def allowed(self, steps: float) -> int:
+    def round_up_length(self, steps: float) -> int:
         """Round `steps` up to a multiple of 3, so that the longest delay is whole steps.
 
         A pinned length overrides it.
@@ -241,7 +241,7 @@ class LengthRule:
         split_at = saved.split_at if self.may_split else 0
         return replace(
             saved,
-            length_before=self.allowed(saved.length_before),
-            length_after=self.allowed(saved.length_after),
+            length_before=self.round_up_length(saved.length_before),
+            length_after=self.round_up_length(saved.length_after),
             split_at=split_at,
         )

@@ -17,7 +17,7 @@ from kvstore.local_steps.auto_scale.gain import next_gain, persistence
 from kvstore.local_steps.auto_scale.rule import scaling_for
 from kvstore.local_steps.auto_scale.versions import rule_of_version
 from kvstore.local_steps.timing.agreement import Agreement, convert_steps, quantize
-from kvstore.local_steps.timing.auto_length_rule import Costs, LengthRule
+from kvstore.local_steps.timing.auto_length_rule import LengthRule, RoundCosts
 
 USUAL_BETA1 = 0.9
 """Adam's default beta1, which is assumed if a script does not show its optimizer."""
@@ -35,7 +35,7 @@ class WorkerReport:
     """The script's learning rate in the round's last step, or 0 if it is unknown or must not be raised."""
     beta1: float = USUAL_BETA1
     """The script's beta1 for Adam in that step, before any scaling."""
-    costs: Costs = field(default_factory=Costs)
+    costs: RoundCosts = field(default_factory=RoundCosts)
     """In steps of the script's whole accumulation, so that they stay valid when the parts change."""
 
 
@@ -60,7 +60,7 @@ class RoundReports:
     updates: UpdateStatistics | None = None
     """None if the job does not measure the gradient diversity."""
 
-    def costs_in_steps(self, parts: float) -> dict[int, Costs] | None:
+    def costs_in_steps(self, parts: float) -> dict[int, RoundCosts] | None:
         """Return each rank's costs in steps with these `parts`, or None until every worker that trains has measured.
 
         A decision has to wait for all of them, because a worker that has just joined may be the slowest.
@@ -88,7 +88,7 @@ def next_agreement(current: Agreement, reports: RoundReports, rule: LengthRule) 
 
         # 2. More parts make steps shorter. The rounds get more steps, so that they last as long as before.
         length = convert_steps(current.length_after, from_parts=current.parts_after, to_parts=agreement.parts_after)
-        agreement = replace(agreement, length_after=rule.allowed(length))
+        agreement = replace(agreement, length_after=rule.round_up_length(length))
 
     # 3. The length and the fragments follow the costs of a round, counted in the new steps.
     rule = replace(rule, parts=agreement.parts_after)
@@ -98,7 +98,7 @@ def next_agreement(current: Agreement, reports: RoundReports, rule: LengthRule) 
 
     # 4. The length at most halves. A worker that misses this round's table, after a timeout, then gets the next table
     # within a third of the length that it knows.
-    shortest = rule.allowed(current.length_after / 2)
+    shortest = rule.round_up_length(current.length_after / 2)
     return replace(agreement, length_after=max(agreement.length_after, shortest))
 
 

@@ -10,7 +10,7 @@ from kvstore.store import KVStore
 
 LARGE_MODEL = 20_000_000
 """The number of parameters from which the length is estimated. Smaller models lose too little to need a collective."""
-LONGEST_ESTIMATE = 99
+MAX_ESTIMATED_LENGTH = 99
 """The limit of the estimated length, in steps. A step looks far too short if the host has only queued its kernels."""
 
 
@@ -34,9 +34,9 @@ def agree_on_first_length(
 
     rule = replace(auto.rule, parts=schedule.parts_at(schedule.steps))
     length = rule.estimate(parameters, schedule.time.shortest_step, len(kv.workers))
-    length = min(length, auto.rule.allowed(LONGEST_ESTIMATE))
+    length = min(length, auto.rule.round_up_length(MAX_ESTIMATED_LENGTH))
     if last_step is not None:  # The data plan needs a result before the end.
-        length = min(length, auto.rule.allowed((last_step - schedule.steps) / 4))
+        length = min(length, auto.rule.round_up_length((last_step - schedule.steps) / 4))
 
     with schedule.time.waiting(clock):
         lengths = kv.group_at_round(round_deadline).all_gather(length, "the length of the first rounds", int)

@@ -1,4 +1,4 @@
-"""`AutoLength`: one worker's side of the job's agreement on the length of rounds, the parts and the gain. Pure.
+"""`AgreementPiggyback`: one worker's side of the job's agreement on the length of rounds, the parts and the gain. Pure.
 
 With each round, a worker sends its current `Agreement` and a `WorkerReport` with its measured costs. The next agreement
 is a function of that round's tables alone (`decision.next_agreement`). So all workers reach the same agreement, and so
@@ -17,10 +17,10 @@ import numpy as np
 
 from kvstore.local_steps.auto_scale.diversity import Diversity
 from kvstore.local_steps.auto_scale.division import next_division
-from kvstore.local_steps.auto_scale.machine_count import AutoScale
+from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.auto_scale.versions import rule_of_version
 from kvstore.local_steps.rounds.assignment import Split
-from kvstore.local_steps.time_split import Flight, LapTimer, TimeSplit
+from kvstore.local_steps.time_split import LapTimer, RoundTiming, TimeSplit
 from kvstore.local_steps.timing.agreement import Agreement, convert_steps
 from kvstore.local_steps.timing.agreement_formats import (
     NO_REPORT,
@@ -29,7 +29,7 @@ from kvstore.local_steps.timing.agreement_formats import (
     encode_checkpoint,
     encode_row,
 )
-from kvstore.local_steps.timing.auto_length_rule import STALENESS_DIVISOR, Costs, LengthRule
+from kvstore.local_steps.timing.auto_length_rule import STALENESS_DIVISOR, LengthRule, RoundCosts
 from kvstore.local_steps.timing.balance import Balancer
 from kvstore.local_steps.timing.decision import (
     USUAL_BETA1,
@@ -43,7 +43,7 @@ from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import SCHEDULE
 
-MARGIN = 1.5
+DELAY_MARGIN = 1.5
 """The delay is this many times the longest recent exchange.
 
 Exchanges vary with packet loss, and waiting for one costs more than a few steps of staleness.
@@ -56,13 +56,13 @@ _MAX_LEARNING_RATE = 1000
 """A learning rate from this value on is treated as unknown."""
 
 
-class AutoLength(Piggyback):
+class AgreementPiggyback(Piggyback):
     """The piggyback that measures what rounds cost one worker, and keeps its copy of the job's `Agreement`.
 
     Attributes:
         agreement: The current length of rounds, parts and gain.
         job_step: The job's step count, which the owner keeps up to date.
-        steps: The delay, in steps, that the slowest link needs. The owner limits it.
+        needed_delay: The delay, in steps, that the slowest link needs. The owner limits it.
         costs: The costs behind the last decision, for each rank that trains. Empty before the first decision.
         has_straggler: Whether a worker had less than half of the highest speed at that decision.
         balancer, auto_scale, diversity: The piggybacks that have to be updated before this one, if the job has them.
@@ -79,13 +79,13 @@ class AutoLength(Piggyback):
 
         self.may_split = rule.may_split
         self.job_step = 0
-        self.costs: dict[int, Costs] = {}
-        self.steps = self.agreement.length_after
+        self.costs: dict[int, RoundCosts] = {}
+        self.needed_delay = self.agreement.length_after
         self.rule = rule
         self.has_straggler = False
         self.balancer: Balancer | None = None
 
-        self.auto_scale: AutoScale | None = None
+        self.auto_scale: MachineCounter | None = None
         self.diversity: Diversity | None = None
         self.accumulation = 1
         self.accumulations: dict[int, int] = {}
@@ -96,8 +96,8 @@ class AutoLength(Piggyback):
         self._beta1 = USUAL_BETA1
         self._rank = rank
         self._laps = LapTimer(time)
-        self._flight = Flight()
-        self._recent: deque[Costs] = deque(maxlen=_RECENT_ROUNDS)
+        self._flight = RoundTiming()
+        self._recent: deque[RoundCosts] = deque(maxlen=_RECENT_ROUNDS)
         self._backgrounds: deque[float] = deque(maxlen=_RECENT_ROUNDS)
         self._has_loaded = False
         self._loaded_decision: Agreement | None = None
@@ -157,7 +157,7 @@ class AutoLength(Piggyback):
         All ranks call this just before the first round.
         """
         self.agreement = replace(self.agreement, pivot=self.job_step, length_after=length)
-        self.steps = length
+        self.needed_delay = length
 
     def user_state(self) -> dict[str, str]:
         """Return the agreement as an entry for the store's checkpoints, or nothing if it need not be saved."""
@@ -230,9 +230,11 @@ class AutoLength(Piggyback):
         length = convert_steps(
             agreement.length_after, from_parts=agreement.parts_after, to_parts=agreement.parts_before
         )
-        self.agreement = replace(agreement, parts_after=agreement.parts_before, length_after=self.rule.allowed(length))
+        self.agreement = replace(
+            agreement, parts_after=agreement.parts_before, length_after=self.rule.round_up_length(length)
+        )
 
-    def note_round(self, flight: Flight) -> None:
+    def note_round(self, flight: RoundTiming) -> None:
         """Record the times of a completed exchange. Of several fragments' exchanges, the longest counts."""
         self._flight = max(self._flight, flight)
 
@@ -241,7 +243,7 @@ class AutoLength(Piggyback):
         self._set_direction(None)  # The first fragment now has other coordinates.
         self._recent.clear()
         self.costs = {}
-        self._flight = Flight()
+        self._flight = RoundTiming()
 
     def fragments_at(self, step: int) -> int:
         """Return the model's agreed number of fragments at this step count: 3 after a split, and otherwise 1."""
@@ -264,7 +266,7 @@ class AutoLength(Piggyback):
             agreement = replace(agreement, fragment_seed=self.split.seed)
 
         # The extra round of `finish` is off the grid, and says nothing about the costs of a regular round.
-        costs = Costs()
+        costs = RoundCosts()
         if grid.last_start(self.job_step) == self.job_step:
             costs = self._measure()._replace(fragment_share=self.split.largest_share)
         if self.balancer is not None:
@@ -281,7 +283,7 @@ class AutoLength(Piggyback):
         self._learning_rate = 0.0  # The worker may go on standby, and must not repeat a stale rate.
         return self.own
 
-    def _measure(self) -> Costs:
+    def _measure(self) -> RoundCosts:
         """Measure the round that has just ended, and return this worker's typical costs over the recent rounds.
 
         The costs are in undivided steps of the fastest worker. They are all 0 until two rounds have been measured, and
@@ -289,12 +291,12 @@ class AutoLength(Piggyback):
         """
         lap = self._laps.take()
         flight = self._flight
-        self._flight = Flight()
+        self._flight = RoundTiming()
 
         if not lap.own_steps:
             # The others' recent exchanges include their wait for this worker, so no decision may rest on those.
             is_settled = self.balancer is None or self.balancer.standby_rounds >= _RECENT_ROUNDS
-            return Costs(stands_by=is_settled)
+            return RoundCosts(stands_by=is_settled)
 
         # Convert seconds to steps, at the pace that training has without the exchange's background work.
         if flight.seconds and lap.training_seconds > 0:
@@ -306,7 +308,7 @@ class AutoLength(Piggyback):
 
             transfer = flight.seconds - flight.idle_seconds
             overhead = lap.blocked_seconds - lap.waited_seconds
-            costs = Costs(
+            costs = RoundCosts(
                 flight=pace * flight.seconds,
                 transfer=pace * transfer,
                 overhead=pace * overhead,
@@ -319,10 +321,10 @@ class AutoLength(Piggyback):
 
         # The first round is slower than later ones, because it opens connections and loads kernels.
         if len(self._recent) < 2:
-            return Costs()
+            return RoundCosts()
 
         # The median ignores a single round that met an evaluation, a checkpoint or an outage.
-        typical = Costs._make(median_low(values) for values in zip(*self._recent, strict=True))
+        typical = RoundCosts._make(median_low(values) for values in zip(*self._recent, strict=True))
         return typical._replace(
             transfer=max(cost.transfer for cost in self._recent),
             longest_flight=max(cost.flight for cost in self._recent),
@@ -373,11 +375,11 @@ class AutoLength(Piggyback):
         costs = reports.costs_in_steps(parts)
         if costs is None:
             self.costs = {rank: cost.in_steps_of(ratio) for rank, cost in self.costs.items()}
-            self.steps = self.agreement.length_after
+            self.needed_delay = self.agreement.length_after
             return
 
         self.costs = {rank: cost for rank, cost in costs.items() if not cost.stands_by}
-        self.steps = math.ceil(MARGIN * max(cost.longest_flight for cost in costs.values()))
+        self.needed_delay = math.ceil(DELAY_MARGIN * max(cost.longest_flight for cost in costs.values()))
         speeds = [cost.speed for cost in costs.values()]
         self.has_straggler = 2 * min(speeds) < max(speeds)
         if self.balancer is not None and self.rule.pinned is None:

@@ -1,4 +1,4 @@
-"""`Reports`: logs the hints and warnings of the `Advisor`, and passes a worker's figures to the dashboard."""
+"""`ScheduleReporter`: logs the hints and warnings of the `Advisor`, and passes a worker's figures to the dashboard."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvstore.terminal import inform
 log = logging.getLogger("kvstore")
 
 
-class Reports:
+class ScheduleReporter:
     """Logs one worker's advice about its schedule, and publishes its timing figures for the dashboard."""
 
     def __init__(self, kv: KVStore, schedule: Schedule, settings: Settings) -> None:
@@ -26,7 +26,7 @@ class Reports:
     def after_step(self) -> None:
         """Log the factors of `auto_scale` if they are new, or a warning if it cannot apply."""
         auto_scale = self._schedule.auto_scale
-        self.tell(self._advisor.scaling(), is_routine=auto_scale is not None and not auto_scale.obstacle)
+        self.log_for_job(self._advisor.scaling_message(), is_routine=auto_scale is not None and not auto_scale.obstacle)
 
     def after_round(self, last_step: int | None) -> None:
         """Publish this worker's timing figures, and log the hints and warnings that are due after a round."""
@@ -40,16 +40,16 @@ class Reports:
         kv.participation.straggler_seconds = schedule.time.straggler_seconds
         kv.participation.server_link_suffices = advisor.server_link_suffices()
 
-        self.tell(advisor.chosen_length(len(kv.workers)), is_routine=True)
-        self.tell(advisor.after_round(len(kv.workers)))
-        self.tell(advisor.division_obstacle())
+        self.log_for_job(advisor.chosen_length(len(kv.workers)), is_routine=True)
+        self.log_for_job(advisor.after_round(len(kv.workers)))
+        self.log_for_job(advisor.division_obstacle())
         if len(kv.workers) > 1:  # One machine's choice would not suit the job once others have joined.
-            self.tell(advisor.pinning_settings(), is_routine=True)
+            self.log_for_job(advisor.pinning_settings(), is_routine=True)
 
         # These warnings are also logged by the worker that they concern.
-        if slow_link := advisor.slow_link(kv.rank, speaker=kv.workers[0]):
+        if slow_link := advisor.slow_link_warning(kv.rank, speaker=kv.workers[0]):
             log.warning("%s", slow_link)
-        if standby := advisor.standby(kv.rank):
+        if standby := advisor.standby_warning(kv.rank):
             log.warning("%s", standby)
 
     def _count_overhead(self) -> None:
@@ -67,10 +67,10 @@ class Reports:
     def after_finish(self, workers: int, last_step: int | None) -> None:
         """Publish any warning of a worse model for the launcher's summary, and log the last advice of the run."""
         self._kv.participation.shortfall = self._advisor.shortfall() or ""
-        self.tell(self._advisor.too_few_rounds(last_step or self._schedule.steps, workers))
-        self.tell(self._advisor.pinning_settings(is_last_chance=True), is_routine=True)
+        self.log_for_job(self._advisor.too_few_rounds(last_step or self._schedule.steps, workers))
+        self.log_for_job(self._advisor.pinning_settings(is_last_chance=True), is_routine=True)
 
-    def tell(self, advice: str | None, is_routine: bool = False) -> None:
+    def log_for_job(self, advice: str | None, is_routine: bool = False) -> None:
         """Log `advice` on the job's first worker only, as information if `is_routine` and otherwise as a warning.
 
         A job with a single worker slot logs nothing.

@@ -10,15 +10,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from kvstore.local_steps.auto_scale.diversity import Diversity
-from kvstore.local_steps.auto_scale.machine_count import AutoScale
+from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.auto_scale.rule import Scaling
 from kvstore.local_steps.auto_scale.versions import rule_of_version
 from kvstore.local_steps.settings import Delay, Settings, check_delay
-from kvstore.local_steps.time_split import Flight, TimeSplit
+from kvstore.local_steps.time_split import RoundTiming, TimeSplit
 from kvstore.local_steps.timing.auto_length_rule import LengthRule, longest_delay
 from kvstore.local_steps.timing.balance import Balancer
 from kvstore.local_steps.timing.grid import Grid
-from kvstore.local_steps.timing.length_agreement import AutoLength
+from kvstore.local_steps.timing.length_agreement import AgreementPiggyback
 from kvstore.piggyback import Piggyback
 from kvstore.validation import wrong_parameter
 from kvstore.values.work import Work
@@ -44,14 +44,14 @@ class Schedule:
         self.time = TimeSplit(now)
         self.is_idle = False
         self.balancer: Balancer | None = None
-        self.auto_scale: AutoScale | None = None
+        self.auto_scale: MachineCounter | None = None
         self.diversity: Diversity | None = None
         self._delay = settings.delay
 
         pinned = None if settings.sync_every == "auto" else settings.sync_every
         rule = LengthRule(settings.delay != 0, self.fragments, settings.may_split, pinned=pinned)
-        self.auto = AutoLength(rule, rank, workers, self.time)
-        self.period = rule.allowed(AUTO_PERIOD)
+        self.auto = AgreementPiggyback(rule, rank, workers, self.time)
+        self.period = rule.round_up_length(AUTO_PERIOD)
         self._is_timed = self.length_adapts or (self.delay_adapts and self.max_delay > 0)
 
         if settings.balance:
@@ -62,7 +62,7 @@ class Schedule:
         self.balancer = self.auto.balancer = balancer
         balancer.fragments = self.fragments
 
-    def scale_by(self, auto_scale: AutoScale, diversity: Diversity | None) -> None:
+    def scale_by(self, auto_scale: MachineCounter, diversity: Diversity | None) -> None:
         """Turn on `auto_scale` with these piggybacks.
 
         Without `diversity`, it depends on the number of machines alone.
@@ -78,7 +78,7 @@ class Schedule:
         return [table for table in tables if table is not None]
 
     @property
-    def adaptive(self) -> AutoLength | None:
+    def adaptive(self) -> AgreementPiggyback | None:
         """The piggyback `auto` if the job's scaling and parts follow the gradient diversity, and otherwise None."""
         return self.auto if self.auto.follows_diversity else None
 
@@ -200,7 +200,7 @@ class Schedule:
     def delay_at(self, step: int) -> int:
         """Return the delay, in steps, of the round at `step`: the fixed one, or what the link needs up to the limit."""
         longest = self.max_delay_at(step)
-        return min(self.auto.steps, longest) if self.delay_adapts else longest
+        return min(self.auto.needed_delay, longest) if self.delay_adapts else longest
 
     def set_delay(self, delay: Delay) -> None:
         """Use a fixed delay from now on. Raise `ParameterError` if it is invalid, or if the length is not fixed."""
@@ -274,7 +274,7 @@ class Schedule:
         is_last_chance = self.last_start(fragment, self.next_step(step)) > start
         return starts, is_last_chance or step >= start + self.delay_at(step)
 
-    def note_round(self, flight: Flight) -> None:
+    def note_round(self, flight: RoundTiming) -> None:
         """Record the times of a completed exchange, for the statistics and for the choice of the length."""
         self.time.note_round(flight)
         self.auto.note_round(flight)

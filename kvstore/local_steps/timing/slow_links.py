@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from kvstore.local_steps.timing.auto_length_rule import Costs, LengthRule, Load
+from kvstore.local_steps.timing.auto_length_rule import JobLoad, LengthRule, RoundCosts
 from kvstore.local_steps.timing.speeds import Speeds, worth_of
 
 FAR_SLOWER = 2.5
@@ -21,12 +21,12 @@ class SlowLinks(NamedTuple):
     """The `ranks` whose links are to blame. The links of the others have been much faster than their exchanges."""
 
 
-def harmful_links(rule: LengthRule, costs: Mapping[int, Costs]) -> SlowLinks | None:
+def harmful_links(rule: LengthRule, costs: Mapping[int, RoundCosts]) -> SlowLinks | None:
     """Return the workers whose slow exchanges cost the job more than their steps add, or None if there are none."""
     # All workers get their results only as fast as the slowest one uploads. A slow download delays only its own.
     uploads = {rank: cost.upload for rank, cost in costs.items()}
     transfers = {rank: min(cost.transfer, cost.flight) for rank, cost in costs.items()}
-    load = Load.of(list(costs.values()))._replace(flight=max(transfers.values()))
+    load = JobLoad.of(list(costs.values()))._replace(flight=max(transfers.values()))
     relative = Speeds.of([cost.speed or 1.0 for cost in costs.values()]).relative  # The speeds are 0 without `balance`.
     speeds = dict(zip(costs, relative, strict=True))
 

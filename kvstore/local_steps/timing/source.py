@@ -6,7 +6,7 @@ import random
 import time
 from collections.abc import Callable
 
-from kvstore.local_steps.time_split import Flight
+from kvstore.local_steps.time_split import RoundTiming
 from kvstore.piggyback import Piggyback
 from kvstore.runtime.handle import Handle
 from kvstore.timings import Timings
@@ -25,12 +25,12 @@ class Stopwatch:
     Measured times are multiplied by `scale`. With a `model`, the times come from calling it instead.
     """
 
-    def __init__(self, scale: float = 1.0, model: Callable[[], Flight] | None = None) -> None:
+    def __init__(self, scale: float = 1.0, model: Callable[[], RoundTiming] | None = None) -> None:
         self._scale = scale
         self._model = model
         self._started = 0.0
         self._handle: Handle | None = None
-        self._flight: Flight | None = None
+        self._flight: RoundTiming | None = None
 
     def start(self, handle: Handle) -> None:
         """Start timing the exchange of `handle`. The stopwatch stops when the handle completes."""
@@ -42,13 +42,13 @@ class Stopwatch:
         """Record the exchange's times up to now, if it was started."""
         if (handle := self._handle) is not None:  # A round from a checkpoint was never started.
             seconds = time.monotonic() - self._started, idle_seconds, handle.push_seconds, handle._link_seconds
-            self._flight = Flight(*(self._scale * one for one in seconds))
+            self._flight = RoundTiming(*(self._scale * one for one in seconds))
 
-    def flight(self) -> Flight:
+    def flight(self) -> RoundTiming:
         """Return the times of the exchange. Call this once its result has arrived."""
         if self._flight is None:  # A wait can return before the handle's callbacks have run.
             self._stop()
-        return self._model() if self._model else self._flight or Flight()
+        return self._model() if self._model else self._flight or RoundTiming()
 
 
 class MeasuredTimes:
@@ -101,12 +101,12 @@ class ModelledTimes(MeasuredTimes, Piggyback):
         one_way = self._seconds("exchange", step, share / 2) + self._seconds("latency", step, 1 / 2)
         self._own_upload = uploaded = began + one_way
 
-        def arrive() -> Flight:
+        def arrive() -> RoundTiming:
             """Advance the clock to the result's arrival, after the last upload, and return the exchange's times."""
             idle_seconds = max(self._last_upload - uploaded, 0.0)
             self._now = max(self._now, uploaded + idle_seconds + one_way)
             seconds = max(2 * one_way + idle_seconds, 1 / _TICKS)  # 0 would mean unmeasured.
-            return Flight(seconds, idle_seconds, push_seconds=one_way, link_seconds=2 * one_way)
+            return RoundTiming(seconds, idle_seconds, push_seconds=one_way, link_seconds=2 * one_way)
 
         return Stopwatch(model=arrive)
 

@@ -14,7 +14,7 @@ NEARLY_EQUAL = 0.9
 """The relative speed from which workers count as equal. Machines of one kind vary this much between rounds."""
 LENGTH_EXPONENT = 0.38
 """The worth of added machines falls with this power of the rounds' length: by about a quarter when it doubles."""
-LEAST_GAIN = 1.02
+MIN_WORTH_RATIO = 1.02
 """Rounds are lengthened for a straggler only if that makes the job worth this many times as much."""
 _ROUNDING = 1e-6
 
@@ -102,6 +102,6 @@ def round_for_stragglers(speeds: Speeds, needed: float, length_for: Callable[[fl
 
     best = needed
     for time in sorted(map(speeds.shortest_round, speeds.present)):
-        if time > shortest and worth(time) >= LEAST_GAIN * worth(best):
+        if time > shortest and worth(time) >= MIN_WORTH_RATIO * worth(best):
             best = time
     return best

@@ -20,7 +20,7 @@ The *relay* is a helper process. In a thread it would wait for the interpreter l
 | `dialer`, `gateway` | open and accept connections |
 """
 
-from kvstore.network.bandwidth import FAR
+from kvstore.network.bandwidth import FAR_ROUND_TRIP_SECONDS
 from kvstore.network.tunnel.client import LinkStatus, Tunnel
 
-__all__ = ["FAR", "LinkStatus", "Tunnel"]
+__all__ = ["FAR_ROUND_TRIP_SECONDS", "LinkStatus", "Tunnel"]

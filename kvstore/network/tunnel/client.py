@@ -36,7 +36,7 @@ class LinkStatus(msgspec.Struct, frozen=True):
     is_rejected: bool = False
 
 
-class Settings(msgspec.Struct, tag=True):
+class RelaySettings(msgspec.Struct, tag=True):
     """The relay's first command, with the arguments of `Tunnel`. `parent` is the ID of the process that started it."""
 
     secret: str
@@ -73,7 +73,7 @@ class Close(msgspec.Struct, tag=True):
     flush: float
 
 
-Command: TypeAlias = Settings | Serve | Route | Dial | Close
+Command: TypeAlias = RelaySettings | Serve | Route | Dial | Close
 Report: TypeAlias = tuple[Address, str, LinkStatus]
 """A report from the relay: a gateway, a route's name, and the state of the latest stream to that route."""
 
@@ -110,7 +110,7 @@ class Tunnel:
                 self._control.close()
                 raise KVStoreError(f"cannot start the process that relays data to other machines: {error}") from error
 
-        self._command(Settings(secret, timeout, proxy, os.getpid()))
+        self._command(RelaySettings(secret, timeout, proxy, os.getpid()))
 
     def serve(self, listener: socket.socket) -> None:
         """Make the relay a gateway on this listening socket, which the caller may close afterwards."""

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from urllib.parse import urlsplit
 
 from kvstore.network.tcp import likely_cause
-from kvstore.network.tunnel.client import Address, LinkStatus, Settings
-from kvstore.network.tunnel.protocol import VERDICT_BYTES, Hello, Verdict
+from kvstore.network.tunnel.client import Address, LinkStatus, RelaySettings
+from kvstore.network.tunnel.protocol import VERDICT_BYTES, Hello, HelloVerdict
 from kvstore.network.tunnel.pump import Pump, until_tick
 from kvstore.network.tunnel.sockets import connect, receive_exactly, spawn
 
@@ -23,19 +23,19 @@ _NO_RESPONSE = 3.0
 """The seconds after which the lack of any response is reported."""
 REFUSALS = {
     None: "another program, or an older version of gradkv, listens at this port",
-    Verdict.WRONG_VERSION: "it runs another version of gradkv: install the same version on all machines",
-    Verdict.WRONG_SECRET: "it has a different secret: the token or KVSTORE_SECRET belongs to another job",
-    Verdict.NO_ROUTE: "the gateway is up, but this process of the job is not running",
-    Verdict.UNKNOWN_STREAM: "the connection was closed",
+    HelloVerdict.WRONG_VERSION: "it runs another version of gradkv: install the same version on all machines",
+    HelloVerdict.WRONG_SECRET: "it has a different secret: the token or KVSTORE_SECRET belongs to another job",
+    HelloVerdict.NO_ROUTE: "the gateway is up, but this process of the job is not running",
+    HelloVerdict.UNKNOWN_STREAM: "the connection was closed",
 }
 """The explanation for each verdict that refuses a connection. None is an answer that is not a verdict."""
-_REJECTIONS = (REFUSALS[Verdict.WRONG_VERSION], REFUSALS[Verdict.WRONG_SECRET])
+_REJECTIONS = (REFUSALS[HelloVerdict.WRONG_VERSION], REFUSALS[HelloVerdict.WRONG_SECRET])
 
 
 class Dialer:
     """Keeps opening connections to a gateway for one stream, as many as the stream needs, until it ends."""
 
-    def __init__(self, pump: Pump, gateway: Address, route: str, settings: Settings) -> None:
+    def __init__(self, pump: Pump, gateway: Address, route: str, settings: RelaySettings) -> None:
         self._pump = pump
         self._gateway = gateway
         self._route = route
@@ -113,7 +113,7 @@ class Dialer:
                 connection = await self._connect()
                 verdict = await self._greet(connection, resumes)
 
-            if verdict is Verdict.ACCEPTED:
+            if verdict is HelloVerdict.ACCEPTED:
                 self._was_accepted = True
                 self._pump.add(connection)
                 connection = None
@@ -129,7 +129,7 @@ class Dialer:
                 connection.close()
         self._failed_at = time.monotonic()
 
-    async def _greet(self, connection: socket.socket, resumes: bool) -> Verdict | None:
+    async def _greet(self, connection: socket.socket, resumes: bool) -> HelloVerdict | None:
         """Send the hello, and return the gateway's verdict, or None for a foreign answer.
 
         An accepted handshake also counts as a measurement of the round trip.
@@ -137,8 +137,8 @@ class Dialer:
         hello = Hello(self._id, next(self._numbers), resumes, self._route)
         start = time.monotonic()
         await asyncio.get_running_loop().sock_sendall(connection, hello.encode(self._settings.secret))
-        verdict = Verdict.decode(await receive_exactly(connection, VERDICT_BYTES))
-        if verdict is Verdict.ACCEPTED:
+        verdict = HelloVerdict.decode(await receive_exactly(connection, VERDICT_BYTES))
+        if verdict is HelloVerdict.ACCEPTED:
             self._pump.stream.sender.link.observe_round_trip(time.monotonic() - start)
         return verdict
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from kvstore.config import Throttle
 from kvstore.network.addresses import SCHEDULER_ROUTE
 from kvstore.network.tunnel.client import Address
-from kvstore.network.tunnel.protocol import HELLO_BYTES, MAGIC, MAX_SEGMENT, Hello, Verdict
+from kvstore.network.tunnel.protocol import HELLO_BYTES, MAGIC, MAX_SEGMENT, Hello, HelloVerdict
 from kvstore.network.tunnel.pump import Pump
 from kvstore.network.tunnel.shares import SAMPLE, Shares
 from kvstore.network.tunnel.sockets import accepted, connect, receive_exactly, spawn
@@ -23,11 +23,14 @@ _HANDSHAKE = 10.0
 """The timeout in seconds for reading a greeting, and for connecting to a route's target."""
 _ZEROMQ = b"\xff"
 """The first byte of ZeroMQ's greeting."""
-_REJECTIONS = {Verdict.WRONG_SECRET: "does not have this job's secret", Verdict.WRONG_VERSION: "runs another version"}
+_REJECTIONS = {
+    HelloVerdict.WRONG_SECRET: "does not have this job's secret",
+    HelloVerdict.WRONG_VERSION: "runs another version",
+}
 
 
 @dataclass
-class _Accepted:
+class _AcceptedStream:
     """A stream that the gateway has accepted, and the numbers of all connections that it has had."""
 
     pump: Pump
@@ -50,7 +53,7 @@ class Gateway:
         self.routes: dict[str, Address | socket.socket] = {}
         self._secret = secret
         self._new_pump = new_pump
-        self._streams: dict[bytes, _Accepted] = {}
+        self._streams: dict[bytes, _AcceptedStream] = {}
         self._starting = asyncio.Lock()
         self._handshakes: dict[asyncio.Task[None] | None, None] = {}  # The oldest comes first.
         self._rejections = Throttle(10.0)
@@ -95,7 +98,7 @@ class Gateway:
             hello = Hello.decode(greeting, self._secret)
             stream = await self._stream_of(hello) if isinstance(hello, Hello) else hello
             if isinstance(stream, Pump):
-                connection.send(Verdict.ACCEPTED.encode())
+                connection.send(HelloVerdict.ACCEPTED.encode())
                 stream.add(socket.socket(fileno=connection.detach()))
                 return
 
@@ -122,7 +125,7 @@ class Gateway:
         finally:
             self._handshakes.pop(task, None)
 
-    async def _stream_of(self, hello: Hello) -> Pump | Verdict:
+    async def _stream_of(self, hello: Hello) -> Pump | HelloVerdict:
         """Return the pump of the stream that a hello belongs to, starting the stream on its first connection.
 
         Return a refusing verdict instead if the route cannot be opened, the stream is unknown, or the hello is a
@@ -132,13 +135,13 @@ class Gateway:
             self._streams = {key: known for key, known in self._streams.items() if not known.pump.closed.is_set()}
             if hello.stream not in self._streams and not hello.resumes:
                 if (local := await self._open_route(hello.route)) is None:
-                    return Verdict.NO_ROUTE
-                self._streams[hello.stream] = _Accepted(self._new_pump(local), hello.route)
+                    return HelloVerdict.NO_ROUTE
+                self._streams[hello.stream] = _AcceptedStream(self._new_pump(local), hello.route)
                 self._streams[hello.stream].pump.stream.is_gateway = True
 
         stream = self._streams.get(hello.stream)
         if stream is None or hello.connection in stream.connections:
-            return Verdict.UNKNOWN_STREAM
+            return HelloVerdict.UNKNOWN_STREAM
         stream.connections.add(hello.connection)
         return stream.pump
 

@@ -21,9 +21,9 @@ _BURST = 0.02
 """The seconds of unused pace that a sender may catch up on in one burst."""
 _BOOST = 1.4
 """The factor by which the rate above the share is raised or lowered in one adjustment."""
-_LEAST_SEGMENTS = 6
+_MIN_DELAY_SAMPLES = 6
 """The minimum number of segments from whose delays the queue is estimated."""
-_LEAST_SIZE = 1024
+_MIN_SAMPLED_SEGMENT_BYTES = 1024
 """The minimum size in bytes of a segment whose delay counts, which rules out heartbeats."""
 _PERIOD = 10.0
 """The shortest delay expires after one to two periods of this many seconds, since other traffic may keep a queue."""
@@ -84,14 +84,14 @@ class Pacer:
 
         # Only large segments that were sent since the last adjustment count, and only while the sender is held back or
         # boosted.
-        if size < _LEAST_SIZE or sent_at < self._judged_at or not (self._was_held or self._boosted):
+        if size < _MIN_SAMPLED_SEGMENT_BYTES or sent_at < self._judged_at or not (self._was_held or self._boosted):
             return
         if not self._delays:
             self._judged_at = sent_at
         self._delays.append(now - sent_at)
 
         # Estimate the queue as the upper quartile of the delays, minus the round trip.
-        if len(self._delays) >= _LEAST_SEGMENTS and sent_at - self._judged_at >= self._round_trip + QUEUE:
+        if len(self._delays) >= _MIN_DELAY_SAMPLES and sent_at - self._judged_at >= self._round_trip + QUEUE:
             self._adjust_boost(sorted(self._delays)[3 * len(self._delays) // 4] - self._round_trip)
             self._delays = []
             self._was_held = False

@@ -1,7 +1,7 @@
 """The wire format of each TCP connection between the two ends of a stream. This module does no I/O.
 
-The dialer sends a `Hello`, and the gateway answers with a `Verdict`. Then both send frames: a header with the kind, a
-segment number and the payload's length, followed by the payload.
+The dialer sends a `Hello`, and the gateway answers with a `HelloVerdict`. Then both send frames: a header with the
+kind, a segment number and the payload's length, followed by the payload.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _HEADER = struct.Struct("!BQI")
 _SEGMENT, _ACK = range(2)
 
 
-class Verdict(IntEnum):
+class HelloVerdict(IntEnum):
     """The gateway's answer to a hello."""
 
     ACCEPTED = 0
@@ -38,7 +38,7 @@ class Verdict(IntEnum):
         return MAGIC + bytes([self])
 
     @classmethod
-    def decode(cls, data: bytes) -> Verdict | None:
+    def decode(cls, data: bytes) -> HelloVerdict | None:
         """Return the verdict that `data` encodes, or None if it is not one, as when another program has answered."""
         return next((verdict for verdict in cls if verdict.encode() == data), None)
 
@@ -64,13 +64,13 @@ class Hello(NamedTuple):
         return fields + _signature(fields, secret)
 
     @classmethod
-    def decode(cls, data: bytes, secret: str) -> Hello | Verdict:
-        """Parse `HELLO_BYTES` bytes. Return the hello, or the verdict that refuses a wrong version or secret."""
+    def decode(cls, data: bytes, secret: str) -> Hello | HelloVerdict:
+        """Parse `HELLO_BYTES`. Return the hello, or the verdict that refuses a wrong version or secret."""
         magic, version, stream, connection, resumes, route = _HELLO.unpack_from(data)
         if (magic, version) != (MAGIC, VERSION):
-            return Verdict.WRONG_VERSION
+            return HelloVerdict.WRONG_VERSION
         if not hmac.compare_digest(data[_HELLO.size :], _signature(data[: _HELLO.size], secret)):
-            return Verdict.WRONG_SECRET
+            return HelloVerdict.WRONG_SECRET
         return cls(stream, connection, resumes, route.rstrip(b"\0").decode(errors="replace"))
 
 
@@ -79,7 +79,7 @@ def _signature(fields: bytes, secret: str) -> bytes:
     return hmac.digest(secret.encode(errors="surrogateescape"), b"gradkv tunnel" + fields, "sha256")
 
 
-class Segment(NamedTuple):
+class StreamSegment(NamedTuple):
     """A numbered part of the stream's bytes. Empty data marks the end of the stream."""
 
     number: int
@@ -89,14 +89,14 @@ class Segment(NamedTuple):
         return _HEADER.pack(_SEGMENT, self.number, len(self.data)) + self.data
 
 
-class Ack(NamedTuple):
+class StreamAck(NamedTuple):
     """An acknowledgement, which also serves as the heartbeat.
 
     Attributes:
         consumed: All segments before this number have been passed on to the local process.
-        connections: The number of connections that the `Ack`'s sender wants the stream to have.
-        received: The numbers of the segments that have arrived since the last `Ack`.
-        share: The bytes per second that the `Ack`'s receiver may send, or 0 for no limit.
+        connections: The number of connections that the `StreamAck`'s sender wants the stream to have.
+        received: The numbers of the segments that have arrived since the last `StreamAck`.
+        share: The bytes per second that the `StreamAck`'s receiver may send, or 0 for no limit.
     """
 
     consumed: int
@@ -109,9 +109,9 @@ class Ack(NamedTuple):
         return _HEADER.pack(_ACK, self.consumed, len(payload)) + payload
 
 
-Frame: TypeAlias = Segment | Ack
+Frame: TypeAlias = StreamSegment | StreamAck
 MAX_RECEIVED = MAX_SEGMENT // 8 - 2
-"""The maximum number of segments that one `Ack` can list."""
+"""The maximum number of segments that one `StreamAck` can list."""
 
 
 class FrameReader:
@@ -140,9 +140,9 @@ class FrameReader:
 
             if is_ack:
                 connections, share, *received = struct.unpack_from(f"!{length // 8}Q", buffer, end - length)
-                frames.append(Ack(number, connections, tuple(received), share))
+                frames.append(StreamAck(number, connections, tuple(received), share))
             else:
-                frames.append(Segment(number, buffer[end - length : end]))
+                frames.append(StreamSegment(number, buffer[end - length : end]))
             start = end
 
         self._buffer = buffer[start:]

@@ -16,7 +16,7 @@ from kvstore.errors import ProtocolError
 from kvstore.network.linux import TCP_NOTSENT_LOWAT
 from kvstore.network.tcp import tune, uses_bbr
 from kvstore.network.tunnel.protocol import MAX_SEGMENT, FrameReader
-from kvstore.network.tunnel.stream import Stream
+from kvstore.network.tunnel.stream import StreamEnd
 
 TICK = 0.05
 """The seconds between two checks of a stream's timeouts and heartbeats."""
@@ -24,7 +24,7 @@ _PACE_EVERY = 0.01
 """The period in seconds at which a sender that waits for its pacer wakes up."""
 _LOCAL_BUFFER = 256 << 10
 """The local socket's receive buffer. It is small, so the local process sees that a slow link is making progress."""
-_MOST_BATCHED = 32 << 10
+_MAX_BATCHED_BYTES = 32 << 10
 """The most bytes of a frame that the kernel collects before it wakes the relay, instead of waking it per packet."""
 
 
@@ -66,8 +66,8 @@ class Connection:
             self._set(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, 1 << (size.bit_length() - 2))
 
     def await_frame(self) -> None:
-        """Have the kernel report the socket as readable only once the next frame, or `_MOST_BATCHED` bytes, arrived."""
-        self._set(socket.SOL_SOCKET, socket.SO_RCVLOWAT, min(self.reader.missing, _MOST_BATCHED))
+        """Have the kernel report the socket as readable only once a frame, or `_MAX_BATCHED_BYTES`, arrived."""
+        self._set(socket.SOL_SOCKET, socket.SO_RCVLOWAT, min(self.reader.missing, _MAX_BATCHED_BYTES))
 
     def _set(self, level: int, option: int, value: int) -> None:
         """Set a socket option unless it has this value already, ignoring errors."""
@@ -81,7 +81,7 @@ class Pump:
     """Relays the bytes of one end of a stream on the asyncio loop. It owns the sockets, and closes them at the end."""
 
     def __init__(self, local: socket.socket, timeout: float) -> None:
-        self.stream: Stream[Connection] = Stream(timeout, time.monotonic())
+        self.stream: StreamEnd[Connection] = StreamEnd(timeout, time.monotonic())
         self.closed = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._local = local

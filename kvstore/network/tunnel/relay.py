@@ -15,7 +15,17 @@ import weakref
 import msgspec
 
 from kvstore.config import set_log_level
-from kvstore.network.tunnel.client import MAX_COMMAND, Address, Close, Command, Dial, LinkStatus, Route, Serve, Settings
+from kvstore.network.tunnel.client import (
+    MAX_COMMAND,
+    Address,
+    Close,
+    Command,
+    Dial,
+    LinkStatus,
+    RelaySettings,
+    Route,
+    Serve,
+)
 from kvstore.network.tunnel.dialer import Dialer
 from kvstore.network.tunnel.gateway import Gateway
 from kvstore.network.tunnel.pump import Pump, until_tick
@@ -31,7 +41,7 @@ _COMMANDS: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)
 class Relay:
     """Runs all streams of one process, as directed by the commands on its `control` socket."""
 
-    def __init__(self, control: socket.socket, settings: Settings) -> None:
+    def __init__(self, control: socket.socket, settings: RelaySettings) -> None:
         self._control = control
         self._settings = settings
         self._pumps: weakref.WeakSet[Pump] = weakref.WeakSet()
@@ -132,7 +142,7 @@ async def main(control: socket.socket) -> None:
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
-    await Relay(control, msgspec.msgpack.decode(control.recv(MAX_COMMAND), type=Settings)).run()
+    await Relay(control, msgspec.msgpack.decode(control.recv(MAX_COMMAND), type=RelaySettings)).run()
     os._exit(0)  # Do not wait for a thread that is resolving a name.
 
 

@@ -8,15 +8,15 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from kvstore.errors import ProtocolError
-from kvstore.network.bandwidth import Departure, LinkEstimate
+from kvstore.network.bandwidth import LinkEstimate, SendRecord
 from kvstore.network.tunnel.pacer import Pacer
-from kvstore.network.tunnel.protocol import MAX_RECEIVED, MAX_SEGMENT, Ack, Segment
+from kvstore.network.tunnel.protocol import MAX_RECEIVED, MAX_SEGMENT, StreamAck, StreamSegment
 
 WINDOW = 64 << 20
 """The most bytes that may be sent but not consumed, and so buffered by a receiver: 3.5 Gbit/s at 150 ms."""
 _OVERHEAD = 256
 """The bytes of the window that each segment takes beyond its data, which bounds the number of tiny segments."""
-_LEAST_OVERDUE = 0.2
+_MIN_OVERDUE_SECONDS = 0.2
 """The minimum seconds before a segment counts as overdue, so that a busy peer causes no duplicates."""
 _TAIL = 2
 """With at most this many segments in flight, they count as the last ones of a transfer."""
@@ -29,14 +29,14 @@ C = TypeVar("C", bound=Hashable)
 class _Flight:
     """A segment that has been sent but not acknowledged. `connection` is None while it waits to be sent again."""
 
-    segment: Segment
-    departure: Departure
+    segment: StreamSegment
+    departure: SendRecord
     connection: Hashable | None
     sent_at: float
     attempts: int = 1
 
 
-class Sender:
+class SegmentSender:
     """Numbers segments, keeps them until they are acknowledged, and resends those that are lost or overdue."""
 
     def __init__(self) -> None:
@@ -69,12 +69,12 @@ class Sender:
         """Whether the receiver has consumed everything that was sent."""
         return not self._unconsumed
 
-    def send(self, data: bytes, connection: Hashable, now: float) -> Segment:
+    def send(self, data: bytes, connection: Hashable, now: float) -> StreamSegment:
         """Return `data` as the next numbered segment, and record it as in flight on `connection`.
 
         Empty data ends the stream.
         """
-        segment = Segment(self._consumed + len(self._unconsumed), data)
+        segment = StreamSegment(self._consumed + len(self._unconsumed), data)
         departure = self.link.depart(now, idle=not self._flights)
         self._flights[segment.number] = _Flight(segment, departure, connection, now)
 
@@ -85,7 +85,7 @@ class Sender:
         self.ended = not data
         return segment
 
-    def resend(self, idle: Iterable[C], now: float) -> tuple[C, Segment] | None:
+    def resend(self, idle: Iterable[C], now: float) -> tuple[C, StreamSegment] | None:
         """Return one of the `idle` connections and a lost segment to send on it, or None if there is no such pair.
 
         The connection is never the one that failed to deliver the segment.
@@ -103,7 +103,7 @@ class Sender:
         flight.attempts = flight.attempts + 1
         return connection, flight.segment
 
-    def acknowledge(self, ack: Ack, now: float) -> None:
+    def acknowledge(self, ack: StreamAck, now: float) -> None:
         """Release the segments that `ack` covers and their part of the window, and update the link's estimates.
 
         Raises ProtocolError if it acknowledges a segment that was never sent.
@@ -141,7 +141,7 @@ class Sender:
         for flight in self._flights.values():
             is_left_behind = flight.sent_at < self._overtaken_before or len(self._flights) <= _TAIL
             patience = 1.3 if is_left_behind and self.pacer.is_active else 2.5
-            allowed = max(patience * self._delay, _LEAST_OVERDUE)
+            allowed = max(patience * self._delay, _MIN_OVERDUE_SECONDS)
             if flight.connection is not None and now - flight.sent_at > allowed * flight.attempts:
                 self._mark_lost(flight)
 
@@ -151,7 +151,7 @@ class Sender:
         flight.connection = None
 
 
-class Receiver:
+class SegmentReceiver:
     """Puts segments in order, and drops duplicates. `consumed` is the number of the next segment to pass on."""
 
     def __init__(self) -> None:
@@ -167,7 +167,7 @@ class Receiver:
         """Whether segments have arrived that have not been acknowledged yet."""
         return bool(self._received)
 
-    def receive(self, segment: Segment) -> None:
+    def receive(self, segment: StreamSegment) -> None:
         """Buffer a segment unless it is a duplicate, and list it for the next acknowledgement in either case.
 
         Raises ProtocolError if the sender exceeds the window.

@@ -15,9 +15,9 @@ from typing import Generic, TypeVar
 
 SAMPLE = 0.25
 """The seconds between two calls of `Shares.update`."""
-_LEAST_SAMPLES = 3
+_MIN_BUSY_SAMPLES = 3
 """The number of busy samples that are needed before any stream is limited."""
-_MOST_SAMPLES = 40
+_MAX_BUSY_SAMPLES = 40
 """The number of latest busy samples from which the bandwidth is estimated."""
 _BULK = 8e3
 """The rate in bytes per second from which a stream carries more than heartbeats."""
@@ -39,7 +39,7 @@ class Shares(Generic[S]):
     def __init__(self, now: float) -> None:
         self._updated_at = now
         self._delivered: Mapping[S, int] = {}
-        self._busy: deque[dict[S, float]] = deque(maxlen=_MOST_SAMPLES)
+        self._busy: deque[dict[S, float]] = deque(maxlen=_MAX_BUSY_SAMPLES)
         self._recent: deque[dict[S, float]] = deque(maxlen=_STEADY)
         self._bandwidth = 0.0
         self._peaks: dict[S, float] = {}
@@ -52,7 +52,7 @@ class Shares(Generic[S]):
         self._sample(delivered, now)
         peaks = {stream: peak for stream, peak in self._peaks.items() if stream in delivered}
         shares = dict.fromkeys(delivered, 0)
-        if len(self._busy) < _LEAST_SAMPLES or len(peaks) < 2:
+        if len(self._busy) < _MIN_BUSY_SAMPLES or len(peaks) < 2:
             return shares
 
         active = Counter(stream for sample in self._recent for stream in sample if stream in peaks)

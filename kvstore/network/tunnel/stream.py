@@ -11,8 +11,8 @@ from __future__ import annotations
 import math
 from typing import Generic
 
-from kvstore.network.tunnel.protocol import MAX_SEGMENT, Ack, Frame, Segment
-from kvstore.network.tunnel.segments import C, Receiver, Sender
+from kvstore.network.tunnel.protocol import MAX_SEGMENT, Frame, StreamAck, StreamSegment
+from kvstore.network.tunnel.segments import C, SegmentReceiver, SegmentSender
 
 MAX_CONNECTIONS = 64
 _BBR_CONNECTIONS = 8
@@ -20,7 +20,7 @@ _BBR_CONNECTIONS = 8
 _CONNECTION_WINDOW = 8 << 10
 """The bytes per round trip that a connection is assumed to carry: what CUBIC sustains at 4 % packet loss."""
 _MIN_SEGMENT = 8 << 10
-_LEAST_DELAY = 0.025
+_MIN_DELAY_SECONDS = 0.025
 """The minimum delay in seconds for sizing the data in flight, since acks are batched and processes are busy."""
 _MIN_IN_FLIGHT = 128 << 10
 """The bytes that may be in flight in addition to three times the bandwidth-delay product."""
@@ -37,21 +37,21 @@ _ACK_EVERY = 0.005, 0.015
 """The minimum and the maximum seconds between two acknowledgements during a transfer."""
 
 
-class Stream(Generic[C]):
+class StreamEnd(Generic[C]):
     """The state of one end of a stream: its sender, its receiver, and the liveness of its connections.
 
     The stream survives outages of up to `timeout` seconds.
     """
 
     def __init__(self, timeout: float, now: float) -> None:
-        self.sender = Sender()
-        self.receiver = Receiver()
+        self.sender = SegmentSender()
+        self.receiver = SegmentReceiver()
         self.heartbeat = min(_HEARTBEAT, timeout / 8)
         self.connections: dict[C, float] = {}
         """The time at which each connection last received bytes, with the oldest connection first."""
         self.uses_bbr = False
         self.peer_share = 0
-        """The share of its link that a gateway gives the dialer, in bytes per second. See `Ack`."""
+        """The share of its link that a gateway gives the dialer, in bytes per second. See `StreamAck`."""
         self.is_gateway = False
         self._timeout = timeout
         self._last_seen = self._ticked_at = self._beat_at = now
@@ -118,7 +118,7 @@ class Stream(Generic[C]):
         The size is a quarter of a connection's share of the link, so that the end of a transfer does not wait for a
         slow connection. The bytes in flight are limited, so that they fill neither a router's nor a proxy's buffer.
         """
-        product = self.sender.link.bandwidth_delay(_LEAST_DELAY)
+        product = self.sender.link.bandwidth_delay(_MIN_DELAY_SECONDS)
         if not self.sender.has_room or self.sender.bytes_in_flight >= 3 * product + _MIN_IN_FLIGHT:
             return 0
 
@@ -140,9 +140,9 @@ class Stream(Generic[C]):
     def receive(self, frame: Frame, now: float) -> None:
         """Process a frame: buffer a segment, or apply an ack and adopt the peer's connection count and share.
 
-        Raises the ProtocolError of `Sender.acknowledge` and `Receiver.receive`.
+        Raises the ProtocolError of `SegmentSender.acknowledge` and `SegmentReceiver.receive`.
         """
-        if isinstance(frame, Segment):
+        if isinstance(frame, StreamSegment):
             self.receiver.receive(frame)
         else:
             self._peer_needs = min(frame.connections, MAX_CONNECTIONS)
@@ -150,9 +150,9 @@ class Stream(Generic[C]):
                 self.sender.pacer.share = frame.share
             self.sender.acknowledge(frame, now)
 
-    def ack(self) -> Ack:
+    def ack(self) -> StreamAck:
         """Return the next acknowledgement. The segments that it lists are not listed again."""
-        return Ack(self.receiver.consumed, self.needs, self.receiver.take_received(), self.peer_share)
+        return StreamAck(self.receiver.consumed, self.needs, self.receiver.take_received(), self.peer_share)
 
     def heartbeat_due(self, now: float) -> bool:
         """Return whether it is time to send an `ack` on every quiet connection, and if so, restart the interval.

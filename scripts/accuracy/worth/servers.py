@@ -13,7 +13,7 @@ from typing import Any
 
 import kvstore
 from kvstore.config import environment_of
-from kvstore.launchers.supervised import Share, Supervised
+from kvstore.launchers.supervised import SupervisorHandle, SupervisorShare
 from kvstore.server.launch.plan import new_job
 
 TIMEOUT = 600
@@ -38,7 +38,7 @@ def servers(workers: int, **others: Any) -> Iterator[dict[str, Any]]:
                 stack.enter_context(process)
                 stack.callback(process.kill)
         else:
-            supervisor = Supervised(settings, Share(scheduler=True, servers=(0,)), timeout=TIMEOUT)
+            supervisor = SupervisorHandle(settings, SupervisorShare(scheduler=True, servers=(0,)), timeout=TIMEOUT)
             stack.callback(supervisor.stop)
             settings |= supervisor.settings
         yield settings

@@ -15,7 +15,7 @@ from collections.abc import Callable
 import click
 import torch
 
-from kvstore.bindings.torch.edits import Edits, StepHooks
+from kvstore.bindings.torch.edits import EditDetector, StepHooks
 from kvstore.bindings.torch.model.parameters import Parameters
 
 
@@ -28,7 +28,7 @@ class Training:
         self.net = torch.nn.Sequential(*blocks).to(device)
         self._inputs = torch.randn(max(tokens // 128, 1), 128, width, device=device)
         self._optimizer = torch.optim.AdamW(self.net.parameters())
-        self._edits = Edits(Parameters(self.net), enabled=detect_edits)
+        self._edits = EditDetector(Parameters(self.net), enabled=detect_edits)
         StepHooks(self._edits).add(self._optimizer)
         self.passes: list[float] = []
         self.updates: list[float] = []

@@ -27,12 +27,12 @@ from kvstore.network.report import Report
 from kvstore.runtime.member import Member
 from kvstore.runtime.trace import Timer
 from kvstore.server.measure.codecs import resnet50
-from kvstore.server.observe.history import History
-from kvstore.server.observe.progress import Progress
+from kvstore.server.observe.history import JobHistory
+from kvstore.server.observe.progress import ProgressReporter
 from kvstore.shared_types import Role
 from kvstore.values.arrays import describe
 from kvstore.values.participation import Participation
-from kvstore.values.progress import Logged
+from kvstore.values.progress import LoggedMetrics
 
 BAR = 0.005
 WORKERS = 1000
@@ -83,7 +83,7 @@ def per_round(keys: list[DistKey], gradients: list[np.ndarray[Any, Any]]) -> flo
 
 def follow(latest: Report | None) -> float:
     """Return the seconds that the scheduler's process takes to follow a job for a second."""
-    history, progress = History(), Progress()
+    history, progress = JobHistory(), ProgressReporter()
     processes = [ProcessStatus(Role.WORKER, rank, "active", 0.5, "", "host", 1, latest) for rank in range(WORKERS)]
     about = {"sequence": 0, "role": Role.SCHEDULER, "rank": 0, "job": "", "num_workers": WORKERS, "num_servers": 1}
 
@@ -103,7 +103,7 @@ def main() -> int:
     machine = WorkerStateMachine(Config(), Member(Config(), Role.WORKER, scheduler="tcp://127.0.0.1:1"))
 
     def report() -> Report | None:
-        return Reporter(lambda: keys, Logged(), machine, Participation())()
+        return Reporter(lambda: keys, LoggedMetrics(), machine, Participation())()
 
     once = seconds(report, 50)
     print(f"ResNet-50, {len(keys)} keys: encoding a round takes {1e3 * encoding:.1f} ms")

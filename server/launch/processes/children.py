@@ -22,8 +22,8 @@ from kvstore.errors import KVStoreError
 from kvstore.launchers import guard
 from kvstore.network.messages.launch import CommandState
 from kvstore.runtime import command_file
-from kvstore.server.launch.plan import Plan, new_job
-from kvstore.server.launch.processes.output import Lines, Process, Sink, prefix
+from kvstore.server.launch.plan import LaunchPlan, new_job
+from kvstore.server.launch.processes.output import LinePrefixer, ProcessSlot, Sink, prefix
 from kvstore.server.tables import remark
 from kvstore.shared_types import Role
 from kvstore.terminal import ERASE_LINE
@@ -32,14 +32,14 @@ TICK = 0.1
 """Seconds between polls of the processes. Usually an exit is noticed sooner, because the process's output closes."""
 LAST_OUTPUT = 1.0
 """Seconds to wait for the rest of the output, after the processes have been ended."""
-LONGEST_TMPDIR = 70
+MAX_TMPDIR_BYTES = 70
 """The maximum bytes of a TMPDIR in which the path of a server's socket still fits the system's limit of 107."""
 WANTS_TORCHRUN = b"environment variable RANK expected, but not set"
 """PyTorch's error in a program that needs torchrun. We do not set torchrun's variables, because Hugging Face's Trainer
 would then exchange all gradients itself."""
 
 
-class Children:
+class ChildProcesses:
     """The child processes of one job on this machine, with their output pipes.
 
     Creating it also starts the guard process, and makes a temporary directory for the servers.
@@ -49,19 +49,19 @@ class Children:
         wants_torchrun: Whether a child has printed `WANTS_TORCHRUN`.
     """
 
-    def __init__(self, plan: Plan, out: Sink, err: Sink) -> None:
+    def __init__(self, plan: LaunchPlan, out: Sink, err: Sink) -> None:
         self._plan = plan
         self._out = out
         self._err = err
         self.selector = selectors.DefaultSelector()
         self.wants_torchrun = False
-        self._latest: dict[Process, subprocess.Popen[bytes]] = {}
+        self._latest: dict[ProcessSlot, subprocess.Popen[bytes]] = {}
         """The most recently started child of each role and rank."""
         self._all: list[subprocess.Popen[bytes]] = []
         """Every child that was started, including the replaced ones."""
-        self._streams: dict[int, tuple[Lines, Sink]] = {}
+        self._streams: dict[int, tuple[LinePrefixer, Sink]] = {}
         """The open output pipes by descriptor, each with its line buffer and its destination."""
-        self._ready_pipes: dict[Process, int] = {}
+        self._ready_pipes: dict[ProcessSlot, int] = {}
         """The pipes on which children have yet to report their endpoints."""
         self._commands: dict[int, command_file.CommandFile] = {}
         """The command file of the latest worker of each rank."""
@@ -79,7 +79,7 @@ class Children:
         except OSError as error:
             raise KVStoreError(f"cannot start the launcher's guard process: {error}") from error
 
-    def start(self, process: Process, root_port: int, on_endpoint: Callable[[str], None] | None = None) -> None:
+    def start(self, process: ProcessSlot, root_port: int, on_endpoint: Callable[[str], None] | None = None) -> None:
         """Start `process`, whose scheduler listens at `root_port`. Raises `OSError` if it cannot be started.
 
         If `on_endpoint` is given, a later `wait` calls it with the endpoint at which the process listens.
@@ -101,7 +101,7 @@ class Children:
         for key, _ in self.selector.select(seconds):
             key.data()
 
-    def exit_code(self, process: Process) -> int | None:
+    def exit_code(self, process: ProcessSlot) -> int | None:
         """Return the exit code of the latest child for `process` (negative for a signal), or None while it runs."""
         return exit_code(self._latest[process])
 
@@ -109,32 +109,32 @@ class Children:
         """Return the state that each worker's latest command has written to its command file, by rank."""
         return {rank: file.read() for rank, file in self._commands.items()}
 
-    def group_runs(self, process: Process) -> bool:
+    def group_runs(self, process: ProcessSlot) -> bool:
         """Return whether any process still runs in the process group of the latest child for `process`."""
         return guard.group_runs(self._latest[process].pid)
 
-    def is_suspended(self, process: Process) -> bool:
+    def is_suspended(self, process: ProcessSlot) -> bool:
         """Return whether a signal has stopped `process`, and it has not continued since."""
         with suppress(AttributeError, ChildProcessError):  # The system has no `waitid`, or the child has exited.
             return os.waitid(os.P_PID, self._latest[process].pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT) is not None
         return False
 
-    def send_signal(self, process: Process, number: int) -> None:
+    def send_signal(self, process: ProcessSlot, number: int) -> None:
         """Send a signal to a child and its process group."""
         guard.send(-self._latest[process].pid, number)
 
-    def stop_now(self, process: Process) -> None:
+    def stop_now(self, process: ProcessSlot) -> None:
         """Tell the scheduler or a server to exit without waiting for the workers."""
         guard.stop_now(self._latest[process].pid)
 
-    def ignore_endpoint(self, process: Process) -> None:
+    def ignore_endpoint(self, process: ProcessSlot) -> None:
         """Close the pipe on which `process` would report its endpoint, if it is still open."""
         reading = self._ready_pipes.pop(process, None)
         if reading is not None:
             self.selector.unregister(reading)
             os.close(reading)
 
-    def strays(self, alive: Iterable[Process]) -> set[int]:
+    def strays(self, alive: Iterable[ProcessSlot]) -> set[int]:
         """Return the pids of the job's running processes, except those of the children that are `alive`."""
         known = {self._latest[process].pid for process in alive}
         return guard.survivors(self._mark, [child.pid for child in self._all]) - known
@@ -165,7 +165,7 @@ class Children:
         self._guard.dismiss()
         self.selector.close()
 
-    def _spawn(self, process: Process, root_port: int, arguments: Sequence[str], descriptors: list[int]) -> None:
+    def _spawn(self, process: ProcessSlot, root_port: int, arguments: Sequence[str], descriptors: list[int]) -> None:
         """Start the child for `process` in a new session, and register it with the guard and the selector.
 
         `arguments` are appended to its command line, and it inherits the file `descriptors`. A worker gets a new
@@ -204,10 +204,10 @@ class Children:
         for stream, sink in ((child.stdout, self._out), (child.stderr, self._err)):
             if stream is not None:
                 os.set_blocking(stream.fileno(), False)
-                self._streams[stream.fileno()] = Lines(prefix(process, colour=sink.colour), sink.colour), sink
+                self._streams[stream.fileno()] = LinePrefixer(prefix(process, colour=sink.colour), sink.colour), sink
                 self.selector.register(stream, selectors.EVENT_READ, partial(self._copy_output, stream.fileno()))
 
-    def _read_endpoint(self, process: Process, on_endpoint: Callable[[str], None]) -> None:
+    def _read_endpoint(self, process: ProcessSlot, on_endpoint: Callable[[str], None]) -> None:
         """Read the endpoint that `process` has reported, close its pipe, and pass the endpoint to `on_endpoint`."""
         endpoint = os.read(self._ready_pipes[process], 4096).decode(errors="replace").strip()
         self.ignore_endpoint(process)
@@ -260,6 +260,6 @@ def exit_code(child: subprocess.Popen[bytes]) -> int | None:
 
 def _make_tmpdir() -> str:
     """Create a temporary directory and return its path. Use /tmp if TMPDIR is too long for a socket's path."""
-    if len(tempfile.gettempdir().encode()) > LONGEST_TMPDIR:
+    if len(tempfile.gettempdir().encode()) > MAX_TMPDIR_BYTES:
         return tempfile.mkdtemp(prefix="kv-", dir="/tmp")
     return tempfile.mkdtemp(prefix="kv-")

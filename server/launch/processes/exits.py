@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from kvstore.network.messages import ProcessStatus
-from kvstore.server.launch.processes.output import Process
-from kvstore.server.process import STOPPED
+from kvstore.server.launch.processes.output import ProcessSlot
+from kvstore.server.process import SIGNAL_EXIT_BASE
 from kvstore.shared_types import Role
 
 
@@ -28,7 +28,7 @@ class Exit:
         vacates: Whether with this withdrawal it leaves an elastic job on purpose, and is not lost.
     """
 
-    process: Process
+    process: ProcessSlot
     code: int
     node: str = ""
     ssh_rank: int | None = None
@@ -59,7 +59,7 @@ class Exit:
 def shell_code(code: int) -> int:
     """Return an exit code as shells show it: 128 + n for a process that signal n has killed."""
     if code < 0:
-        return STOPPED - code
+        return SIGNAL_EXIT_BASE - code
     return code
 
 
@@ -68,7 +68,7 @@ def describe_loss(slot: ProcessStatus, exits: Sequence[Exit]) -> str:
 
     `exits` are all of the job's exits, in order.
     """
-    worker = Process(Role.WORKER, slot.rank)
+    worker = ProcessSlot(Role.WORKER, slot.rank)
     stopped_nodes = set()
     cause = "stopped responding"
     if slot.failed:  # Its exit code may arrive later, or too late.

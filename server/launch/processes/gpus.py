@@ -25,7 +25,7 @@ CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_D
 AMD_NODES = Path("/sys/class/kfd/kfd/topology/nodes")
 WSL_NVIDIA_SMI = Path("/usr/lib/wsl/lib/nvidia-smi")
 """The location of nvidia-smi under WSL2. That folder is not on PATH in an ssh login."""
-ANSWER = 20.0
+NVIDIA_SMI_TIMEOUT = 20.0
 """The timeout in seconds for nvidia-smi, which may have to wake the GPUs."""
 
 
@@ -104,7 +104,7 @@ def _nvidia(environment: Mapping[str, str]) -> list[str]:
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=ANSWER,
+            timeout=NVIDIA_SMI_TIMEOUT,
             check=False,
         ).stdout
     except (OSError, subprocess.TimeoutExpired):

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from kvstore.shared_types import Role
 
-LONGEST = 1 << 16
+MAX_LINE_BYTES = 1 << 16
 """The maximum bytes of a line. A longer line is shown in pieces of this size, each with its own prefix."""
 
 REDRAW = 1.0
@@ -20,7 +20,7 @@ REDRAW = 1.0
 REDRAW_IN_FILE = 30.0
 """The same interval for output that is not a terminal, where each state takes a line."""
 
-_PATIENCE = 0.25
+_WRITE_POLL_SECONDS = 0.25
 """Seconds to wait for a slow reader before checking again for an interruption."""
 
 # The escape sequences that erase the rest of the line, turn line wrapping off, and turn it on.
@@ -50,7 +50,7 @@ def name(role: Role, rank: int) -> str:
     return str(role) if role is Role.SCHEDULER else f"{role} {rank}"
 
 
-class Process(NamedTuple):
+class ProcessSlot(NamedTuple):
     """The role and rank that identify one process of a launch. It prints as 'worker 0' or 'scheduler'."""
 
     role: Role
@@ -65,7 +65,7 @@ def counted(count: int, what: str) -> str:
     return f"{count} {what}" + ("" if count == 1 else "s")
 
 
-def prefix(process: Process, *, colour: bool) -> bytes:
+def prefix(process: ProcessSlot, *, colour: bool) -> bytes:
     """Return the prefix of a process's output lines, such as b'worker 0 | ', optionally in the process's colour."""
     text = f"{process} | "
     (role, rank) = process
@@ -76,7 +76,7 @@ def prefix(process: Process, *, colour: bool) -> bytes:
 
 
 @dataclass
-class Lines:
+class LinePrefixer:
     """Splits one process's output stream into prefixed lines, and limits how often progress bars are shown.
 
     Bytes are passed on as they are, whether or not they are text. With `in_place`, which is for a terminal, a line that
@@ -104,9 +104,9 @@ class Lines:
 
         *complete, self._rest = text[:end].split(b"\n")
         shown = [piece for line in complete for piece in self._line(line)]
-        while len(self._rest) > LONGEST:
-            shown.append(self._rest[:LONGEST])
-            self._rest = self._rest[LONGEST:]
+        while len(self._rest) > MAX_LINE_BYTES:
+            shown.append(self._rest[:MAX_LINE_BYTES])
+            self._rest = self._rest[MAX_LINE_BYTES:]
 
         if not self.in_place:
             return self._prefixed(shown + self._redrawn(now))
@@ -122,9 +122,9 @@ class Lines:
         return self._prefixed([piece for line in rest.split(b"\n") if line for piece in self._line(line)])
 
     def _line(self, line: bytes) -> list[bytes]:
-        """Return the final state of a line that may redraw itself, in pieces of at most `LONGEST` bytes."""
+        """Return the final state of a line that may redraw itself, in pieces of at most `MAX_LINE_BYTES`."""
         line = _last_state(line)
-        return [line[start : start + LONGEST] for start in range(0, len(line), LONGEST)] or [b""]
+        return [line[start : start + MAX_LINE_BYTES] for start in range(0, len(line), MAX_LINE_BYTES)] or [b""]
 
     def _in_place(self, now: float) -> bytes:
         """Return the bytes that draw a progress bar's latest state on a terminal, at most every `REDRAW` seconds.
@@ -227,7 +227,7 @@ class Sink:
     def _writable(self) -> bool:
         """Block until the descriptor is writable. On `interrupted`, mark the sink as broken and return False."""
         # A writable pipe accepts PIPE_BUF bytes without blocking.
-        while not select.select([], [self.descriptor], [], _PATIENCE)[1]:
+        while not select.select([], [self.descriptor], [], _WRITE_POLL_SECONDS)[1]:
             if self.interrupted():
                 self.broken = True
                 return False

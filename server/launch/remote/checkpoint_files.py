@@ -72,7 +72,7 @@ def read_piece(files: Files, piece: int) -> bytes:
         return file.read(PIECE)
 
 
-class Download:
+class CheckpointDownload:
     """A `join`'s download of the checkpoint `files` into a temporary directory, piece by piece.
 
     It tracks which pieces to request and stores the ones that arrive; the caller sends the messages. Pieces are

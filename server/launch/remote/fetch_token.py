@@ -14,7 +14,7 @@ from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
 from kvstore.server.launch.plan import JOIN_TIMEOUT
 from kvstore.server.launch.remote.address import join_address
-from kvstore.server.launch.remote.join import LAUNCHER, MAY_HAVE_FINISHED, SILENT
+from kvstore.server.launch.remote.join import LAUNCHER, MAY_HAVE_FINISHED, SHOW_FAULT_AFTER
 from kvstore.server.launch.remote.join_server import LAUNCHER_ROUTE
 from kvstore.server.tables import remark
 from kvstore.terminal import write_line
@@ -73,7 +73,7 @@ def fetch_token(environment: Mapping[str, str]) -> str:
                 raise JoinError(
                     f"giving up after {timeout:g} s (KVSTORE_JOIN_TIMEOUT): cannot reach the first machine at {problem}"
                 )
-            if problem not in shown and (link.problem or (waited > SILENT and not shown)):
+            if problem not in shown and (link.problem or (waited > SHOW_FAULT_AFTER and not shown)):
                 shown.add(problem)
                 write_line(
                     remark(f"waiting up to {timeout:g} s (KVSTORE_JOIN_TIMEOUT) for the first machine at {problem}")

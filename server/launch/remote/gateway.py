@@ -13,7 +13,7 @@ from kvstore.config import Config
 from kvstore.network.addresses import SCHEDULER_ROUTE
 from kvstore.network.tunnel import Tunnel
 from kvstore.runtime.member import silence_limit
-from kvstore.server.launch.processes.output import Process
+from kvstore.server.launch.processes.output import ProcessSlot
 from kvstore.server.launch.remote.address import PublicAddress
 from kvstore.server.launch.remote.join_server import LAUNCHER_ROUTE, JoinServer
 from kvstore.server.launch.remote.workers import RemoteWorkers
@@ -24,7 +24,7 @@ FLUSH = 1.0
 """Seconds that the job's last messages get to reach the remote workers."""
 
 
-class Gateway:
+class LauncherGateway:
     """The launcher's one public port, which forwards connections to the scheduler, servers and `JoinServer`.
 
     Attributes:
@@ -34,7 +34,7 @@ class Gateway:
 
     def __init__(self, address: PublicAddress, config: Config, workers: RemoteWorkers) -> None:
         """Start listening at `address`, or raise `AddressError`. `config` has the scheduler's settings."""
-        self._routes: dict[Process, str] = {}
+        self._routes: dict[ProcessSlot, str] = {}
         with address.listen() as listener, ExitStack() as on_failure:
             self.address = replace(address, listen_port=listener.getsockname()[1])
             self._tunnel = Tunnel(config.secret, silence_limit(config))
@@ -44,12 +44,12 @@ class Gateway:
             self._tunnel.serve(listener)
             on_failure.pop_all()
 
-    def add(self, process: Process, port: int) -> None:
+    def add(self, process: ProcessSlot, port: int) -> None:
         """Add a route to the scheduler or a server, which listens on the loopback port `port`."""
         self._routes[process] = SCHEDULER_ROUTE if process.role is Role.SCHEDULER else str(port)
         self._tunnel.route(self._routes[process], (LOOPBACK, port))
 
-    def remove(self, process: Process) -> None:
+    def remove(self, process: ProcessSlot) -> None:
         """Remove the route to a process that has ended, since another program may take its port."""
         if process in self._routes:
             self._tunnel.route(self._routes.pop(process), None)

@@ -31,16 +31,16 @@ from kvstore.runtime import command_file
 from kvstore.runtime.member import silence_limit
 from kvstore.runtime.transfer import Transfer, TransferDisplay
 from kvstore.server.grace import EXPLAIN_AFTER
-from kvstore.server.launch.plan import Plan, new_job
+from kvstore.server.launch.plan import LaunchPlan, new_job
 from kvstore.server.launch.processes.children import TICK, exit_code
 from kvstore.server.launch.processes.exits import shell_code
 from kvstore.server.launch.processes.gpus import Gpus
 from kvstore.server.launch.remote.address import is_private, join_address
-from kvstore.server.launch.remote.checkpoint_files import Download, are_here
+from kvstore.server.launch.remote.checkpoint_files import CheckpointDownload, are_here
 from kvstore.server.launch.remote.join_server import LAUNCHER_ROUTE
 from kvstore.server.launch.remote.takeover import takeover_command
 from kvstore.server.launch.remote.workers import round_trip_text
-from kvstore.server.process import STOPPED, caught_signals
+from kvstore.server.process import SIGNAL_EXIT_BASE, caught_signals
 from kvstore.server.tables import remark
 from kvstore.terminal import show_messages, write_line
 
@@ -50,15 +50,15 @@ if TYPE_CHECKING:
 LAUNCHER = "launcher"
 """The name of the launcher's connection in the transport."""
 MAY_HAVE_FINISHED = "The job may have finished, or may not have started yet"
-SILENT = 3.0
+SHOW_FAULT_AFTER = 3.0
 """Seconds without an answer from the launcher after which the link's fault is shown."""
-UNEXPLAINED = 10.0
+SHOW_OUTAGE_AFTER = 10.0
 """Seconds without an answer after which the outage is shown, even if the link reports no fault."""
-DEPARTURE = 1.0
+DEPARTURE_TIMEOUT = 1.0
 """Seconds that the launcher of an elastic job gets to confirm that this worker leaves."""
 FLUSH = 2.0
 """Seconds that the last message gets to reach the launcher."""
-LEAVING = 4.0
+LEAVE_TIMEOUT = 4.0
 """Seconds that the launcher gets to confirm that this process leaves, at the end of the job."""
 
 
@@ -84,7 +84,7 @@ def join(
         ConfigError: The worker cannot run here.
     """
     show_messages()
-    with caught_signals() as caught, closing(_Join(command, environment, caught, gpus or Gpus())) as client:
+    with caught_signals() as caught, closing(_JoinClient(command, environment, caught, gpus or Gpus())) as client:
         client.is_by_address = is_by_address
         return client.run()
 
@@ -116,7 +116,7 @@ def launcher_timeout(config: Config, has_answered: bool, has_finished: bool) -> 
     return silence_limit(config), "KVSTORE_DEAD_AFTER"
 
 
-class _Join:
+class _JoinClient:
     """The client of `gradkv join`: exchanges heartbeats with the launcher, and runs the worker that it assigns.
 
     Each answer is a `JoinAssignment`. A new run number in it starts a new worker, and an exit code ends this process.
@@ -144,7 +144,7 @@ class _Join:
         """The command file of `child`."""
         self.terminated: subprocess.Popen[bytes] | None = None
         """The latest child that was told to stop by SIGTERM."""
-        self.download: Download | None = None
+        self.download: CheckpointDownload | None = None
         """The download of the checkpoint for the current run. The worker starts when it is complete."""
         self.disk: LocalDisk | None = None
         """This machine's checkpoints of the latest worker's job, if that job has any."""
@@ -179,7 +179,7 @@ class _Join:
         while self.assignment.code is None and not self.signals:
             interval = TICK
             if self.outage_messages:  # Heartbeats queue up during an outage.
-                interval = SILENT
+                interval = SHOW_FAULT_AFTER
             is_due = time.monotonic() >= self.sent_at + interval
             # The first heartbeat waits for the connection, because it reports the round-trip time.
             if is_due and (self.has_answered or self.transport.link(LAUNCHER).connected):
@@ -188,7 +188,7 @@ class _Join:
                 self._note_answer()
                 self._follow(answers[-1])
                 self.answered_at = time.monotonic()
-            elif time.monotonic() > self.answered_at + SILENT and not self._waits_for_launcher():
+            elif time.monotonic() > self.answered_at + SHOW_FAULT_AFTER and not self._waits_for_launcher():
                 break
 
         if self.assignment.code is not None:
@@ -201,7 +201,7 @@ class _Join:
         if self.signals:
             return self._stop(self.signals.pop(0))
         if self.assignment.code:
-            if self.assignment.code == STOPPED + signal.SIGTERM and (advice := self._takeover_advice()):
+            if self.assignment.code == SIGNAL_EXIT_BASE + signal.SIGTERM and (advice := self._takeover_advice()):
                 self._say(f"the first machine has been shut down. {advice}")
             return self.assignment.code
         if not self.assignment.run:
@@ -214,7 +214,7 @@ class _Join:
 
     def close(self) -> None:
         """Terminate the worker, tell the launcher that this process leaves unless it was dismissed, and disconnect."""
-        self._end_worker(Plan.kill_after)
+        self._end_worker(LaunchPlan.kill_after)
         if self.assignment.code is None:
             self._send_heartbeat(leaves=True)
         if self.assignment.code is None and self.has_answered and not self.outage_messages:
@@ -223,12 +223,12 @@ class _Join:
             self.transport.close(flush=0.0)
 
     def _leave(self) -> None:
-        """Send heartbeats that say that this process leaves, until the launcher confirms or `LEAVING` seconds pass.
+        """Send heartbeats that say that this process leaves, until the launcher confirms or `LEAVE_TIMEOUT` passes.
 
         Otherwise the launcher would wait for this process until `dead_after`. One heartbeat is not enough: after an
         outage, the last assignment can arrive on a connection that the launcher has closed meanwhile.
         """
-        deadline = time.monotonic() + LEAVING
+        deadline = time.monotonic() + LEAVE_TIMEOUT
         while True:
             self._send_heartbeat(leaves=True)
             has_left = any(answer.has_left for answer in self._receive())
@@ -316,11 +316,13 @@ class _Join:
         elif assignment.files and not are_here(assignment.resume, assignment.files):
             self._say(f"downloading the job's checkpoint, {sum(size for _, size in assignment.files) / 1e6:.1f} MB")
             self.child = None
-            self.download = Download(assignment.resume, assignment.files, self.config.dead_after, time.monotonic())
+            self.download = CheckpointDownload(
+                assignment.resume, assignment.files, self.config.dead_after, time.monotonic()
+            )
         else:
             self._start_worker(assignment, assignment.resume)
 
-    def _follow_download(self, download: Download) -> None:
+    def _follow_download(self, download: CheckpointDownload) -> None:
         """Show the progress of the checkpoint's download, and start the worker once it is complete."""
         transfer = Transfer("downloading the checkpoint", download.started, download.share)
         self.display.show(transfer if download.share < 1 else None, "worker 0", time.monotonic())
@@ -360,7 +362,7 @@ class _Join:
         hint = "" if self.has_answered else f". {MAY_HAVE_FINISHED}"
         limit = "" if self._runs else f" for up to {timeout:g} s"
         text = f"cannot reach the launcher at {problem}; retrying{limit}{hint}"
-        if text not in self.outage_messages and (cause or (not self.outage_messages and silence > UNEXPLAINED)):
+        if text not in self.outage_messages and (cause or (not self.outage_messages and silence > SHOW_OUTAGE_AFTER)):
             self.outage_messages.add(text)
             self._say(text)
             self.advice = ""  # Repeat the advice, since a worker that has failed meanwhile has printed a lot.
@@ -435,7 +437,7 @@ class _Join:
         self._signal(number)
         deadline = time.monotonic() + self.config.signal_grace
         # During an outage, even a prompt exit takes seconds: the worker tries to send its last messages.
-        explain_at = time.monotonic() + (UNEXPLAINED if self.outage_messages else EXPLAIN_AFTER)
+        explain_at = time.monotonic() + (SHOW_OUTAGE_AFTER if self.outage_messages else EXPLAIN_AFTER)
         while self._runs and not self._hurries() and time.monotonic() < deadline:
             if time.monotonic() >= explain_at:
                 explain_at = math.inf
@@ -449,20 +451,20 @@ class _Join:
         if leaves:
             text = f"worker {self.assignment.rank} has left the job; {text}"
         self._say(text)
-        return STOPPED + number
+        return SIGNAL_EXIT_BASE + number
 
     def _hurries(self) -> bool:
         """Return whether the user has pressed Ctrl-C, so that the worker should be killed without waiting."""
         return signal.SIGINT in self.signals
 
     def _await_departure(self) -> bool:
-        """Wait up to `DEPARTURE` seconds for the launcher to confirm that this worker leaves the elastic job.
+        """Wait up to `DEPARTURE_TIMEOUT` seconds for the launcher to confirm that this worker leaves the elastic job.
 
         The job must learn of that first, because a script that closes its store on a signal would seem to have
         finished. Returns False if the whole job is being stopped, in which case the worker stays in it to save.
         Otherwise returns True, even without a confirmation.
         """
-        deadline = time.monotonic() + DEPARTURE
+        deadline = time.monotonic() + DEPARTURE_TIMEOUT
         while time.monotonic() < deadline:
             for answer in self._receive():
                 if answer.code is not None or answer.signal:

@@ -22,9 +22,9 @@ LAUNCHER_ROUTE = "launcher"
 """The name of this socket's route at the gateway."""
 CONFIRM_TIMEOUT = 1.0
 """Seconds that a `join` gets to confirm that the job is over, when the launcher is in a hurry."""
-LONGEST_POLL = 1.0
+MAX_POLL_SECONDS = 1.0
 """Seconds after which the launcher returns to its own processes, however many messages arrive."""
-LONGEST_FRAME = 1024
+MAX_JOIN_FRAME_BYTES = 1024
 """The maximum bytes of a received frame. Heartbeats are small, and wait in memory between two polls."""
 
 
@@ -41,14 +41,14 @@ class JoinServer:
         self.token = ""
         """The job's join token. Only a `join` that has the secret can ask for it."""
         self._workers = workers
-        self._transport = ZmqTransport(config, longest_frame=LONGEST_FRAME)
+        self._transport = ZmqTransport(config, longest_frame=MAX_JOIN_FRAME_BYTES)
         self._wire = Wire()
         endpoint = self._transport.bind(join_tcp(LOOPBACK, "0"))
         self.port = int(split_tcp(endpoint)[1])
         self._polled_at = time.monotonic()
 
     def poll(self, closed_ranks: Collection[int], seconds: float = 0.0) -> None:
-        """Answer heartbeats and token requests until none arrives for `seconds`, or `LONGEST_POLL` has passed.
+        """Answer heartbeats and token requests until none arrives for `seconds`, or `MAX_POLL_SECONDS` has passed.
 
         The time since the last call is added to each `join`'s silence. A `join` that waits for a rank gets none of
         `closed_ranks`. Malformed messages are ignored.
@@ -57,7 +57,7 @@ class JoinServer:
         self._workers.tick(now - self._polled_at)
         self._polled_at = now
 
-        while time.monotonic() < now + LONGEST_POLL:
+        while time.monotonic() < now + MAX_POLL_SECONDS:
             arrived = self._transport.receive(seconds)
             if not arrived:
                 return

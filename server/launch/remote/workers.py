@@ -21,9 +21,9 @@ from kvstore.launchers.machine import free_local_rank
 from kvstore.network.messages import JoinAssignment, JoinHeartbeat
 from kvstore.network.messages.launch import CommandState
 from kvstore.runtime.roster import SlotState
-from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.plan import LaunchPlan
 from kvstore.server.launch.processes.exits import Exit
-from kvstore.server.launch.processes.output import Process
+from kvstore.server.launch.processes.output import ProcessSlot
 from kvstore.server.launch.remote.checkpoint_files import files_to_resume
 from kvstore.server.launch.roster_view import RosterView
 from kvstore.shared_types import Role
@@ -109,7 +109,7 @@ class RemoteWorkers:
 
         self._dead_after = dead_after
         self._machine = machine
-        self._plan: Plan | None = None
+        self._plan: LaunchPlan | None = None
         """The job's plan while it takes workers, and otherwise None."""
         self._runs = itertools.count(first_run)
         self._news: list[str] = []
@@ -221,7 +221,7 @@ class RemoteWorkers:
         worker.last_ended_run = heartbeat.run
         if worker.rank is not None:
             exit = Exit(
-                Process(Role.WORKER, worker.rank),
+                ProcessSlot(Role.WORKER, worker.rank),
                 heartbeat.code,
                 worker.node,
                 ssh_rank=worker.ssh_rank,
@@ -232,7 +232,7 @@ class RemoteWorkers:
 
     def _withdraw(self, node: str, rank: int, vacates: bool) -> None:
         """Queue a withdrawal of worker `rank`, which frees its slot without a loss if it `vacates`."""
-        self._exits.append(Exit(Process(Role.WORKER, rank), 0, node, is_withdrawal=True, vacates=vacates))
+        self._exits.append(Exit(ProcessSlot(Role.WORKER, rank), 0, node, is_withdrawal=True, vacates=vacates))
 
     def _place(self, worker: RemoteWorker, heartbeat: JoinHeartbeat, closed_ranks: Collection[int]) -> None:
         """Give a waiting `join` a rank and a local rank and start its worker, or make it wait as a spare.
@@ -260,7 +260,7 @@ class RemoteWorkers:
             f"{worker} has connected, and is starting its command; {round_trip_text(heartbeat.round_trip)}"
         )
 
-    def _free_rank(self, plan: Plan, heartbeat: JoinHeartbeat, closed_ranks: Collection[int]) -> int | None:
+    def _free_rank(self, plan: LaunchPlan, heartbeat: JoinHeartbeat, closed_ranks: Collection[int]) -> int | None:
         """Return a rank for the sender of `heartbeat`: a free one, else one held by a dead `join`, else None."""
         candidates = self._candidates(plan, heartbeat)
         holders = {worker.rank: worker for worker in self.by_node.values()}
@@ -273,7 +273,7 @@ class RemoteWorkers:
                 return rank
         return None
 
-    def _candidates(self, plan: Plan, heartbeat: JoinHeartbeat) -> list[int]:
+    def _candidates(self, plan: LaunchPlan, heartbeat: JoinHeartbeat) -> list[int]:
         """Return the ranks that the sender of `heartbeat` may get, in order of preference.
 
         In a job of fixed size, a `join` that asks for a rank gets only that one. Otherwise its previous rank comes
@@ -288,7 +288,7 @@ class RemoteWorkers:
         allowed = [rank for rank in ranks if rank == heartbeat.rank or rank not in self.reserved]
         return sorted(allowed, key=lambda rank: rank != preferred)
 
-    def _free_local_rank(self, plan: Plan, machine: str, last: int | None) -> int:
+    def _free_local_rank(self, plan: LaunchPlan, machine: str, last: int | None) -> int:
         """Return a local rank that no other worker on `machine` has, preferably the `join`'s `last` one."""
         neighbors = [worker for worker in self.by_node.values() if worker.machine == machine]
         taken = [worker.local_rank for worker in neighbors if worker.rank is not None]
@@ -298,13 +298,13 @@ class RemoteWorkers:
             return last  # Another local rank's GPU may still be in use, by a worker of the previous launcher.
         return free_local_rank(taken)
 
-    def _evict(self, plan: Plan, rank: int) -> None:
+    def _evict(self, plan: LaunchPlan, rank: int) -> None:
         """Take `rank` away from the `join` that holds it, if any, and make that `join` a spare."""
         for worker in self.by_node.values():
             if worker.rank == rank:
                 worker.release(self._wait_as_spare(plan))
 
-    def _wait_as_spare(self, plan: Plan) -> JoinAssignment:
+    def _wait_as_spare(self, plan: LaunchPlan) -> JoinAssignment:
         """Return the assignment that tells a `join` to wait, because the job has no slot for it."""
         if plan.is_elastic:
             return JoinAssignment(text=NO_SLOT.format(plan.workers))
@@ -312,7 +312,7 @@ class RemoteWorkers:
 
     # --- from the supervisor -----------------------------------------------------------------------------------------
 
-    def open(self, plan: Plan) -> None:
+    def open(self, plan: LaunchPlan) -> None:
         """Begin to accept workers for a job that starts or restarts, and start a run on each `join` that has a rank.
 
         A `join` keeps its rank, unless that is the rank of a local worker. If the job resumes and worker 0 is remote,

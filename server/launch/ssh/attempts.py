@@ -1,8 +1,9 @@
 """Decides when to log in to which host, whether ssh may prompt, and whether a failed login is retried.
 
 A login is first tried without the terminal, since several can then run at once. But sshd refuses an address after about
-three failed logins (`PerSourcePenalties`), and hosts may share an sshd, such as a jump host. So only `UNTRIED_AT_ONCE`
-logins can fail for lack of a prompt: after such a failure, all remaining hosts get the terminal, one after another.
+three failed logins (`PerSourcePenalties`), and hosts may share an sshd, such as a jump host. So only
+`MAX_UNTRIED_LOGINS` logins can fail for lack of a prompt: after such a failure, all remaining hosts get the terminal,
+one after another.
 """
 
 from __future__ import annotations
@@ -13,23 +14,24 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-AT_ONCE = 8
+MAX_CONCURRENT_LOGINS = 8
 """The maximum number of logins in progress. By default, sshd drops connections when ten await authentication."""
-UNTRIED_AT_ONCE = 2
+MAX_UNTRIED_LOGINS = 2
 """The maximum number of logins in progress to hosts without a successful one. The very first runs alone."""
 
 # The first and the maximum pause between attempts, in seconds. Each pause is twice the previous one.
 FIRST_PAUSE = 0.5
-LONGEST_PAUSE = 8.0
+MAX_RETRY_PAUSE = 8.0
 PROXY_PAUSE = 15.0
-"""Seconds to pause after `PROXY_CLOSED`. This outlasts sshd's penalty for `UNTRIED_AT_ONCE` failed logins."""
+"""Seconds to pause after `PROXY_CLOSED`. This outlasts sshd's penalty for `MAX_UNTRIED_LOGINS` failed logins."""
 
 
-class Cause(Enum):
+class LoginFailure(Enum):
     """The reason for a failed ssh login. Each value is a regular expression that matches ssh's error message.
 
     The first member that matches counts, because the failure of a jump host is followed by the message for a dropped
-    connection. `PROXY_CLOSED` may be a dropped connection, or a failed login at a jump host that has `LogLevel QUIET`.
+    connection. `PROXY_CLOSED` may be a dropped connection, or a failed login at a jump host that has `LogLevel
+    PROGRESS_DELAY_SECONDS`.
     """
 
     NEEDS_PROMPT = r"Permission denied( \(|, please)|Host key verification failed"
@@ -41,20 +43,20 @@ class Cause(Enum):
 
     @property
     def is_drop(self) -> bool:
-        return self in (Cause.PROXY_CLOSED, Cause.DROPPED)
+        return self in (LoginFailure.PROXY_CLOSED, LoginFailure.DROPPED)
 
 
-def cause_of(errors: Sequence[str]) -> tuple[Cause, str]:
+def cause_of(errors: Sequence[str]) -> tuple[LoginFailure, str]:
     """Return why ssh failed, and the line of its stderr `errors` that says so, or `OTHER` and "" if there is none."""
-    for cause in Cause:
+    for cause in LoginFailure:
         for line in reversed(errors):
             if re.search(cause.value, line):
                 return cause, line.strip().rstrip(".")
-    return Cause.OTHER, ""
+    return LoginFailure.OTHER, ""
 
 
 @dataclass
-class Attempts:
+class LoginAttempts:
     """The attempts to reach one host, from the first until a worker joins through it or the launcher gives up.
 
     Attributes:
@@ -76,7 +78,7 @@ class Attempts:
     pause: float = FIRST_PAUSE
 
 
-class Logins:
+class LoginScheduler:
     """Schedules the ssh logins of a launch and their retries. It starts no process itself.
 
     Hosts are identified by their ssh destination, and times are monotonic seconds.
@@ -87,7 +89,7 @@ class Logins:
     """
 
     def __init__(self, timeout: float, join_timeout: float) -> None:
-        self.attempts: dict[str, Attempts] = {}
+        self.attempts: dict[str, LoginAttempts] = {}
         self._timeout = timeout
         self._join_timeout = join_timeout
         self._had_terminal: dict[str, bool] = {}
@@ -99,11 +101,11 @@ class Logins:
         """Return the hosts to log in to now, and mark their attempts as in progress.
 
         `hosts` are all hosts that need a connection and have none. `has_terminal` says whether a user could answer a
-        prompt. Each host's `Attempts.prompts` says whether its login gets the terminal.
+        prompt. Each host's `LoginAttempts.prompts` says whether its login gets the terminal.
         """
         for host in hosts:
             patience = self._join_timeout if host in self._had_worker else self._timeout
-            self.attempts.setdefault(host, Attempts(patience, due=now))
+            self.attempts.setdefault(host, LoginAttempts(patience, due=now))
 
         started = []
         for host in sorted(hosts, key=lambda host: self.attempts[host].due):
@@ -127,7 +129,7 @@ class Logins:
         self._had_worker.add(host)
         self.attempts.pop(host, None)
 
-    def failed(self, host: str, cause: Cause, now: float, has_terminal: bool) -> bool:
+    def failed(self, host: str, cause: LoginFailure, now: float, has_terminal: bool) -> bool:
         """Record that `host`'s connection has ended before a worker joined through it. Return whether to retry.
 
         A login that may have lacked a prompt is retried at once with the terminal, if there is one. A dropped
@@ -135,16 +137,16 @@ class Logins:
         """
         attempts = self.attempts[host]
         attempts.is_in_progress = False
-        if cause in (Cause.NEEDS_PROMPT, Cause.PROXY_CLOSED) and has_terminal and not attempts.prompts:
+        if cause in (LoginFailure.NEEDS_PROMPT, LoginFailure.PROXY_CLOSED) and has_terminal and not attempts.prompts:
             self._needed_prompt.add(host)
             return True
 
-        pause = PROXY_PAUSE if cause is Cause.PROXY_CLOSED else attempts.pause
+        pause = PROXY_PAUSE if cause is LoginFailure.PROXY_CLOSED else attempts.pause
         attempts.due = min(now + pause, attempts.deadline)
-        attempts.pause = min(2 * attempts.pause, LONGEST_PAUSE)
+        attempts.pause = min(2 * attempts.pause, MAX_RETRY_PAUSE)
         attempts.failures += 1
 
-        is_denied = cause in (Cause.NEEDS_PROMPT, Cause.REJECTED)
+        is_denied = cause in (LoginFailure.NEEDS_PROMPT, LoginFailure.REJECTED)
         may_be_rebooting = host in self._had_worker and not is_denied
         if (cause.is_drop or may_be_rebooting) and now < attempts.deadline:
             return True
@@ -164,11 +166,11 @@ class Logins:
     def _has_room(self, host: str, prompts: bool, waiting: Collection[str]) -> bool:
         """Return whether a login to `host` may start now, given the logins in progress.
 
-        The limits are `AT_ONCE` logins in all, one that `prompts`, and `UNTRIED_AT_ONCE` to hosts without a successful
-        login. `waiting` has all hosts that need a connection.
+        The limits are `MAX_CONCURRENT_LOGINS` logins in all, one that `prompts`, and `MAX_UNTRIED_LOGINS` to hosts
+        without a successful login. `waiting` has all hosts that need a connection.
         """
         running = [name for name, attempts in self.attempts.items() if attempts.is_in_progress]
-        if len(running) >= AT_ONCE:
+        if len(running) >= MAX_CONCURRENT_LOGINS:
             return False
         if prompts:
             return not any(self.attempts[name].prompts for name in running)
@@ -178,4 +180,4 @@ class Logins:
         if host in self._had_terminal or host in pausing:
             return True
         untried = {*running, *pausing} - self._had_terminal.keys()
-        return len(untried) < (UNTRIED_AT_ONCE if self._had_terminal else 1)
+        return len(untried) < (MAX_UNTRIED_LOGINS if self._had_terminal else 1)

@@ -1,4 +1,4 @@
-"""Keeps one ssh `Session` to each host until the launch is over. `Logins` decides when to open them."""
+"""Keeps one ssh `SshSession` to each host until the launch is over. `LoginScheduler` decides when to open them."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from kvstore.errors import KVStoreError
 from kvstore.launchers import guard
 from kvstore.server.launch.plan import new_job
 from kvstore.server.launch.processes.children import TICK
-from kvstore.server.launch.ssh.attempts import Cause, Logins, cause_of
-from kvstore.server.launch.ssh.login import SSH_FAILED, Login
-from kvstore.server.launch.ssh.session import Output, Session
+from kvstore.server.launch.ssh.attempts import LoginFailure, LoginScheduler, cause_of
+from kvstore.server.launch.ssh.login import SSH_FAILED, SshLogin
+from kvstore.server.launch.ssh.session import SshSession, TaskOutput
 
-HANG_UP = 3.0
+HANG_UP_TIMEOUT = 3.0
 """Seconds that ssh gets to exit after its input has been closed."""
 _TERMINAL = Path("/dev/tty")
 
 
-class Connections:
+class SshConnections:
     """The ssh processes of a launch, one for each host. Hosts are identified by their ssh destination.
 
     Args:
@@ -34,12 +34,12 @@ class Connections:
         join_timeout: The seconds for a login with prompts, and for reconnecting.
     """
 
-    def __init__(self, login: Login, timeout: float, join_timeout: float) -> None:
+    def __init__(self, login: SshLogin, timeout: float, join_timeout: float) -> None:
         self._login = login
-        self._logins = Logins(timeout, join_timeout)
+        self._logins = LoginScheduler(timeout, join_timeout)
         self._timeout = timeout
         self._join_timeout = join_timeout
-        self._sessions: dict[str, Session] = {}
+        self._sessions: dict[str, SshSession] = {}
         self._shown: defaultdict[str, set[bytes]] = defaultdict(set)
         """For each host, the start-up lines that have been shown, and that a retry does not repeat."""
 
@@ -59,7 +59,7 @@ class Connections:
         for key, _ in self.selector.select(seconds):
             key.data()
 
-    def ready(self, host: str) -> Session | None:
+    def ready(self, host: str) -> SshSession | None:
         """Return `host`'s session if it can run tasks, or else None."""
         session = self._sessions.get(host)
         if session and not session.problem and session.is_ready and (session.port or not self._login.forwards):
@@ -98,8 +98,8 @@ class Connections:
                 self._end_if_hopeless(session, now)
         return failures
 
-    def connect(self, hosts: Mapping[str, Output], port: int, now: float) -> dict[str, str]:
-        """Start an ssh session to each of `hosts` that has none, if `Logins` says that it is its turn.
+    def connect(self, hosts: Mapping[str, TaskOutput], port: int, now: float) -> dict[str, str]:
+        """Start an ssh session to each of `hosts` that has none, if `LoginScheduler` says that it is its turn.
 
         `hosts` maps each host to the destination of ssh's own output, and `port` is the gateway's. Returns the hosts
         that have been given up because ssh could not be started, each with the error.
@@ -119,9 +119,9 @@ class Connections:
                 environment["SSH_ASKPASS_REQUIRE"] = "never"
 
             try:
-                session = Session(self._login.argv(host, port, prompts), environment, self._login.script, prompts)
+                session = SshSession(self._login.argv(host, port, prompts), environment, self._login.script, prompts)
             except OSError as error:
-                if not self._logins.failed(host, Cause.OTHER, now, has_terminal=False):
+                if not self._logins.failed(host, LoginFailure.OTHER, now, has_terminal=False):
                     failures[host] = str(error)
             else:
                 session.show(self.selector, hosts[host], self._shown[host])
@@ -141,13 +141,13 @@ class Connections:
     def close(self) -> None:
         """End all sessions, and with them the processes that still run on the hosts.
 
-        Sessions that have run a task get `HANG_UP` seconds to exit before they are killed.
+        Sessions that have run a task get `HANG_UP_TIMEOUT` seconds to exit before they are killed.
         """
         sessions = self._sessions.values()
         try:
             for session in sessions:
                 session.hang_up()
-            self.wait(lambda: all(one.poll() is not None for one in sessions if one.has_task), HANG_UP)
+            self.wait(lambda: all(one.poll() is not None for one in sessions if one.has_task), HANG_UP_TIMEOUT)
         finally:
             guard.end(self._mark, [], patience=0.0)
             for session in sessions:
@@ -162,7 +162,7 @@ class Connections:
                 with suppress(OSError, termios.error), _TERMINAL.open("rb", buffering=0) as terminal:
                     termios.tcsetattr(terminal, termios.TCSANOW, self._terminal_modes)
 
-    def _end_if_hopeless(self, session: Session, now: float) -> None:
+    def _end_if_hopeless(self, session: SshSession, now: float) -> None:
         """Kill a session that is not ready, if it has a known problem or its login has timed out."""
         limit = self._join_timeout if session.prompts else self._timeout
         if not session.problem and now > session.started + limit:
@@ -171,7 +171,7 @@ class Connections:
         if session.problem:
             session.process.kill()
 
-    def _failed(self, host: str, session: Session, code: int, now: float) -> str:
+    def _failed(self, host: str, session: SshSession, code: int, now: float) -> str:
         """Handle the exit of ssh with `code` before a worker has joined through it.
 
         Returns '' if the login will be retried, and otherwise a message with the cause and the remedy.
@@ -179,9 +179,9 @@ class Connections:
         attempts = self._logins.attempts[host]
         cause, line = cause_of(session.errors)
         if session.problem or 0 <= code < SSH_FAILED:
-            cause = Cause.OTHER
+            cause = LoginFailure.OTHER
         elif session.is_logged_in:  # An earlier line may be about a mistyped password.
-            cause = Cause.DROPPED
+            cause = LoginFailure.DROPPED
             line = cause_of(list(session.errors)[-1:])[1]
 
         if self._logins.failed(host, cause, now, has_terminal=_terminal_modes() is not None):

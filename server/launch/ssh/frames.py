@@ -10,12 +10,12 @@ import re
 from typing import NamedTuple
 
 OUT, ERR, EXIT = range(3)
-LONGEST = 3000
+MAX_FRAME_DATA_BYTES = 3000
 """The maximum bytes of data in a frame. A pipe then takes it in one piece, so no other writer can split it."""
 _FRAME = re.compile(rb"@gradkv (\d+) ([012]) ((?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?)\r?$")
 
 
-class Frame(NamedTuple):
+class OutputFrame(NamedTuple):
     """A piece of a remote task's stdout or stderr, or its exit code.
 
     Attributes:
@@ -33,9 +33,9 @@ class Frame(NamedTuple):
         return b"@gradkv %d %d %s\n" % (self.rank, self.kind, base64.b64encode(self.data))
 
 
-def split_frame(line: bytes) -> tuple[bytes, Frame | None]:
+def split_frame(line: bytes) -> tuple[bytes, OutputFrame | None]:
     """Split `line` into its leading text and the frame with which it ends, which is None if there is none."""
     found = _FRAME.search(line)
     if not found:
         return line, None
-    return line[: found.start()], Frame(int(found[1]), int(found[2]), base64.b64decode(found[3]))
+    return line[: found.start()], OutputFrame(int(found[1]), int(found[2]), base64.b64decode(found[3]))

@@ -25,8 +25,8 @@ _COMMA = re.compile(r",(?![^\[\]]*\])")
 """Matches a comma outside of brackets."""
 _FORMS = "HOST, USER@HOST, HOST:SLOTS, 'HOST slots=SLOTS' or [IPV6]:SLOTS"
 _PORTS = "give ssh's port with --ssh-command 'ssh -p {}', or for each host in ~/.ssh/config"
-_MOST_WORKERS = 4096
-_MOST_SLOTS_AFTER_COLON = 256
+_MAX_WORKERS = 4096
+_MAX_SLOTS_AFTER_COLON = 256
 """The largest N in a host file's HOST:N that counts as slots. A larger one may be a port."""
 _SMALL_PORTS = (22, 222)
 """The small N in a host file's HOST:N that are ambiguous: MXNet reads N as ssh's port, and MPICH as slots."""
@@ -47,7 +47,7 @@ class Host:
 
 
 @dataclass(frozen=True)
-class Slot:
+class HostSlot:
     """The place of one worker on another host: its ssh destination and its ranks.
 
     `local_workers` is the number of workers on that host.
@@ -63,7 +63,7 @@ class Slot:
 
 
 @dataclass(frozen=True)
-class Placement:
+class HostPlacement:
     """The assignment of a job's workers to hosts.
 
     Attributes:
@@ -73,7 +73,7 @@ class Placement:
     """
 
     workers: int
-    remote: tuple[Slot, ...] = ()
+    remote: tuple[HostSlot, ...] = ()
     unused: tuple[str, ...] = ()
 
 
@@ -124,7 +124,7 @@ def is_this_machine(host: Host) -> bool:
     return bool(local_address(host.name))
 
 
-def place(hosts: Sequence[Host], workers: int | None) -> Placement:
+def place(hosts: Sequence[Host], workers: int | None) -> HostPlacement:
     """Distribute `workers` over `hosts`, with the lowest ranks on this machine and the others in host order.
 
     `workers` defaults to the number of slots. If any entry has slots, the hosts are filled in order, as in Horovod.
@@ -133,8 +133,8 @@ def place(hosts: Sequence[Host], workers: int | None) -> Placement:
     """
     slots = [host.slots or 1 for host in hosts]
     workers = sum(slots) if workers is None else workers
-    if not 1 <= workers <= _MOST_WORKERS:
-        raise ConfigError(f"workers is {workers}, must be between 1 and {_MOST_WORKERS}")
+    if not 1 <= workers <= _MAX_WORKERS:
+        raise ConfigError(f"workers is {workers}, must be between 1 and {_MAX_WORKERS}")
     if all(host.slots is None for host in hosts):
         slots = [len(range(index, workers, len(hosts))) for index in range(len(hosts))]
     elif workers > sum(slots):
@@ -151,9 +151,9 @@ def place(hosts: Sequence[Host], workers: int | None) -> Placement:
         left -= min(most, left)
 
     order = [(destination, index) for destination, count in counts.items() for index in range(count)]
-    remote = (Slot(name, rank, index, counts[name]) for rank, (name, index) in enumerate(order) if name)
+    remote = (HostSlot(name, rank, index, counts[name]) for rank, (name, index) in enumerate(order) if name)
     unused = (host.destination for host in hosts if not counts["" if is_this_machine(host) else host.destination])
-    return Placement(workers, tuple(remote), tuple(dict.fromkeys(unused)))
+    return HostPlacement(workers, tuple(remote), tuple(dict.fromkeys(unused)))
 
 
 def _decoded(data: bytes) -> str:
@@ -197,8 +197,8 @@ def _expanded(address: str) -> list[str]:
             span = range(int(low), int(high or low) + 1)
             if not span:
                 raise ValueError(f"has the range {part}, which runs backwards")
-            if len(names) * (len(numbers) + len(span)) > _MOST_WORKERS:
-                raise ValueError(f"names more than {_MOST_WORKERS} hosts")
+            if len(names) * (len(numbers) + len(span)) > _MAX_WORKERS:
+                raise ValueError(f"names more than {_MAX_WORKERS} hosts")
             numbers += [str(number).zfill(len(low)) for number in span]
         names = [name + number + suffix for name in names for number in numbers]
     return names
@@ -224,7 +224,7 @@ def _host(address: str, words: Sequence[str], in_file: bool) -> Host:
         name = address.rpartition(":")[0]
         if slots is not None:
             raise ValueError(f"gives the slots twice. If {number} is a port, {_PORTS.format(number)}")
-        if in_file and (number in _SMALL_PORTS or number > _MOST_SLOTS_AFTER_COLON):
+        if in_file and (number in _SMALL_PORTS or number > _MAX_SLOTS_AFTER_COLON):
             raise ValueError(
                 f"may mean port {number}, as in MXNet, or {number} slots. For a port, write {name!r} and "
                 f"{_PORTS.format(number)}. For slots, write '{name} slots={number}'"

@@ -1,7 +1,8 @@
 """Builds the ssh command line and the input that the launcher sends to a remote machine.
 
 The remote command is only `exec sh`, which every login shell understands. Everything else goes to stdin: first a script
-that starts `remote.py`, and once that is `READY`, a `Task` for each worker and an empty line every `HEARTBEAT` seconds.
+that starts `remote.py`, and once that is `READY`, a `SshTask` for each worker and an empty line every `HEARTBEAT`
+seconds.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import shlex
 from dataclasses import asdict, dataclass
 
 from kvstore.server.launch.processes.output import counted
-from kvstore.server.launch.ssh.attempts import Attempts, Cause
+from kvstore.server.launch.ssh.attempts import LoginAttempts, LoginFailure
 from kvstore.server.observe.web import LOOPBACK
 
 LOGGED_IN = "gradkv has logged in"
@@ -27,7 +28,7 @@ NO_PYTHON = 98
 
 
 @dataclass(frozen=True, kw_only=True)
-class Task:
+class SshTask:
     """The launcher's request that `remote.py` run one worker on its host.
 
     Attributes:
@@ -60,7 +61,7 @@ class Task:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Login:
+class SshLogin:
     """The settings with which gradkv is started on a host over ssh.
 
     Attributes:
@@ -116,7 +117,7 @@ class Login:
             f"{export}exec {python} -m kvstore.server.launch.ssh.remote; }}\n"
         )
 
-    def diagnose(self, destination: str, code: int, cause: Cause, line: str, attempts: Attempts) -> str:
+    def diagnose(self, destination: str, code: int, cause: LoginFailure, line: str, attempts: LoginAttempts) -> str:
         """Return a message with the cause and the remedy, after ssh exited with `code` before a worker joined.
 
         `line` is ssh's own error message, from which `cause` was derived.
@@ -128,7 +129,7 @@ class Login:
             return f"it has no {self.python}. {install}"
 
         said = f" ({line})" if line else ""
-        if cause is Cause.PROXY_CLOSED:
+        if cause is LoginFailure.PROXY_CLOSED:
             said = " behind its jump host or ProxyCommand, which may itself have failed"
         if cause.is_drop:
             return (
@@ -137,7 +138,7 @@ class Login:
                 f"(PerSourcePenalties): see its log. --timeout allows more than {attempts.patience:g} s for retries"
             )
         if code == SSH_FAILED or code < 0:
-            how = " without a prompt" if cause is Cause.NEEDS_PROMPT and not attempts.prompts else ""
+            how = " without a prompt" if cause is LoginFailure.NEEDS_PROMPT and not attempts.prompts else ""
             return f"ssh failed{said}. Check that `{shlex.join([*self.ssh, destination, 'true'])}` works{how}"
         return f"{self.python} cannot run gradkv there (exit code {code}). {install}"
 

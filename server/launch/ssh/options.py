@@ -14,9 +14,9 @@ from kvstore.config import ENVIRONMENT, Config, environment_of
 from kvstore.errors import ConfigError
 from kvstore.network.addresses import is_loopback
 from kvstore.runtime.member import silence_limit
-from kvstore.server.launch.plan import JOIN_TIMEOUT, Plan, variables
+from kvstore.server.launch.plan import JOIN_TIMEOUT, LaunchPlan, variables
 from kvstore.server.launch.remote.address import split_address
-from kvstore.server.launch.ssh.hosts import Placement, Slot, parse_hosts, place, read_hostfile
+from kvstore.server.launch.ssh.hosts import HostPlacement, HostSlot, parse_hosts, place, read_hostfile
 
 if TYPE_CHECKING:
     from kvstore.server.launch.ssh.workers import SshWorkers
@@ -25,7 +25,7 @@ _FORWARDED = ("KVSTORE_KERNELS", "KVSTORE_THREADS", ENVIRONMENT["transport"], "P
 """Variables that the hosts get without `--env`, besides the job's settings in the token."""
 
 
-def placement_of(options: Mapping[str, Any]) -> Placement | None:
+def placement_of(options: Mapping[str, Any]) -> HostPlacement | None:
     """Return the workers' placement on the hosts of `--hosts` or `--hostfile`, or None if neither is given.
 
     Raises `ConfigError` if the options contradict each other, or if neither hosts nor `-n` are given.
@@ -62,17 +62,17 @@ def tunnels(options: Mapping[str, Any]) -> bool:
     return is_loopback(split_address(options["host"], "--host")[0]) if options["host"] else not options["gossip"]
 
 
-def ssh_workers(options: Mapping[str, Any], slots: Sequence[Slot], config: Config, plan: Plan) -> SshWorkers:
+def ssh_workers(options: Mapping[str, Any], slots: Sequence[HostSlot], config: Config, plan: LaunchPlan) -> SshWorkers:
     """Return the `SshWorkers` for `slots`, not yet started. Raises `ConfigError` if ssh cannot be run."""
     # These imports are deferred so that other launches start faster.
-    from kvstore.server.launch.ssh.login import Login
+    from kvstore.server.launch.ssh.login import SshLogin
     from kvstore.server.launch.ssh.workers import SshWorkers
 
     forwarded = {name: os.environ[name] for name in _FORWARDED if name in os.environ}
     forwarded |= environment_of(transport=options["transport"]) | variables(options["env"], os.environ)
     forwarded |= plan.worker_env
 
-    login = Login(
+    login = SshLogin(
         ssh=_ssh_command(options["ssh_command"] or "ssh"),
         python=options["remote_python"] or sys.executable,
         directory=options["remote_dir"] or _working_directory(),

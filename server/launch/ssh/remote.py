@@ -1,4 +1,4 @@
-"""The program that ssh starts on a host. It runs `remote_join.py` for each `Task`, and sends the output as frames.
+"""The program that ssh starts on a host. It runs `remote_join.py` for each `SshTask`, and sends the output as frames.
 
 It exits when the launcher hangs up or its heartbeats stop, and its workers end with it.
 """
@@ -17,8 +17,8 @@ from contextlib import suppress
 from typing import IO
 
 from kvstore import __version__
-from kvstore.server.launch.ssh.frames import ERR, EXIT, LONGEST, OUT, Frame
-from kvstore.server.launch.ssh.login import READY, SSH_FAILED, Task
+from kvstore.server.launch.ssh.frames import ERR, EXIT, MAX_FRAME_DATA_BYTES, OUT, OutputFrame
+from kvstore.server.launch.ssh.login import READY, SSH_FAILED, SshTask
 from kvstore.server.process import caught_signals
 
 SIGNAL_LAG = 0.5
@@ -41,7 +41,7 @@ def main() -> None:
         while data := _receive(task.silence_limit if task else None):
             *lines, unread = (unread + data).split(b"\n")
             for line in filter(None, lines):
-                task = Task(**json.loads(line))
+                task = SshTask(**json.loads(line))
                 joins.append(_in_thread(_run_join, task))
 
         _wait(joins, SIGNAL_LAG)
@@ -67,7 +67,7 @@ def _send(data: bytes) -> None:
             data = data[os.write(1, data) :]
 
 
-def _run_join(task: Task) -> None:
+def _run_join(task: SshTask) -> None:
     """Run `remote_join.py` for `task` until it exits, and send its output and its exit code as frames."""
     try:
         process = subprocess.Popen(
@@ -77,8 +77,8 @@ def _run_join(task: Task) -> None:
             stderr=subprocess.PIPE,
         )
     except OSError as error:
-        _send(Frame(task.rank, ERR, f"gradkv: cannot start a process: {error}\n".encode()).encode())
-        _send(Frame(task.rank, EXIT, b"1").encode())
+        _send(OutputFrame(task.rank, ERR, f"gradkv: cannot start a process: {error}\n".encode()).encode())
+        _send(OutputFrame(task.rank, EXIT, b"1").encode())
         return
 
     assert process.stdin is not None
@@ -89,7 +89,7 @@ def _run_join(task: Task) -> None:
 
     for copier in copiers:
         copier.join()
-    _send(Frame(task.rank, EXIT, b"%d" % process.wait()).encode())
+    _send(OutputFrame(task.rank, EXIT, b"%d" % process.wait()).encode())
     with suppress(OSError):
         process.stdin.close()  # Only here, since `remote_join` takes it for the launcher's end.
 
@@ -97,8 +97,8 @@ def _run_join(task: Task) -> None:
 def _copy(stream: IO[bytes], rank: int, kind: int) -> None:
     """Send all data from `stream` to the launcher as frames of this `rank` and `kind`, and close the stream."""
     with stream:
-        while data := os.read(stream.fileno(), LONGEST):
-            _send(Frame(rank, kind, data).encode())
+        while data := os.read(stream.fileno(), MAX_FRAME_DATA_BYTES):
+            _send(OutputFrame(rank, kind, data).encode())
 
 
 def _in_thread(function: Callable[..., None], *arguments: object) -> threading.Thread:

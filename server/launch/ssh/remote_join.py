@@ -1,4 +1,4 @@
-"""Runs `gradkv join` for the `Task` on stdin, for as long as `remote.py` keeps that pipe open."""
+"""Runs `gradkv join` for the `SshTask` on stdin, for as long as `remote.py` keeps that pipe open."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from kvstore.server.launch.plan import joined_environment, thread_limits
 from kvstore.server.launch.processes.gpus import find_gpus
 from kvstore.server.launch.remote.join import join
 from kvstore.server.launch.remote.token import read_token
-from kvstore.server.launch.ssh.login import SSH_FAILED, Task
+from kvstore.server.launch.ssh.login import SSH_FAILED, SshTask
 from kvstore.server.observe.web import LOOPBACK
 from kvstore.server.tables import remark
 
 
 def main() -> int:
-    """Read a `Task` from stdin, run `join` for it, and return the exit code.
+    """Read a `SshTask` from stdin, run `join` for it, and return the exit code.
 
     The process exits at once when stdin closes. A `KVStoreError` is printed, and gives exit code 2 for a `ConfigError`
     and otherwise 1.
@@ -33,7 +33,7 @@ def main() -> int:
     line = sys.stdin.buffer.readline()
     if not line.endswith(b"\n"):
         return SSH_FAILED
-    task = Task(**json.loads(line))
+    task = SshTask(**json.loads(line))
 
     threading.Thread(target=_exit_without_launcher, args=(os.dup(0),), daemon=True).start()
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # A worker that reads its input must not block.
@@ -48,7 +48,7 @@ def main() -> int:
         return 2 if isinstance(error, ConfigError) else 1
 
 
-def _environment(task: Task) -> dict[str, str]:
+def _environment(task: SshTask) -> dict[str, str]:
     """Return the worker's environment, made from the host's, the task's variables and the token.
 
     ssh activates no virtual environment, so this Python's directory goes first in PATH. With a forwarded port, the

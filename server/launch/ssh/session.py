@@ -17,9 +17,9 @@ from functools import partial
 from typing import IO
 
 from kvstore import __version__
-from kvstore.server.launch.processes.output import Lines, Process, Sink, prefix
-from kvstore.server.launch.ssh.frames import ERR, EXIT, OUT, Frame, split_frame
-from kvstore.server.launch.ssh.login import HEARTBEAT, LOGGED_IN, READY, SSH_FAILED, Task
+from kvstore.server.launch.processes.output import LinePrefixer, ProcessSlot, Sink, prefix
+from kvstore.server.launch.ssh.frames import ERR, EXIT, OUT, OutputFrame, split_frame
+from kvstore.server.launch.ssh.login import HEARTBEAT, LOGGED_IN, READY, SSH_FAILED, SshTask
 
 _GATEWAY_CLOSED = re.compile(r"connect_to 127\.0\.0\.1 port \d+: failed\.")
 """Matches the message that ssh prints after the job's end, when it cannot reach the gateway any more."""
@@ -27,14 +27,16 @@ _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _IGNORING_STOP_SIGNALS = ("/bin/sh", "-c", 'trap "" INT TERM HUP; exec "$@"', "sh")
 
 
-class Output:
+class TaskOutput:
     """Copies a remote worker's stdout and stderr to the two `sinks`, with the prefix of `worker` if one is given."""
 
-    def __init__(self, worker: Process | None, sinks: Sequence[Sink]) -> None:
+    def __init__(self, worker: ProcessSlot | None, sinks: Sequence[Sink]) -> None:
         self._sinks = sinks
-        self._lines = [Lines(prefix(worker, colour=sink.colour) if worker else b"", sink.colour) for sink in sinks]
+        self._lines = [
+            LinePrefixer(prefix(worker, colour=sink.colour) if worker else b"", sink.colour) for sink in sinks
+        ]
 
-    def rename(self, worker: Process) -> None:
+    def rename(self, worker: ProcessSlot) -> None:
         """Change the lines' prefix to that of `worker`, unless they have no prefix."""
         for lines, sink in zip(self._lines, self._sinks, strict=True):
             if lines.prefix:
@@ -50,7 +52,7 @@ class Output:
             sink.write(lines.flush())
 
 
-class Channel:
+class TaskChannel:
     """The launcher's end of one task in an ssh session, which receives the task's output and exit code.
 
     Attributes:
@@ -58,7 +60,7 @@ class Channel:
             None while the task runs.
     """
 
-    def __init__(self, output: Output) -> None:
+    def __init__(self, output: TaskOutput) -> None:
         self.output = output
         self.code: int | None = None
         self._errors = b""  # The last 4096 bytes of stderr.
@@ -68,7 +70,7 @@ class Channel:
         """The last line that the task has written to stderr."""
         return self._errors.strip().rpartition(b"\n")[2].decode(errors="replace")
 
-    def take(self, frame: Frame) -> None:
+    def take(self, frame: OutputFrame) -> None:
         """Handle one of the task's frames: copy its output, or end the channel with its exit code."""
         if frame.kind == EXIT:
             self.end(int(frame.data))
@@ -83,7 +85,7 @@ class Channel:
         self.output.flush()
 
 
-class Session:
+class SshSession:
     """One ssh process, which runs `remote.py` on a host and carries the tasks of that host's workers.
 
     With `prompts`, ssh shares this process's terminal, and otherwise it has none. Only `hang_up` and SIGKILL end it, so
@@ -124,12 +126,12 @@ class Session:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
         self._input: queue.SimpleQueue[bytes] = queue.SimpleQueue()
-        self._channels: dict[int, Channel] = {}  # The running tasks, by rank.
+        self._channels: dict[int, TaskChannel] = {}  # The running tasks, by rank.
         self._streams: dict[IO[bytes], Callable[[], None]] = {}
         self._unread = {OUT: b"", ERR: b""}
         threading.Thread(target=self._write, args=(os.fsencode(script),), daemon=True).start()
 
-    def show(self, selector: selectors.BaseSelector, output: Output, shown: set[bytes]) -> None:
+    def show(self, selector: selectors.BaseSelector, output: TaskOutput, shown: set[bytes]) -> None:
         """Register the handlers for ssh's stdout and stderr with `selector`.
 
         Lines that belong to no task go to `output`. `shown` has the start-up lines of earlier attempts, which are not
@@ -141,13 +143,13 @@ class Session:
             self._streams[stream] = partial(self._copy, selector, stream, kind, output, shown)
             selector.register(stream, selectors.EVENT_READ, self._streams[stream])
 
-    def run(self, task: Task, output: Output) -> Channel:
+    def run(self, task: SshTask, output: TaskOutput) -> TaskChannel:
         """Send `task` to the host, and return the channel that receives its output and exit code.
 
         The session must be ready, and no other task with this rank may be running.
         """
         self.has_task = True
-        self._channels[task.rank] = Channel(output)
+        self._channels[task.rank] = TaskChannel(output)
         self._input.put(task.encode())
         return self._channels[task.rank]
 
@@ -190,7 +192,7 @@ class Session:
         self.process.stdin.close()
 
     def _copy(
-        self, selector: selectors.BaseSelector, stream: IO[bytes], kind: int, output: Output, shown: set[bytes]
+        self, selector: selectors.BaseSelector, stream: IO[bytes], kind: int, output: TaskOutput, shown: set[bytes]
     ) -> None:
         """Read the available data from ssh's stdout or stderr (`kind`), and dispatch each complete line.
 

@@ -18,24 +18,24 @@ from dataclasses import dataclass, replace
 from kvstore.config import ENVIRONMENT, environment_of
 from kvstore.network.messages import Exited
 from kvstore.runtime.roster import SlotState
-from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.plan import LaunchPlan
 from kvstore.server.launch.processes.exits import Exit, shell_code
-from kvstore.server.launch.processes.output import Process, Sink
+from kvstore.server.launch.processes.output import ProcessSlot, Sink
 from kvstore.server.launch.remote.token import write_token
 from kvstore.server.launch.remote.workers import RemoteWorkers
 from kvstore.server.launch.restart_policy import NEEDS_STORE, WRONG_SETTINGS
 from kvstore.server.launch.roster_view import RosterView
-from kvstore.server.launch.ssh.connections import HANG_UP, Connections
-from kvstore.server.launch.ssh.hosts import Slot
-from kvstore.server.launch.ssh.login import SSH_FAILED, Login, Task
-from kvstore.server.launch.ssh.session import Channel, Output
-from kvstore.server.launch.supervision import Action, Phase, Say, Signal, Supervision
-from kvstore.server.process import STOPPED, caught_signals
+from kvstore.server.launch.ssh.connections import HANG_UP_TIMEOUT, SshConnections
+from kvstore.server.launch.ssh.hosts import HostSlot
+from kvstore.server.launch.ssh.login import SSH_FAILED, SshLogin, SshTask
+from kvstore.server.launch.ssh.session import TaskChannel, TaskOutput
+from kvstore.server.launch.supervision import Action, JobPhase, Say, Signal, Supervision
+from kvstore.server.process import SIGNAL_EXIT_BASE, caught_signals
 from kvstore.shared_types import Role
 
 
 @dataclass
-class _Worker:
+class _SshWorker:
     """The launcher's record of one worker that it starts over ssh, across all of that worker's tasks.
 
     Attributes:
@@ -49,10 +49,10 @@ class _Worker:
         is_done: Whether it needs no further task.
     """
 
-    slot: Slot
+    slot: HostSlot
     rank: int | None = None
     had_rank: bool = False
-    channel: Channel | None = None
+    channel: TaskChannel | None = None
     is_due: bool = False
     reconnects: int = 0
     has_joined: bool = False
@@ -76,16 +76,21 @@ class SshWorkers:
     """
 
     def __init__(
-        self, slots: Sequence[Slot], login: Login, variables: Mapping[str, str], timeout: float, join_timeout: float
+        self,
+        slots: Sequence[HostSlot],
+        login: SshLogin,
+        variables: Mapping[str, str],
+        timeout: float,
+        join_timeout: float,
     ) -> None:
-        self._workers = {slot.rank: _Worker(slot) for slot in slots}
+        self._workers = {slot.rank: _SshWorker(slot) for slot in slots}
         self._login = login
         self._variables = dict(variables)
         self._join_timeout = join_timeout
         self._sinks: Sequence[Sink] = ()
         self._roster = RosterView()  # It is kept for `close`, which is called after the job.
         self._is_elastic = False
-        self._connections = Connections(login, timeout, join_timeout)
+        self._connections = SshConnections(login, timeout, join_timeout)
 
     def fileno(self) -> int:
         """Return a descriptor that is readable when `copy_output` has work."""
@@ -183,15 +188,15 @@ class SshWorkers:
             try:
                 self._connections.wait(
                     lambda: bool(caught) or all(channel.code is not None for channel in joined),
-                    Plan.kill_after + HANG_UP if code else math.inf,
+                    LaunchPlan.kill_after + HANG_UP_TIMEOUT if code else math.inf,
                 )
                 codes = [shell_code(channel.code or 0) for channel in joined]
-                code = code or (STOPPED + caught[0] if caught else next(filter(None, codes), 0))
+                code = code or (SIGNAL_EXIT_BASE + caught[0] if caught else next(filter(None, codes), 0))
             finally:
                 self._connections.close()
         return code
 
-    def _is_awaited(self, worker: _Worker, code: int) -> bool:
+    def _is_awaited(self, worker: _SshWorker, code: int) -> bool:
         """Return whether the launcher waits for a worker's script after a job that ended with `code`."""
         if self._is_elastic and code == 0:
             return not worker.is_done and worker.rank in self._roster.workers(SlotState.LEFT)
@@ -202,7 +207,7 @@ class SshWorkers:
         """Reserve the ranks of the workers that have never had one and are not done, against any other `join`."""
         remote.reserved = {rank for rank, worker in self._workers.items() if not (worker.had_rank or worker.is_done)}
 
-    def _follow_join(self, worker: _Worker, channel: Channel, remote: RemoteWorkers) -> None:
+    def _follow_join(self, worker: _SshWorker, channel: TaskChannel, remote: RemoteWorkers) -> None:
         """If the task's `join` has connected, mark the worker as joined, and adopt its rank for the output prefix."""
         join = remote.started_by_ssh(worker.slot.rank)
         if join is None:
@@ -213,7 +218,7 @@ class SshWorkers:
         self._connections.joined(worker.slot.destination)
         if join.rank is not None:
             worker.had_rank = True
-            channel.output.rename(Process(Role.WORKER, join.rank))
+            channel.output.rename(ProcessSlot(Role.WORKER, join.rank))
 
     def _start_due(self, supervision: Supervision, now: float) -> list[Action]:
         """Start the due tasks whose hosts are ready, and log in to the hosts of the others.
@@ -221,12 +226,12 @@ class SshWorkers:
         Returns the actions that follow from hosts for which ssh cannot be started.
         """
         plan = supervision.plan
-        unready: dict[str, Output] = {}  # ssh's own output is shown under the host's first worker.
+        unready: dict[str, TaskOutput] = {}  # ssh's own output is shown under the host's first worker.
         for worker in self._workers.values():
             if not (worker.is_due and _is_needed(worker, supervision)):
                 continue
             slot = worker.slot
-            output = Output(Process(Role.WORKER, slot.rank) if plan.prefixed else None, self._sinks)
+            output = TaskOutput(ProcessSlot(Role.WORKER, slot.rank) if plan.prefixed else None, self._sinks)
             if session := self._connections.ready(slot.destination):
                 worker.channel = session.run(self._task(slot, plan, session.port), output)
                 worker.is_due = worker.has_joined = False
@@ -248,14 +253,14 @@ class SshWorkers:
                 actions += self._fail(worker, supervision, f"cannot start {worker.slot}: {failure}", 1, now, state)
         return actions
 
-    def _task(self, slot: Slot, plan: Plan, port: int) -> Task:
-        """Return the `Task` that runs the plan's command for `slot`, with a token for the job.
+    def _task(self, slot: HostSlot, plan: LaunchPlan, port: int) -> SshTask:
+        """Return the `SshTask` that runs the plan's command for `slot`, with a token for the job.
 
         `port` is the forwarded port on the host, or 0.
         """
-        settings = plan.environment(Process(Role.WORKER, 0), plan.public.dialed_port, os.environ)
+        settings = plan.environment(ProcessSlot(Role.WORKER, 0), plan.public.dialed_port, os.environ)
         progress = environment_of(progress="bar") if self._sinks[1].colour else {}
-        return Task(
+        return SshTask(
             token=write_token(settings | {ENVIRONMENT["root_uri"]: plan.public.host}),
             command=list(plan.command),
             rank=slot.rank,
@@ -270,7 +275,7 @@ class SshWorkers:
         )
 
     def _ended(
-        self, worker: _Worker, channel: Channel, code: int, supervision: Supervision, now: float
+        self, worker: _SshWorker, channel: TaskChannel, code: int, supervision: Supervision, now: float
     ) -> list[Action]:
         """Handle a task that has ended with `code` while the job needs its worker, and return the actions.
 
@@ -284,7 +289,7 @@ class SshWorkers:
         if rank is not None:
             gone = [Exited(role=Role.WORKER, rank=rank, code=-signal.SIGKILL)]
 
-        if self._is_elastic and worker.has_joined and STOPPED < code < SSH_FAILED:
+        if self._is_elastic and worker.has_joined and SIGNAL_EXIT_BASE < code < SSH_FAILED:
             worker.is_done = True  # A signal on its host has stopped `join`, which has left the job.
             return gone
 
@@ -297,7 +302,7 @@ class SshWorkers:
             state = SlotState.LOST if had_started else SlotState.JOINING
             return [*gone, *self._fail(worker, supervision, text, code or 1, now, state)]
 
-        if not worker.has_joined:  # Nothing is lost yet, and `Logins` limits the attempts.
+        if not worker.has_joined:  # Nothing is lost yet, and `LoginScheduler` limits the attempts.
             worker.is_due = True
             return []
 
@@ -317,7 +322,7 @@ class SshWorkers:
         return [*gone, Say(f"{text}; {remedy}")]
 
     def _fail(
-        self, worker: _Worker, supervision: Supervision, text: str, code: int, now: float, state: str | None
+        self, worker: _SshWorker, supervision: Supervision, text: str, code: int, now: float, state: str | None
     ) -> list[Action]:
         """Give up on `worker`, stop the job unless it can continue without it, and return the actions to perform.
 
@@ -346,9 +351,9 @@ class SshWorkers:
         return actions
 
 
-def _is_needed(worker: _Worker, supervision: Supervision) -> bool:
+def _is_needed(worker: _SshWorker, supervision: Supervision) -> bool:
     """Return whether `worker` is not done, and the job is running or draining."""
-    return supervision.phase in (Phase.RUNNING, Phase.DRAINING) and not worker.is_done
+    return supervision.phase in (JobPhase.RUNNING, JobPhase.DRAINING) and not worker.is_done
 
 
 def _killed(code: int) -> str:

@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from kvstore.checkpoint import final
-from kvstore.checkpoint.periodic import HeldChunk, PeriodicCheckpoint, short_name
+from kvstore.checkpoint.periodic import CapturedChunk, PeriodicCheckpoint, job_hash
 from kvstore.errors import CheckpointError
 from kvstore.network.messages import WriteFinal
 from kvstore.server.shard.shard import Shard
@@ -32,10 +32,10 @@ class FinalWriter:
         Raises:
             CheckpointError: A pack lacks blocks, or a manifest is malformed.
         """
-        target = PeriodicCheckpoint(folder, message.round, short_name(f"{job}/{message.name}"), self._num_servers)
+        target = PeriodicCheckpoint(folder, message.round, job_hash(f"{job}/{message.name}"), self._num_servers)
         match message.content:
             case "values":
-                return partial(final.write_values, target, server, self._chunks(message), short_name(job))
+                return partial(final.write_values, target, server, self._chunks(message), job_hash(job))
             case "manifest":
                 return partial(final.write_manifest, target, final.Manifest.decode(data))
             case "problem":
@@ -50,11 +50,11 @@ class FinalWriter:
             case "pack":
                 return partial(final.write_pack, folder, f"{message.name:x}", self._take_blocks(message))
 
-    def _chunks(self, message: WriteFinal) -> list[HeldChunk]:
+    def _chunks(self, message: WriteFinal) -> list[CapturedChunk]:
         """Return the values of this server's chunks of the keys in `message`, without optimizer state."""
         stored = self._shard.stored
         return [
-            HeldChunk(key, stored[key].shape, chunk.start, 0, {VALUE: chunk.value})
+            CapturedChunk(key, stored[key].shape, chunk.start, 0, {VALUE: chunk.value})
             for key in message.keys
             if key in stored
             for chunk in stored[key].chunks.values()

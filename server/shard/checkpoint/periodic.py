@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 
 from kvstore.checkpoint.format import SavedTable, in_a_hurry
-from kvstore.checkpoint.periodic import HeldChunk, PeriodicCheckpoint, write_part
+from kvstore.checkpoint.periodic import CapturedChunk, PeriodicCheckpoint, write_part
 from kvstore.errors import ConfigError, KVStoreError, ProtocolError
 from kvstore.network.messages import TakeSnapshot
 from kvstore.server.shard.checkpoint.chunk_state import held_arrays
@@ -49,13 +49,13 @@ class _Part:
     """
 
     request: TakeSnapshot
-    write: Callable[[list[HeldChunk]], None]
+    write: Callable[[list[CapturedChunk]], None]
     missing: int
     sums: bool
     own_optimizers: dict[Key, dict[str, Any]]
     is_wanted: bool = False
     """Whether the part is written as soon as no chunk is missing. It is False while the part is in reserve."""
-    chunks: list[HeldChunk] = field(default_factory=list)
+    chunks: list[CapturedChunk] = field(default_factory=list)
     written: Future[None] = field(default_factory=Future)
 
 
@@ -220,7 +220,9 @@ class PartWriter:
             part.chunks.append(_held(stored, chunk, part.sums))
         elif own or not part.sums:
             table = SavedTable(own, own["name"] if own else None, chunk.table.parts)
-            part.chunks.append(HeldChunk(chunk.key, stored.shape, chunk.index, chunk.step, chunk.table.frozen(), table))
+            part.chunks.append(
+                CapturedChunk(chunk.key, stored.shape, chunk.index, chunk.step, chunk.table.frozen(), table)
+            )
 
         part.missing -= 1
         self._submit_if_ready(part)
@@ -236,7 +238,7 @@ def _done() -> Future[None]:
     return at_once(lambda: None)
 
 
-def _held(stored: StoredKey, chunk: StoredChunk, sums: bool) -> HeldChunk:
+def _held(stored: StoredKey, chunk: StoredChunk, sums: bool) -> CapturedChunk:
     """Return the arrays of a dense chunk that a periodic checkpoint saves, which are all except the increments.
 
     If the values are `sums` of gradients, only the residual of compressed pulls is saved.
@@ -245,7 +247,7 @@ def _held(stored: StoredKey, chunk: StoredChunk, sums: bool) -> HeldChunk:
         arrays = {} if chunk.unsent is None else {UNSENT: chunk.unsent}
     else:
         arrays = {name: array for name, array in held_arrays(chunk).items() if not name.startswith(SERVER_INCREMENTS)}
-    return HeldChunk(chunk.key, stored.shape, chunk.start, chunk.step, arrays)
+    return CapturedChunk(chunk.key, stored.shape, chunk.start, chunk.step, arrays)
 
 
 def _write(part: _Part) -> None:

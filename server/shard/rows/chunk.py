@@ -19,7 +19,7 @@ from kvstore.shared_types import Frame
 from kvstore.values.arrays import Template
 from kvstore.values.dtypes import DType, NDArray, accumulator, as_bytes_view, named_dtype
 from kvstore.values.rows import (
-    MOST_ROWS,
+    MAX_ROWS,
     Rows,
     ids_from_frame,
     rows_from_frame,
@@ -109,7 +109,7 @@ class RowChunk(StoredChunk):
         """
         key = entry.key
         parts = 1 if entry.on_one_server else num_servers
-        fits = entry.shape and entry.shape[0] <= MOST_ROWS and 0 < width_of(entry.shape) <= chunk_elements
+        fits = entry.shape and entry.shape[0] <= MAX_ROWS and 0 < width_of(entry.shape) <= chunk_elements
         if not fits or entry.chunk >= parts:
             raise ProtocolError(f"row-sparse key {key!r} of shape {entry.shape} has no part {entry.chunk}", key=key)
 

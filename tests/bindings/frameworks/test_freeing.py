@@ -18,7 +18,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from torch.utils.data import DataLoader  # noqa: E402
 
-from kvstore.bindings.frameworks.life_cycle import Training  # noqa: E402
+from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec  # noqa: E402
 from kvstore.bindings.frameworks.local_training import LocalTraining  # noqa: E402
 from kvstore.bindings.frameworks.patches import Patches  # noqa: E402
 from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, Module, Trainer  # noqa: E402
@@ -185,7 +185,7 @@ def begin_run(cycle, steps, start):
     """Each step adds 1 to all weights. Return the model."""
     net = torch.nn.Linear(2, 1, bias=False)
     torch.nn.init.constant_(net.weight, start)
-    cycle.start(Training(net, torch.device("cpu"), "", optimizers=tuple, ddp=()))
+    cycle.start(TrainingRunSpec(net, torch.device("cpu"), "", optimizers=tuple, ddp=()))
     for _ in range(steps):
         net.weight.data += 1
         cycle.step()

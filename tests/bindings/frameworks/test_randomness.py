@@ -22,7 +22,7 @@ def train(replica, steps, seed=42):
     randomness, drawn = OwnRandomness(replica, CPU, lambda own: [own]), []
     for step in steps:
         for stage in ("loading", "training", "training"):
-            randomness.before(stage, step)
+            randomness.seed_stage(stage, step)
             drawn += draw()
     return randomness, drawn
 
@@ -74,8 +74,8 @@ def machine(seed_process, draw=draw, device=CPU):
         seed_globally(42, device)
         randomness = OwnRandomness(1, device, all_gather)
         seed_process(process)
-        randomness.before("loading", 0)
-        randomness.before("training", 0)
+        randomness.seed_stage("loading", 0)
+        randomness.seed_stage("training", 0)
         drawn[process] = draw()
         randomness.after_training(note)
         drawn[process] += draw()
@@ -107,7 +107,7 @@ def test_generators_from_a_checkpoint_are_not_taken_for_a_new_seed():
     saved = global_state()
     randomness, _ = train(1, [])
     set_global_state(saved)
-    randomness.before("loading", 2)
+    randomness.seed_stage("loading", 2)
     assert list(draw()) == expected and torch.initial_seed() == 42
 
 

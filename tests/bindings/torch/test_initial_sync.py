@@ -11,7 +11,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import wrap_in_ddp  # noqa: E402
 from kvstore.bindings.torch.checkpoint.gather import gather_states  # noqa: E402
-from kvstore.bindings.torch.ddp.reduce.channel import Channel  # noqa: E402
+from kvstore.bindings.torch.ddp.reduce.channel import CollectiveChannel  # noqa: E402
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of  # noqa: E402
 from tests.launched import run_ranks  # noqa: E402
 
@@ -31,7 +31,7 @@ def test_two_machines(scenario, request, preloaded):
 def test_a_lost_rank_is_reported_with_the_purpose_of_the_transfer(process_group, monkeypatch):
     process_group(2)
     monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
-    monkeypatch.setattr(Channel, "all_gather_json", Mock(side_effect=PeerLostError("connection closed")))
+    monkeypatch.setattr(CollectiveChannel, "all_gather_json", Mock(side_effect=PeerLostError("connection closed")))
     with pytest.raises(PeerLostError, match=r"compared or sent their initial weights.*\(connection closed\)"):
         wrap_in_ddp(torch.nn.Linear(1, 1))
     with pytest.raises(PeerLostError, match=r"while gathering a checkpoint.*\(connection closed\)"):

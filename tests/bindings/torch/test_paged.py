@@ -10,7 +10,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
 from kvstore.bindings.torch.checkpoint.serialize import deserialize_into, serialize  # noqa: E402
-from kvstore.bindings.torch.weight_copies.search import Search  # noqa: E402
+from kvstore.bindings.torch.weight_copies.search import CopySearch  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
@@ -109,7 +109,7 @@ def test_a_faulty_worker_restarts_in_the_same_memory(make_job):
 def test_moments_are_compared_with_the_weights_only_in_the_first_rounds(monkeypatch):
     optimizer, compared = Paged(net := model().bfloat16()), []
     local = LocalSteps(net, 2, kvstore.create("device"), None, optimizer=optimizer)
-    monkeypatch.setattr(Search, "matches", lambda _, pairs: [compared.append(local.steps) for _ in pairs])
+    monkeypatch.setattr(CopySearch, "matches", lambda _, pairs: [compared.append(local.steps) for _ in pairs])
     for _ in range(12):
         optimizer.step()
         local.step()

@@ -88,7 +88,7 @@ class Sender:
         return Batch([(self.params, ctx) for ctx in self.contexts()], device)
 
     def encode(self, arrays, round=1):
-        with mock.patch.object(choose, "host_folder", lambda: "reference"):
+        with mock.patch.object(choose, "host_backend", lambda: "reference"):
             pushes = [e.prepare(array, self.params, round) for e, array in zip(self.encoders, arrays, strict=True)]
             return [chunk for push in pushes for chunk in push.encoder.encode(push)]
 

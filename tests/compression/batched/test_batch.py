@@ -10,7 +10,7 @@ from kvstore.compression.batched import batch as batch_module  # noqa: E402
 from kvstore.compression.batched.batch import Batch, all_finite  # noqa: E402
 from kvstore.compression.batched.pulls import updates_of  # noqa: E402
 from kvstore.compression.codec import Context  # noqa: E402
-from kvstore.compression.copies import Difference  # noqa: E402
+from kvstore.compression.copies import EncodedDifference  # noqa: E402
 from kvstore.compression.kernels.torch.tensors import has_float64  # noqa: E402
 from kvstore.compression.registry import codec_named, parse_params  # noqa: E402
 from kvstore.errors import ArrayError, NotSupportedError  # noqa: E402
@@ -136,4 +136,4 @@ def test_pulls_of_other_codecs_and_of_tiny_chunks_are_left_to_the_host(codec, sh
     copy = torch.zeros(shape)
     ctx = Context("w", copy.numel(), shape=shape)
     payload, _ = codec_named(codec).encode(rng.random(ctx.n, "f4"), None, ctx)
-    assert (updates_of(copy, [Difference(codec, payload, ctx)]) is not None) == on_device
+    assert (updates_of(copy, [EncodedDifference(codec, payload, ctx)]) is not None) == on_device

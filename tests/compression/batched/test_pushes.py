@@ -7,7 +7,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from kvstore.compression.batched import pushes  # noqa: E402
-from kvstore.compression.batched.pushes import Gradient, prepare_on_device  # noqa: E402
+from kvstore.compression.batched.pushes import TensorGradient, prepare_on_device  # noqa: E402
 from kvstore.compression.kernels.torch.tensors import has_float64  # noqa: E402
 from kvstore.compression.registry import parse_params  # noqa: E402
 from tests.compression.batched.buckets import SETTINGS, Sender, bits, gradients, tensor  # noqa: E402
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 def prepare(sender, arrays, device, round=1):
     pairs = zip(sender.encoders, arrays, strict=True)
-    return prepare_on_device([Gradient(e, tensor(array, device), sender.params, round) for e, array in pairs])
+    return prepare_on_device([TensorGradient(e, tensor(array, device), sender.params, round) for e, array in pairs])
 
 
 def push(sender, arrays, device, round=1):

@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.compression.codec import Context, Payload
 from kvstore.compression.codecs.eden import Drive, DriveParams, Eden, EdenParams
-from kvstore.compression.kernels.philox import Purpose, stream_key
+from kvstore.compression.kernels.philox import StreamPurpose, stream_key
 from kvstore.compression.kernels.reference.eden import LEVELS, bounds_of
 from kvstore.compression.registry import parse_params
 from kvstore.errors import ParameterError, PayloadError
@@ -107,7 +107,7 @@ def test_workers_rounds_and_seeds_rotate_differently() -> None:
     payloads = [Eden().encode(x, None, ctx)[0] for ctx in (*ctxs, ctxs[0])]
     assert len({payload.data.tobytes() for payload in payloads}) == len(ctxs)
     assert payloads[0].data.tobytes() == payloads[-1].data.tobytes()
-    assert payloads[1].meta["stream"] == stream_key(0, Purpose.ROTATION, 1, "w", 1)
+    assert payloads[1].meta["stream"] == stream_key(0, StreamPurpose.ROTATION, 1, "w", 1)
 
 
 def test_errors_of_workers_average_out() -> None:

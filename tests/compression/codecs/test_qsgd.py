@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from kvstore.compression.codec import Context, Payload
 from kvstore.compression.codecs.qsgd import Qsgd, QsgdParams
 from kvstore.compression.encoder import KeyEncoder
-from kvstore.compression.kernels.choose import host_folder
+from kvstore.compression.kernels.choose import host_backend
 from kvstore.compression.kernels.codings import Coding
 from kvstore.compression.registry import make_codec, parse_params
 from kvstore.errors import ParameterError, PayloadError
@@ -32,9 +32,9 @@ def gaussian() -> Any:
 @pytest.fixture(params=["numba", "numpy"])
 def kernels(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     monkeypatch.setenv("KVSTORE_KERNELS", request.param)
-    host_folder.cache_clear()
+    host_backend.cache_clear()
     yield request.param
-    host_folder.cache_clear()
+    host_backend.cache_clear()
 
 
 def encoded(codec: Qsgd, x: Any, **where: Any) -> Payload:

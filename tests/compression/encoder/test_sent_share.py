@@ -28,7 +28,7 @@ def train(params: dict[str, Any], scale: float, rng: np.random.Generator, rounds
             encoder.prepare(gradient, policy.params_for(encoder.key, 1000, F4), round)
             for encoder, gradient in zip(encoders, gradients, strict=True)
         ]
-        policy.watch.look(prepared)
+        policy.watch.check(prepared)
         for prepared_push in prepared:
             list(prepared_push.encoder.encode(prepared_push))
     return encoders
@@ -96,7 +96,7 @@ def push_model(gradients: dict[str, Any], together: bool, per_key: Any = None) -
     for round in range(1, 41):
         for call in [encoders] if together else [[encoder] for encoder in encoders]:
             prepared = [e.prepare(gradients[e.key].astype(F4), policy.params_for(e.key, e.n, F4), round) for e in call]
-            policy.watch.look(prepared)
+            policy.watch.check(prepared)
             for push in prepared:
                 list(push.encoder.encode(push))
 

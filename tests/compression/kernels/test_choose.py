@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from kvstore.compression.kernels import choose as kernels
 from kvstore.compression.kernels.cpu import twobit as twobit_numba
 from kvstore.compression.kernels.reference import twobit as reference
-from kvstore.compression.kernels.reference.twobit import MOST_SUMMED, packed_size
+from kvstore.compression.kernels.reference.twobit import MAX_SUMMED_PAYLOADS, packed_size
 from kvstore.errors import ArrayError, ConfigError
 
 LENGTHS = [*range(71), 511, 512, 513, 1000, 16384 + 17, 262144]
@@ -101,7 +101,7 @@ def test_decode_of_any_bytes_equals_the_reference(twobit: Any, rng: np.random.Ge
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("workers", [1, 2, 8, MOST_SUMMED])
+@pytest.mark.parametrize("workers", [1, 2, 8, MAX_SUMMED_PAYLOADS])
 def test_k_way_sum_equals_the_reference_in_any_order(twobit: Any, rng: np.random.Generator, workers: int) -> None:
     for n in (0, 1, 33, 1000, 16384 + 17):
         data = [rng.integers(0, 256, packed_size(n), dtype=np.uint8) for _ in range(workers)]
@@ -117,7 +117,7 @@ def test_k_way_sum_equals_the_reference_in_any_order(twobit: Any, rng: np.random
 @pytest.mark.slow
 def test_k_way_sum_counts_to_the_last_worker(twobit: Any) -> None:
     out = np.zeros(5, np.float32)
-    twobit.decode2([np.full(4, 0b11111010, np.uint8)] * MOST_SUMMED, 0.5, out, True)
+    twobit.decode2([np.full(4, 0b11111010, np.uint8)] * MAX_SUMMED_PAYLOADS, 0.5, out, True)
     assert out.tolist() == [63.5, 63.5, -63.5, -63.5, 63.5]
 
 
@@ -166,9 +166,9 @@ def test_golden_vectors_recorded_from_mxnet(twobit: Any) -> None:
 
 
 def test_kernels_are_chosen_by_the_setting() -> None:
-    assert [kernels.folder_of(choice) for choice in kernels.CHOICES] == ["cpu", "cpu", "reference"]
+    assert [kernels.backend_for(choice) for choice in kernels.CHOICES] == ["cpu", "cpu", "reference"]
     with pytest.raises(ConfigError, match=r"KVSTORE_KERNELS='fast'.*auto, numba, numpy"):
-        kernels.folder_of("fast")
+        kernels.backend_for("fast")
 
 
 def test_an_array_of_another_library_is_named() -> None:
@@ -204,6 +204,6 @@ def run(code: str, **environment: str) -> str:
 
 def test_a_missing_numba_is_an_error_only_if_it_was_chosen(monkeypatch):
     monkeypatch.setattr(kernels, "load", mock.Mock(side_effect=ImportError("no llvmlite")))
-    assert kernels.folder_of("auto") == "reference"
+    assert kernels.backend_for("auto") == "reference"
     with pytest.raises(ConfigError, match="numba cannot be imported: no llvmlite"):
-        kernels.folder_of("numba")
+        kernels.backend_for("numba")

@@ -10,7 +10,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from kvstore.compression.kernels import choose, codings
-from kvstore.compression.kernels.codings import MOST_UNARY, Coding, decode, encode, most_bits, omega
+from kvstore.compression.kernels.codings import MAX_UNARY_LEVEL, Coding, decode, encode, max_stream_bits, omega
 from kvstore.compression.kernels.huffman import BrokenCodeError
 
 TWINS = ("reference", "cpu")
@@ -22,12 +22,12 @@ SETTINGS = settings(deadline=None, max_examples=60)
 
 
 def use(twin: str) -> None:
-    choose.host_folder = lambda: twin  # type: ignore[assignment]
+    choose.host_backend = lambda: twin  # type: ignore[assignment]
 
 
 @pytest.fixture(autouse=True)
 def _restored(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(choose, "host_folder", choose.host_folder)
+    monkeypatch.setattr(choose, "host_backend", choose.host_backend)
 
 
 def read_omega(text: str) -> tuple[int, int]:
@@ -44,7 +44,7 @@ def sample(rng: np.random.Generator, m: int, s: int) -> Any:
 
 
 def possible(s: int) -> list[Coding]:
-    return [coding for coding in Coding if coding != Coding.AUTO and (coding != Coding.UNARY or s <= MOST_UNARY)]
+    return [coding for coding in Coding if coding != Coding.AUTO and (coding != Coding.UNARY or s <= MAX_UNARY_LEVEL)]
 
 
 def results(coding: Coding, data: Any, bits: int, m: int, s: int) -> list[Any]:
@@ -103,7 +103,7 @@ def test_twins_write_the_same_bits_and_read_them_back(s: int, rng: np.random.Gen
             (taken, data, bits), other = written
             assert (other[0], other[1].tobytes(), other[2]) == (taken, data.tobytes(), bits)
             assert data.size == -(-bits // 8)
-            assert bits <= most_bits(taken, m, s)
+            assert bits <= max_stream_bits(taken, m, s)
             assert results(taken, data, bits, m, s) == [levels.tobytes()] * 2
             exact[coding] = bits
         assert exact.pop(Coding.AUTO) == min(exact.values())

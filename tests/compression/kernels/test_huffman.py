@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.compression.kernels.codings import Coding, decode, encode
 from kvstore.compression.kernels.cpu import codings as cpu
-from kvstore.compression.kernels.huffman import HEADER, MOST_LENGTH, BrokenCodeError, canonical, code_lengths
+from kvstore.compression.kernels.huffman import HEADER, MAX_CODEWORD_BITS, BrokenCodeError, canonical, code_lengths
 from kvstore.compression.kernels.reference import codings as reference
 
 
@@ -41,7 +41,7 @@ def test_code_is_optimal_and_the_same_when_compiled(kind: str, rng: np.random.Ge
         counts[[3, 200]] = 1, 10**9
     lengths = code_lengths(counts)
     assert cpu.code_lengths(counts).tolist() == lengths.tolist()
-    assert lengths.max() <= MOST_LENGTH
+    assert lengths.max() <= MAX_CODEWORD_BITS
     assert [table.tolist() for table in cpu.canonical(lengths)] == [table.tolist() for table in canonical(lengths)]
     if kind != "fibonacci":  # within a bit of the entropy, and never below it
         p = counts[counts > 0] / counts.sum()

@@ -11,7 +11,7 @@ from kvstore.compression.codec import Context
 from kvstore.compression.kernels import philox
 from kvstore.compression.kernels.cpu import philox as philox_numba
 from kvstore.compression.kernels.philox import (
-    Purpose,
+    StreamPurpose,
     dither16,
     dither_key,
     philox4x32,
@@ -65,7 +65,7 @@ def test_streams_are_uncorrelated() -> None:
     n = 1 << 15
     contexts = [Context("w", 1, rank=1), Context("w", 1, rank=2), Context("w", 1, round=2), Context("v", 1)]
     contexts += [Context("w", 1, seed=1), Context("w", 1, seed=1 << 40), Context("w", 1, seed=1 << 62), Context(0, 1)]
-    keys = [dither_key(ctx) for ctx in contexts] + [stream_key(0, purpose, 0, "w", 1) for purpose in Purpose]
+    keys = [dither_key(ctx) for ctx in contexts] + [stream_key(0, purpose, 0, "w", 1) for purpose in StreamPurpose]
     assert len(set(keys)) == len(keys)
     streams = [dither16(key, 0, n) / 65536 - 0.5 for key in keys]
     streams += [dither16(keys[0], chunk, n) / 65536 - 0.5 for chunk in (1, 2, 256)]

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from kvstore.compression.kernels import threads
-from kvstore.compression.kernels.threads import Load, in_parallel, thread_count, threads_for, yielding
+from kvstore.compression.kernels.threads import HostLoad, in_parallel, thread_count, threads_for, yielding
 from kvstore.errors import ConfigError
 from kvstore.server.shard.node import ServerStateMachine
 from tests.kvstore.conftest import make_job
@@ -59,7 +59,7 @@ def test_only_idle_cores_are_used(host, usable, runnable, expected):
 
 
 def test_an_idle_moment_of_a_busy_host_starts_no_thread():
-    load, counts = Load(), []
+    load, counts = HostLoad(), []
     for now, runnable in enumerate([3, 3, 1, 1, 3] + [1] * 20):
         load.add(runnable, now)
         counts.append(threads_for(2, 2, load.runnable))

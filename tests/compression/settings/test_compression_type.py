@@ -57,8 +57,8 @@ def test_a_third_party_name_stays_a_string():
 @pytest.mark.slow
 def test_the_state_of_the_ddp_hook_loads_with_weights_only():
     torch = pytest.importorskip("torch")
-    from kvstore.bindings.torch.ddp.reduce.state import Saved
+    from kvstore.bindings.torch.ddp.reduce.state import SavedReducerState
 
-    torch.save(Saved(CompressionType.TWO_BIT).as_dict(), file := io.BytesIO())
+    torch.save(SavedReducerState(CompressionType.TWO_BIT).as_dict(), file := io.BytesIO())
     file.seek(0)
     assert torch.load(file, weights_only=True)["codec"] == "2bit"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.checkpoint.pending import Event, Pending
+from kvstore.checkpoint.pending import PendingCheckpointEvent, PendingCheckpointTracker
 
 
 @pytest.mark.parametrize(
@@ -20,7 +20,7 @@ from kvstore.checkpoint.pending import Event, Pending
     ],
 )
 def test_events(events, is_awaited, can_be_written):
-    pending = Pending()
+    pending = PendingCheckpointTracker()
     for event in events.upper().split():
-        pending.advance(Event[event])
-    assert (pending.is_awaited, pending.allows(Event.WRITE)) == (is_awaited, can_be_written)
+        pending.advance(PendingCheckpointEvent[event])
+    assert (pending.is_awaited, pending.allows(PendingCheckpointEvent.WRITE)) == (is_awaited, can_be_written)

@@ -13,7 +13,7 @@ import pytest
 import kvstore
 from kvstore.checkpoint.format import Checkpoint, SavedTable, write_checkpoint
 from kvstore.checkpoint.periodic import (
-    HeldChunk,
+    CapturedChunk,
     PeriodicCheckpoint,
     jobs_resumed,
     latest_whole,
@@ -34,7 +34,7 @@ def write(folder: Path, number: int, job: str = "00000000", servers: int = 2) ->
     snapshot = PeriodicCheckpoint(folder, number, job, servers)
     for server in range(servers):
         arrays = {"value": np.full(3, number, np.float32), "state/momentum": np.full(3, server, np.float32)}
-        chunks = [HeldChunk("w", (3, 2), 3 * server, number, arrays)] if server < 2 else []
+        chunks = [CapturedChunk("w", (3, 2), 3 * server, number, arrays)] if server < 2 else []
         write_part(snapshot, server, chunks, OPTIMIZER, {"step": number})
     return snapshot
 
@@ -61,7 +61,10 @@ def test_a_master_and_a_state_that_one_chunk_lacks_are_what_they_stand_for(tmp_p
         "master": np.array([1.0001, 2], np.float32),
         "state/momentum": np.array([3, 4], np.float32),
     }
-    chunks = [HeldChunk(3, (4,), 0, 1, first), HeldChunk(3, (4,), 2, 0, {"value": np.array([5, 6], np.float16)})]
+    chunks = [
+        CapturedChunk(3, (4,), 0, 1, first),
+        CapturedChunk(3, (4,), 2, 0, {"value": np.array([5, 6], np.float16)}),
+    ]
     write_part(snapshot, 0, chunks, OPTIMIZER, {})
     arrays = read_parts(snapshot).arrays[3]
     np.testing.assert_array_equal(arrays["master"], np.array([1.0001, 2, 5, 6], np.float32))
@@ -162,8 +165,11 @@ def test_a_file_of_save_under_the_name_of_a_part_is_refused(tmp_path):
 @pytest.mark.parametrize(
     ("chunk", "text"),
     [
-        (HeldChunk("t", (3, 2), 0, 1, {"value": np.ones(4, "f4")}, SavedTable(parts=2)), "do not add up to its shape"),
-        (HeldChunk("sum", (3,), 0, 1, {}), "key 'sum' is not in this store: call init"),
+        (
+            CapturedChunk("t", (3, 2), 0, 1, {"value": np.ones(4, "f4")}, SavedTable(parts=2)),
+            "do not add up to its shape",
+        ),
+        (CapturedChunk("sum", (3,), 0, 1, {}), "key 'sum' is not in this store: call init"),
     ],
 )
 def test_a_key_that_cannot_be_rebuilt_from_its_parts_is_refused(tmp_path, chunk, text):

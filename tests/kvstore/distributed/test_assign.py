@@ -223,4 +223,4 @@ def test_catching_up_ends_if_rounds_keep_completing_without_an_announcement(monk
                 pauses.append(step)
             elif isinstance(step[0], Request):
                 step[0].answer = Declared(sequence=0, entries=[DeclaredEntry(weights.entry(), weights.round + 1)]), []
-    assert pauses == [catch_up.SHORTEST_POLL] * 3
+    assert pauses == [catch_up.MIN_POLL_SECONDS] * 3

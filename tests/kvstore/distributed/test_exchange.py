@@ -15,11 +15,11 @@ from kvstore.compression.policy import RAW
 from kvstore.compression.registry import parse_params
 from kvstore.config import Config
 from kvstore.distributed import pushes
-from kvstore.distributed.calls import Calls
+from kvstore.distributed.calls import OperationRunner
 from kvstore.distributed.destination import Destination, pull_parts
-from kvstore.distributed.exchange import Rounds
+from kvstore.distributed.exchange import RoundSubmitter
 from kvstore.distributed.key import DistKey
-from kvstore.distributed.operation import Part, Pull, Push, nothing, pushed_bytes
+from kvstore.distributed.operation import Part, PullPart, PushPart, nothing, pushed_bytes
 from kvstore.distributed.outputs import outputs_of_pull
 from kvstore.distributed.plan import Plan
 from kvstore.distributed.prepare import check_placement, check_whole
@@ -52,9 +52,9 @@ def submitted(
         batches.append(list(parts))
         on_batch()
 
-    calls = Calls(Config(), Mock(submit=submit))
+    calls = OperationRunner(Config(), Mock(submit=submit))
     try:
-        Rounds(calls, None).push([push.key for push in made], made, destinations or (), priority, nothing)
+        RoundSubmitter(calls, None).push([push.key for push in made], made, destinations or (), priority, nothing)
     finally:
         calls.close()
     return batches
@@ -63,10 +63,10 @@ def submitted(
 def test_push_takes_one_round_of_every_chunk() -> None:
     key = make_key()
     (batch,) = submitted([DensePush(key, key.encoder.prepare(gradient(), RAW, 1))], None, 7)
-    assert [type(part) for part in batch] == [Push, Push]
+    assert [type(part) for part in batch] == [PushPart, PushPart]
     first, second = batch
-    assert isinstance(first, Push)
-    assert isinstance(second, Push)
+    assert isinstance(first, PushPart)
+    assert isinstance(second, PushPart)
     assert (first.entry.key, first.entry.chunk, first.entry.round, first.entry.codec) == ("w", 0, 1, "none")
     assert (second.entry.chunk, second.server, second.priority) == (1, key.server(1), 7)
     assert bytes(first.frame) + bytes(second.frame) == gradient().tobytes()
@@ -77,7 +77,7 @@ def test_compressed_push_says_how_it_was_encoded() -> None:
     key = make_key()
     params = parse_params({"type": "2bit", "threshold": 2.0})
     (batch,) = submitted([DensePush(key, key.encoder.prepare(gradient(), params, 1))], None, 0)
-    assert [part.entry.meta for part in batch if isinstance(part, Push)] == [{"threshold": 2.0}] * 2
+    assert [part.entry.meta for part in batch if isinstance(part, PushPart)] == [{"threshold": 2.0}] * 2
     assert [pushed_bytes(part) for part in batch] == [16, 12]
     assert (key.counters.raw_bytes, key.counters.sent_bytes) == (400, 28)
 
@@ -86,7 +86,7 @@ def test_a_caller_may_change_its_array_before_it_is_sent() -> None:
     key, values = make_key("w", 4), np.ones(4, np.float32)
     ((part,),) = submitted([DensePush(key, key.encoder.prepare(values, RAW, 1))], None, 0)
     values[:] = 5
-    assert isinstance(part, Push)
+    assert isinstance(part, PushPart)
     assert np.frombuffer(part.frame, np.float32).tolist() == [1.0] * 4
 
 
@@ -94,7 +94,7 @@ def test_pushpull_asks_for_the_round_it_pushes() -> None:
     key = make_key()
     destination = Destination(key, [])
     (batch,) = submitted([DensePush(key, key.encoder.prepare(gradient(), RAW, 1))], [destination], 3)
-    pulls = [part for part in batch if isinstance(part, Pull)]
+    pulls = [part for part in batch if isinstance(part, PullPart)]
     assert [part.entry for part in pulls] == [ChunkEntry("w", 0, 1, 1), ChunkEntry("w", 1, 1, 1)]
     assert [part.priority for part in pulls] == [3, 3]
     pulls[1].take(ValueEntry(pulls[1].entry, 1), np.full(36, 9, np.float32).tobytes())
@@ -115,9 +115,9 @@ def test_large_calls_come_in_batches_while_they_are_encoded(monkeypatch: Any) ->
 
 def test_a_push_that_finds_no_room_in_time_fails_but_is_delivered_whole() -> None:
     key, thread = make_key(), Mock(extended_at=0.0, give_up=lambda operation, error: operation.fail(error))
-    calls = Calls(Config(timeout=0.01, queue_bytes=1024), thread)
+    calls = OperationRunner(Config(timeout=0.01, queue_bytes=1024), thread)
     calls._budget.add(1000)
-    rounds = Rounds(calls, None)
+    rounds = RoundSubmitter(calls, None)
     with pytest.raises(OperationTimeoutError, match="KVSTORE_QUEUE_BYTES"):
         rounds.push([key], [DensePush(key, key.encoder.prepare(gradient(), RAW, 1))], (), 0, nothing)
     calls.close()
@@ -131,7 +131,7 @@ def test_a_push_that_finds_no_room_in_time_fails_but_is_delivered_whole() -> Non
 def test_pull_parts() -> None:
     keys = [make_key("a", 100), make_key("b", 10)]
     parts = pull_parts([Destination(key, []) for key in keys], 5)
-    assert [(part.entry.key, part.entry.chunk) for part in parts if isinstance(part, Pull)] == [
+    assert [(part.entry.key, part.entry.chunk) for part in parts if isinstance(part, PullPart)] == [
         ("a", 0),
         ("a", 1),
         ("b", 0),

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.distributed.group import StoreGroup
 from kvstore.distributed.hierarchy import peers
-from kvstore.distributed.hierarchy.sum_within_machine import Hierarchy, find_peers
+from kvstore.distributed.hierarchy.sum_within_machine import MachineReducer, find_peers
 from kvstore.errors import JoinError, KVStoreError, OperationTimeoutError
 from kvstore.shared_types import Failure
 from kvstore.values.machine_sum import MachineSum
@@ -31,7 +31,7 @@ def connect(job):
 
 
 def begin_sum(kv, connections):
-    hierarchy = Hierarchy(kv, connections[kv.rank])
+    hierarchy = MachineReducer(kv, connections[kv.rank])
     hierarchy.assign({"w": ONES.size})
     return hierarchy, hierarchy.all_reduce({"w": ONES}, {"w": ONES.copy()}, 0, lambda key, total: total)
 

@@ -15,7 +15,7 @@ from kvstore.compression.codec import Context
 from kvstore.compression.codecs.eden import Eden
 from kvstore.compression.copies import encode_difference
 from kvstore.distributed.destination import Destination, NoDestination, avoid_overlap, finish_all
-from kvstore.distributed.key import DistKey, collect
+from kvstore.distributed.key import DistKey, collect_stats
 from kvstore.distributed.receiver import HeldCopy
 from kvstore.distributed.startup.broadcast import OwnValue
 from kvstore.errors import KVStoreError, PayloadError, ProtocolError
@@ -38,7 +38,7 @@ def test_chunks_and_where_they_are() -> None:
     assert key.servers == {0, 1}
     assert make_key(first=1, on_one_server=True).servers == {1}
     assert make_key((3,), first=1).servers == {1}
-    assert (key.held_together, make_key(on_one_server=True).held_together) == ([256, 256, 88], [600])
+    assert (key.placement_sizes, make_key(on_one_server=True).placement_sizes) == ([256, 256, 88], [600])
 
 
 @pytest.mark.parametrize(("shape", "elements"), [((), 1), ((0,), 0), ((4, 0, 3), 0)])
@@ -283,7 +283,7 @@ def counted_key(name: str, elements: int, **counters: float) -> DistKey:
 
 
 def test_totals_are_sums_over_keys() -> None:
-    stats = collect(
+    stats = collect_stats(
         [counted_key("a", 64, pushes=2, raw_bytes=512), counted_key("b", 64, pushes=3, pulls=1, wait_seconds=0.5)], 2
     )
     assert stats["keys"]["a"] == {
@@ -301,19 +301,23 @@ def test_totals_are_sums_over_keys() -> None:
 
 def test_servers_have_the_shares_of_their_chunks() -> None:
     key = counted_key("a", 96, raw_bytes=384, sent_bytes=24)
-    stats = collect([key], 2)
+    stats = collect_stats([key], 2)
     home = key.server(0)
     assert stats["servers"][home] == pytest.approx({"raw_bytes": 256, "sent_bytes": 16})
     assert stats["servers"][1 - home] == pytest.approx({"raw_bytes": 128, "sent_bytes": 8})
 
 
 def test_empty_key_and_no_keys() -> None:
-    assert collect([counted_key("a", 0, pushes=1)], 1)["total"]["pushes"] == 1
-    assert collect([], 2)["servers"] == {server: {"raw_bytes": 0.0, "sent_bytes": 0.0} for server in range(2)}
+    assert collect_stats([counted_key("a", 0, pushes=1)], 1)["total"]["pushes"] == 1
+    assert collect_stats([], 2)["servers"] == {server: {"raw_bytes": 0.0, "sent_bytes": 0.0} for server in range(2)}
 
 
 def test_seconds_and_shares_are_floats_and_all_else_whole_numbers() -> None:
-    for stats in (collect([counted_key("a", 96, pushes=1, raw_bytes=383)], 2), collect([], 2), LocalStore().stats()):
+    for stats in (
+        collect_stats([counted_key("a", 96, pushes=1, raw_bytes=383)], 2),
+        collect_stats([], 2),
+        LocalStore().stats(),
+    ):
         for counters in (stats["total"], *stats["keys"].values(), *stats["servers"].values()):
             for name, count in counters.items():
                 assert type(count) is (float if name.endswith(("seconds", "share")) else int), name

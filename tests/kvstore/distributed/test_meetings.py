@@ -5,7 +5,7 @@ from collections import deque
 
 import pytest
 
-from kvstore.distributed.hierarchy.meetings import Meetings, Offer
+from kvstore.distributed.hierarchy.meetings import Offer, TransferAgreement
 
 RANKS = (2, 5, 7)
 KEYS = "abcdef"
@@ -13,7 +13,7 @@ KEYS = "abcdef"
 
 class Machine:
     def __init__(self):
-        self.workers = {rank: Meetings(rank, RANKS) for rank in RANKS}
+        self.workers = {rank: TransferAgreement(rank, RANKS) for rank in RANKS}
         self.wires = {(sender, receiver): deque() for sender in RANKS for receiver in RANKS if sender != receiver}
         self.transfers = {rank: [] for rank in RANKS}
 

@@ -15,7 +15,7 @@ from kvstore.runtime.member import Member
 from kvstore.shared_types import Key, Role
 from kvstore.values.arrays import describe
 from kvstore.values.participation import Participation
-from kvstore.values.progress import Logged
+from kvstore.values.progress import LoggedMetrics
 
 
 def key(name: Key, elements: int = 100) -> DistKey:
@@ -33,7 +33,7 @@ def push(pushed: DistKey, gradient: float, codec: str = "none") -> None:
 def test_counters_of_all_keys_and_groups_of_the_lowest_rank_that_is_there() -> None:
     member = Member(Config(num_workers=2), Role.WORKER, scheduler="tcp://h:1")
     member.rank = 1
-    keys, logged = [key("a.weight", 1000), key("a.bias")], Logged()
+    keys, logged = [key("a.weight", 1000), key("a.bias")], LoggedMetrics()
     for pushed, codec in zip(keys, ("int8", "none"), strict=True):
         push(pushed, 1.0, codec)
     reporter = Reporter(lambda: keys, logged, WorkerStateMachine(Config(), member), Participation())

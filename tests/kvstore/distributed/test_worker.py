@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.config import Config, read_config
-from kvstore.distributed.calls import Budget
+from kvstore.distributed.calls import PushQueueLimit
 from kvstore.distributed.operation import Operation, Request
 from kvstore.distributed.worker import WorkerStateMachine, WorkerThread
 from kvstore.errors import AddressError, ClosedError, JoinError, MismatchError, OperationTimeoutError, PeerLostError
@@ -85,7 +85,7 @@ def test_a_worker_without_the_secret_of_the_job_learns_what_to_set(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """While it waits, too: the other end only closes the connection, as a proxy does whose scheduler is not up yet."""
-    monkeypatch.setattr("kvstore.runtime.thread.SAY_EVERY", 0.05)
+    monkeypatch.setattr("kvstore.runtime.thread.JOIN_STATUS_INTERVAL", 0.05)
     scheduler = ZmqTransport(Config(secret="the secret of this job"))
     reason = r"a different secret than this process.*give all .* the same KVSTORE_SECRET"
     try:
@@ -112,7 +112,7 @@ def test_operations_after_close_end(make_job: MakeJob) -> None:
 
 
 def test_budget_waits_for_room_and_lets_one_large_pass() -> None:
-    budget = Budget(100)
+    budget = PushQueueLimit(100)
     assert budget.try_take(500)
     assert not budget.try_take(1)
     with pytest.raises(OperationTimeoutError, match="500 bytes"):
@@ -152,7 +152,7 @@ def test_joining_ends_with_the_gateways_problem_if_the_thread_hangs(monkeypatch)
     thread.check_links(Mock(link=lambda name: LinkStatus(problem="its gateway: no response")))
     monkeypatch.setattr(thread, "open", Mock())
     monkeypatch.setattr(thread, "_serve", lambda transport: thread._stop.wait(30))
-    monkeypatch.setattr("kvstore.runtime.thread.SAY_EVERY", 0)
+    monkeypatch.setattr("kvstore.runtime.thread.JOIN_STATUS_INTERVAL", 0)
     monkeypatch.setattr("kvstore.runtime.thread.time", Mock(monotonic=Mock(side_effect=itertools.count(0, 100))))
     with pytest.raises(JoinError, match="could not join the job: cannot reach the scheduler at its gateway"):
         thread.start()

@@ -11,9 +11,9 @@ import pytest
 
 from kvstore.config import Config
 from kvstore.errors import ConfigError, ProtocolError
-from kvstore.gossip.final import FinalModel
-from kvstore.gossip.model import Call, LocalModel, Schema
-from kvstore.gossip.peers import Peers
+from kvstore.gossip.final import FinalModelExchange
+from kvstore.gossip.model import GossipCall, LocalModel, Schema
+from kvstore.gossip.peers import PeerConnections
 from kvstore.gossip.settings import GossipSettings
 from kvstore.network.messages.gossip import Agreed, Fetch, Finish, Gather, Model, ModelEntry, Peer, Ready, Result
 from kvstore.network.wire import Wire
@@ -230,15 +230,15 @@ def model_of(rank):
     ],
 )
 def test_a_wrong_model_of_a_neighbor_is_refused(place, value, models, text):
-    final = FinalModel(Config(), model_of(0), Peers(Config()))
+    final = FinalModelExchange(Config(), model_of(0), PeerConnections(Config()))
     final.receive_gather(Gather(attempt=1, round=0, **place), 0.0)
     with pytest.raises(ProtocolError, match=text):
         final.receive_model(*model_of(1).answer({"w": value}, attempt=1, round=0, models=models), 0.0)
 
 
 def test_the_answer_to_an_earlier_call_does_not_end_this_one():
-    final, handle = FinalModel(Config(), model_of(0), Peers(Config())), Handle("final_model")
-    final.begin(Call(handle, 60.0), 2, 0.0)
+    final, handle = FinalModelExchange(Config(), model_of(0), PeerConnections(Config())), Handle("final_model")
+    final.begin(GossipCall(handle, 60.0), 2, 0.0)
     (finish,) = final.receive_gather(Gather(attempt=1, round=0), 0.0)
     for sequence in (1, 2):
         final.receive_agreed(Agreed(sequence=sequence, result=finish.message.result))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.config import Config
-from kvstore.gossip.peers import LARGEST_PROBE, MOST_CONNECTIONS, Peers, Probes, Repeats
+from kvstore.gossip.peers import MAX_PEER_CONNECTIONS, MAX_PROBE_BYTES, PeerConnections, Probes, RetryTimer
 from kvstore.network.messages.gossip import Fetch, Load, Peer, Receipt, Speed
 from kvstore.runtime.state_machine import Connect, Send
 
@@ -13,14 +13,14 @@ MESSAGE = Fetch(rank=0)
 
 
 def test_a_connection_is_opened_once() -> None:
-    peers, peer = Peers(CONFIG), Peer(3, "tcp://a:1")
+    peers, peer = PeerConnections(CONFIG), Peer(3, "tcp://a:1")
     assert peers.send(peer, MESSAGE) == [Connect("peer-0", "tcp://a:1"), Send("peer-0", MESSAGE)]
     assert peers.send(peer, MESSAGE, [b"x"]) == [Send("peer-0", MESSAGE, [b"x"])]
 
 
 def test_beyond_a_number_the_longest_unused_is_given_up() -> None:
-    peers = Peers(CONFIG)
-    many = [Peer(rank, f"tcp://a:{rank}") for rank in range(MOST_CONNECTIONS)]
+    peers = PeerConnections(CONFIG)
+    many = [Peer(rank, f"tcp://a:{rank}") for rank in range(MAX_PEER_CONNECTIONS)]
     for peer in [*many, many[0]]:
         peers.send(peer, MESSAGE)
     new = Peer(9999, "tcp://new:1")
@@ -29,32 +29,32 @@ def test_beyond_a_number_the_longest_unused_is_given_up() -> None:
 
 
 def test_pauses_double_and_progress_begins_them_again() -> None:
-    repeats = Repeats(0.0, 2.0)
+    repeats = RetryTimer(0.0, 2.0)
     assert [now for now in range(10) if repeats.due(now)] == [2, 6]
     assert [now for now in range(10, 30) if repeats.due(now, progressed_at=min(now, 20))] == [22, 26]
 
 
 def test_bytes_per_second_until_the_last_receipt() -> None:
-    peers = Peers(CONFIG)
+    peers = PeerConnections(CONFIG)
     probes = Probes(CONFIG, peers)
-    *_, send = probes.load(0, PEER, 1000, 10.0)
+    *_, send = probes.start_probe(0, PEER, 1000, 10.0)
     assert send == Send("peer-0", Load(rank=0, transfer=1, size=1000), [bytes(1000)])
-    assert probes.load(0, Peer(4, "tcp://a:2"), 1000, 10.0) == [], "one at a time"
+    assert probes.start_probe(0, Peer(4, "tcp://a:2"), 1000, 10.0) == [], "one at a time"
     peers.transfers.receive_receipt("peer-0", Receipt(transfer=7, received=1000), 10.5)
     peers.transfers.receive_receipt("peer-1", Receipt(transfer=1, received=1000), 10.5)  # neither is the answer
     assert probes.take() == []
     peers.transfers.receive_receipt("peer-0", Receipt(transfer=1, received=1000), 12.0)
     assert probes.take() == [Speed(3, 500.0)]
-    probes.load(0, PEER, 2 * LARGEST_PROBE, 20.0)
-    peers.transfers.receive_receipt("peer-0", Receipt(transfer=2, received=LARGEST_PROBE), 20.5)
-    assert probes.take() == [Speed(3, 2 * LARGEST_PROBE)]
+    probes.start_probe(0, PEER, 2 * MAX_PROBE_BYTES, 20.0)
+    peers.transfers.receive_receipt("peer-0", Receipt(transfer=2, received=MAX_PROBE_BYTES), 20.5)
+    assert probes.take() == [Speed(3, 2 * MAX_PROBE_BYTES)]
     assert probes.take() == []
 
 
 def test_a_probe_that_stalls_means_unreachable() -> None:
-    peers = Peers(CONFIG)
+    peers = PeerConnections(CONFIG)
     probes = Probes(CONFIG, peers)
-    probes.load(0, PEER, 10_000, 10.0)  # it may stall for 5 s, and 3 s for its size
+    probes.start_probe(0, PEER, 10_000, 10.0)  # it may stall for 5 s, and 3 s for its size
     peers.transfers.receive_receipt("peer-0", Receipt(transfer=1, received=1), 17.0)
     probes.tick(24.9)
     assert probes.take() == []

@@ -12,9 +12,9 @@ from msgspec import structs
 
 from kvstore.config import Config
 from kvstore.errors import NonFiniteError
-from kvstore.gossip.model import Call, LocalModel, Schema
-from kvstore.gossip.peers import Peers
-from kvstore.gossip.rounds import Rounds
+from kvstore.gossip.model import GossipCall, LocalModel, Schema
+from kvstore.gossip.peers import PeerConnections
+from kvstore.gossip.rounds import GossipRounds
 from kvstore.gossip.settings import GossipSettings
 from kvstore.network.messages import Message
 from kvstore.network.messages.gossip import (
@@ -42,8 +42,8 @@ class Worker:
         self.model = LocalModel(rank, entries={"w": ModelEntry("w", (4,), "float32")})
         self.model.schema = Schema(self.model.entries, GossipSettings(c=1, **settings))
         config = Config(num_workers=2, retry=2.0)
-        self.peers = Peers(config)
-        self.rounds = Rounds(config, self.model, self.peers)
+        self.peers = PeerConnections(config)
+        self.rounds = GossipRounds(config, self.model, self.peers)
         self.now = 100.0
         self.box: list[Send] = []
         """What it has sent and nobody has taken."""
@@ -53,7 +53,7 @@ class Worker:
 
     def begin(self, value: float) -> Handle:
         handle = Handle("round")
-        self.do(self.rounds.begin(Call(handle, math.inf, {"w": np.full(4, value, np.float32)}), self.now))
+        self.do(self.rounds.begin(GossipCall(handle, math.inf, {"w": np.full(4, value, np.float32)}), self.now))
         return handle
 
     def round(self, number: int, peer: int | None = None, **fields: Any) -> None:

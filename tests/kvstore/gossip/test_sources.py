@@ -11,10 +11,10 @@ import pytest
 
 from kvstore.config import Config
 from kvstore.errors import ArrayError, KeyNotInitializedError, KVStoreError, NonFiniteError, ProtocolError
-from kvstore.gossip.model import Call, LocalModel, Schema
-from kvstore.gossip.peers import Peers
+from kvstore.gossip.model import GossipCall, LocalModel, Schema
+from kvstore.gossip.peers import PeerConnections
 from kvstore.gossip.settings import GossipSettings
-from kvstore.gossip.sources import Sources
+from kvstore.gossip.sources import ModelSources
 from kvstore.network.messages import Message, Start
 from kvstore.network.messages.gossip import AskSource, Fetch, Model, ModelEntry, Peer
 from kvstore.runtime.handle import Handle
@@ -30,7 +30,7 @@ class Worker:
 
     def __init__(self, rank: int, source: int | None, round: int = 0) -> None:
         self.model = LocalModel(rank)
-        self.sources = Sources(CONFIG, self.model, Peers(CONFIG))
+        self.sources = ModelSources(CONFIG, self.model, PeerConnections(CONFIG))
         self.sources.assign(self.task(source, round), 0.0)
 
     def task(self, source: int | None, round: int = 0) -> Start:
@@ -42,7 +42,7 @@ class Worker:
         handle = Handle("init")
         arrays = {key: np.asarray(value, np.float32) for key, value in values.items()}
         entries: dict[Key, ModelEntry] = {key: ModelEntry(key, array.shape, "float32") for key, array in arrays.items()}
-        init = Call(handle, math.inf, {key: array.reshape(-1) for key, array in arrays.items()}, entries)
+        init = GossipCall(handle, math.inf, {key: array.reshape(-1) for key, array in arrays.items()}, entries)
         return handle, self.sources.init(init, 0.0)
 
     def asked(self, fetch: Message) -> tuple[Model, Sequence[Frame]] | None:

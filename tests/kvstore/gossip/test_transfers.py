@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.config import Config
 from kvstore.errors import ProtocolError
-from kvstore.gossip.deadlines import SEGMENT
+from kvstore.gossip.deadlines import SEGMENT_BYTES
 from kvstore.gossip.transfers import WINDOW, Transfers
 from kvstore.network.messages.gossip import Load, Receipt, Segment
 from kvstore.runtime.state_machine import Action, Reconnect, Send
@@ -41,7 +41,7 @@ class Pair:
         return following
 
 
-@pytest.mark.parametrize("size", [0, 1, SEGMENT, SEGMENT + 1, 2 * WINDOW + 5])
+@pytest.mark.parametrize("size", [0, 1, SEGMENT_BYTES, SEGMENT_BYTES + 1, 2 * WINDOW + 5])
 def test_a_payload_is_delivered_once_although_every_message_arrives_twice(size: int) -> None:
     pair = Pair(size)
     assert pair.sender.sent[Load] == min(size, WINDOW)
@@ -53,25 +53,25 @@ def test_a_payload_is_delivered_once_although_every_message_arrives_twice(size: 
 
 
 def test_questions_behind_a_slow_payload_cost_no_payload() -> None:
-    pair = Pair(5 * SEGMENT)
+    pair = Pair(5 * SEGMENT_BYTES)
     questions = pair.sender.ask(pair.outflow, 0.5) + pair.sender.ask(pair.outflow, 0.9)
     assert pair.arrive(pair.first + questions) == []
-    assert (pair.delivered, pair.sender.sent[Load]) == ([pair.payload], 5 * SEGMENT)
+    assert (pair.delivered, pair.sender.sent[Load]) == ([pair.payload], 5 * SEGMENT_BYTES)
 
 
 @pytest.mark.parametrize(("lost", "again"), [(0, 5), (1, 5), (3, 3), (5, 1)])
 def test_sending_resumes_once_at_the_first_gap(lost: int, again: int) -> None:
     """Message 0 is the head."""
-    pair = Pair(5 * SEGMENT)
+    pair = Pair(5 * SEGMENT_BYTES)
     del pair.first[lost]
     resent = pair.arrive(pair.first + pair.sender.ask(pair.outflow, 0.5) + pair.sender.ask(pair.outflow, 0.9))
     assert (len(resent), pair.arrive(resent), pair.delivered) == (again, [], [pair.payload])
 
 
 def test_the_receiver_reports_progress_and_both_forget_an_idle_transfer() -> None:
-    pair = Pair(5 * SEGMENT)
+    pair = Pair(5 * SEGMENT_BYTES)
     pair.arrive(pair.first[:3])
-    assert pair.receiver.tick(2.0) == [Send("a", Receipt(transfer=1, received=2 * SEGMENT))]
+    assert pair.receiver.tick(2.0) == [Send("a", Receipt(transfer=1, received=2 * SEGMENT_BYTES))]
     assert pair.receiver.tick(3.0) == []
     assert pair.receiver.arriving(0) and pair.sender.outflow("b", Load)
     assert pair.receiver.tick(62.0) == pair.sender.tick(62.0) == []
@@ -79,7 +79,7 @@ def test_the_receiver_reports_progress_and_both_forget_an_idle_transfer() -> Non
 
 
 def test_the_queue_of_a_cancelled_transfer_is_dropped() -> None:
-    large, small = Pair(5 * SEGMENT), Pair(10)
+    large, small = Pair(5 * SEGMENT_BYTES), Pair(10)
     assert (large.sender.cancel(large.outflow), small.sender.cancel(small.outflow)) == ([Reconnect("b")], [])
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from kvstore.compression.copies import LazyDifference
-from kvstore.group.fingerprints import ATTEMPTS, KEYS, FirstPushes
+from kvstore.group.fingerprints import ATTEMPTS, KEYS, PushFingerprinter
 from kvstore.group.identical_batches import identical_batches_warning
 from kvstore.values.dtypes import DTYPES
 
@@ -15,7 +15,7 @@ NOISE = np.random.default_rng(0).standard_normal(100_000).astype(np.float32)
 
 def published(*rounds):
     found = []
-    watch = FirstPushes(found.append)
+    watch = PushFingerprinter(found.append)
     for number, flat in enumerate(rounds, 1):
         watch.observe([("w", number, flat)])
     return found
@@ -46,7 +46,7 @@ def test_zeros_of_a_warm_up_are_skipped_for_a_few_rounds():
 
 def test_a_model_of_many_keys_is_published_in_its_second_round_unless_stopped():
     found = []
-    watch, stopped = FirstPushes(found.append), FirstPushes(found.append)
+    watch, stopped = PushFingerprinter(found.append), PushFingerprinter(found.append)
     stopped.stop()
     for each in (watch, stopped):
         each.observe((key, number, NOISE) for number in (1, 2) for key in range(3 * KEYS))
@@ -55,7 +55,7 @@ def test_a_model_of_many_keys_is_published_in_its_second_round_unless_stopped():
 
 def test_a_key_that_is_pushed_once_is_not_waited_for():
     found = []
-    FirstPushes(found.append).observe([("once", 1, NOISE), *(("w", number, NOISE) for number in range(1, 9))])
+    PushFingerprinter(found.append).observe([("once", 1, NOISE), *(("w", number, NOISE) for number in range(1, 9))])
     assert [list(fingerprints) for fingerprints in found] == [["'once'@1", "'w'@1", "'w'@2"]]
 
 
@@ -93,7 +93,7 @@ def test_the_host_waits_for_a_device_once():
     need_counters()
     tensors = [tensor.cuda() for tensor in (torch.zeros(500), torch.randn(50_000), torch.randn(500).bfloat16())]
     found = []
-    watch = FirstPushes(found.append)
+    watch = PushFingerprinter(found.append)
     with like_mps(), Operators() as operators:
         for number in range(1, 9):
             for key, tensor in enumerate(tensors):

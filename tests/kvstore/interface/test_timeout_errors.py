@@ -11,7 +11,7 @@ SETTING = re.compile(r"KVSTORE_\w*(TIMEOUT|DEAD_AFTER)|--timeout|`timeout`|proce
 REPEATS_ANOTHER = re.compile(r"except OperationTimeoutError as error:\s+raise OperationTimeoutError\(f.\{error\}")
 TIME_LIMIT = re.compile(r"(within|after) \{[^}]*\} s|timed out|\bin time\b")
 COMPLETED_BY_WAITER = tuple(f"server/shard/{name}.py" for name in ("shard", "push_pull", "assignments", "declarations"))
-"""Their errors pass through `Waiter.timed_out`; tests/server/clusters/test_busy_workers.py reads the result."""
+"""Their errors pass through `PendingRequest.timed_out`; tests/server/clusters/test_busy_workers.py reads the result."""
 CHOSEN_BY_STATE = "server/launch/remote/join.py:_waits_for_launcher"
 """It names the setting that `launcher_timeout` returns; tests/server/command/test_join.py checks each."""
 

@@ -7,7 +7,7 @@ import pytest
 from kvstore.config import Config
 from kvstore.errors import ConfigError
 from kvstore.launchers.adapters import find_adapter
-from kvstore.launchers.place import Place, scheduler_address
+from kvstore.launchers.place import WorkerPlace, scheduler_address
 from kvstore.launchers.slurm import first_host
 
 TORCHRUN = {
@@ -25,8 +25,8 @@ SRUN = SBATCH | {
 
 
 def test_both_launchers_say_the_same() -> None:
-    assert find_adapter(TORCHRUN).place == Place(5, 8, 1, 1, 2, "10.0.0.1")
-    assert find_adapter(SRUN).place == Place(5, 8, 1, 1, 2, "gpu07")
+    assert find_adapter(TORCHRUN).place == WorkerPlace(5, 8, 1, 1, 2, "10.0.0.1")
+    assert find_adapter(SRUN).place == WorkerPlace(5, 8, 1, 1, 2, "gpu07")
     assert find_adapter(SRUN | TORCHRUN).place == find_adapter(TORCHRUN).place, "torchrun may run under srun"
 
 
@@ -69,4 +69,4 @@ def test_refusals(environment: dict[str, str], text: str) -> None:
 def test_a_machine_whose_name_is_loopback_to_itself_uses_its_outward_address(monkeypatch):
     monkeypatch.setattr("kvstore.launchers.place.resolve", lambda *_: "127.0.1.1")
     monkeypatch.setattr("kvstore.launchers.place.outward_host", lambda _: "192.0.2.7")
-    assert scheduler_address(Place(0, 2, 0, 0, 2, "gpu07"), Config()) == "192.0.2.7"
+    assert scheduler_address(WorkerPlace(0, 2, 0, 0, 2, "gpu07"), Config()) == "192.0.2.7"

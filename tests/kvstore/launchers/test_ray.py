@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore.launchers.ray import Services
+from kvstore.launchers.ray import RayJobServices
 
 WORKER = """
 import json, os
@@ -33,15 +33,15 @@ with kvstore.create("dist_sync") as kv:
 
 
 @pytest.fixture
-def services(monkeypatch: pytest.MonkeyPatch) -> Iterator[Services]:
+def services(monkeypatch: pytest.MonkeyPatch) -> Iterator[RayJobServices]:
     monkeypatch.setenv("KVSTORE_KERNELS", "numpy")
     monkeypatch.setenv("KVSTORE_MIN_WORKERS", "2")  # who is left waits for the other
-    made = Services(2, 1, "127.0.0.1")
+    made = RayJobServices(2, 1, "127.0.0.1")
     yield made
     made.end()
 
 
-def train(services: Services, rank: int) -> tuple[int, list[float]]:
+def train(services: RayJobServices, rank: int) -> tuple[int, list[float]]:
     """Return how often the worker was started, and what it printed."""
     for started in range(1, 6):
         ran = subprocess.run(
@@ -54,14 +54,14 @@ def train(services: Services, rank: int) -> tuple[int, list[float]]:
 
 
 @pytest.mark.slow
-def test_a_killed_worker_goes_on_from_the_round_of_the_others(services: Services) -> None:
+def test_a_killed_worker_goes_on_from_the_round_of_the_others(services: RayJobServices) -> None:
     with ThreadPoolExecutor() as threads:
         first, second = threads.map(train, [services] * 2, range(2))
     assert first == (1, [False, 0, -60.0])
     assert second == (2, [True, 15, -60.0])
 
 
-def test_local_ranks_count_on_each_machine(services: Services, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_ranks_count_on_each_machine(services: RayJobServices, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(services, "_supervised", Mock(settings={}))
     entries = [(0, "a"), (1, "a"), (0, "a"), (1, "b"), (0, "b")]
     assert [services.enter(*entry)["KVSTORE_LOCAL_RANK"] for entry in entries] == ["0", "1", "0", "0", "1"]

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 import psutil
 import pytest
 
-from kvstore.launchers.ray import Services
+from kvstore.launchers.ray import RayJobServices
 from tests.launched import free_port
 
 WORKER = """
@@ -121,7 +121,7 @@ def slurm():
 
 
 def ray():
-    services = Services(2, 2, "127.0.0.1")
+    services = RayJobServices(2, 2, "127.0.0.1")
     try:
         with ThreadPoolExecutor() as tasks:
             codes = tasks.map(lambda rank: [run(TRAIN, **services.enter(rank)) for _ in range(2)], range(2))

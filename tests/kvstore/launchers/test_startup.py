@@ -17,10 +17,10 @@ from kvstore.errors import CheckpointError, JoinError
 from kvstore.launchers import startup, supervised, torchrun
 from kvstore.launchers.adapters import find_adapter
 from kvstore.launchers.place import SHARED
-from kvstore.launchers.process_group import ProcessGroup
+from kvstore.launchers.process_group import ProcessGroupAdapter
 from kvstore.launchers.shared_directory import marked
 from kvstore.launchers.startup import launched_job
-from kvstore.launchers.supervised import Share, Supervised
+from kvstore.launchers.supervised import SupervisorHandle, SupervisorShare
 
 
 class Store:
@@ -62,7 +62,7 @@ def shares(monkeypatch, port):
         started.append(share)
         return Mock(settings={"root_port": port, "resume": "[chosen]" if settings["snapshot_dir"] else ""})
 
-    monkeypatch.setattr(startup, "Supervised", start)
+    monkeypatch.setattr(startup, "SupervisorHandle", start)
     return started
 
 
@@ -94,7 +94,7 @@ def test_one_supervisor_a_machine_and_no_secret_in_the_store(store, shares, port
         with launched_job({"secret": "known to us alone"}):
             found = [os.environ[name] for name in ("DMLC_WORKER_ID", "DMLC_PS_ROOT_PORT", "KVSTORE_SECRET")]
         assert found == [str(rank), str(port), "known to us alone"]
-    assert shares == [Share(True, (0,)), Share(False, (1,))]
+    assert shares == [SupervisorShare(True, (0,)), SupervisorShare(False, (1,))]
     assert store.jobs[0]["secret"] == ""
 
 
@@ -118,7 +118,7 @@ def test_machines_must_share_the_checkpoint_directory(environment, store, shares
 def test_the_supervisor_s_refusal_is_raised_in_the_worker(tmp_path):
     settings = {"root_uri": "127.0.0.1", "root_port": 0, "num_workers": 1, "num_servers": 1, "resume": tmp_path}
     with pytest.raises(CheckpointError, match="contains no"):
-        Supervised(settings, Share(True, (0,)), 60.0)
+        SupervisorHandle(settings, SupervisorShare(True, (0,)), 60.0)
 
 
 def test_a_job_beside_a_separate_one_leaves_its_checkpoints_alone(store, shares, tmp_path, monkeypatch):
@@ -147,7 +147,7 @@ def test_a_rank_0_that_publishes_no_job_is_named(store, monkeypatch):
     monkeypatch.setitem(sys.modules, "torch.distributed", Mock(get_rank=lambda: 1))
     rendezvous = Mock(values=lambda ranks, _: [("node", "127.0.0.1")] * len(ranks), missing=lambda names, _: names)
     with pytest.raises(JoinError, match="the first worker started no scheduler within 5 s"):
-        ProcessGroup(rendezvous, [0, 1], 5.0).find_job(Config(), {}, 5.0)
+        ProcessGroupAdapter(rendezvous, [0, 1], 5.0).find_job(Config(), {}, 5.0)
 
 
 def test_a_silent_store_of_torchrun_is_named(monkeypatch):
@@ -169,5 +169,5 @@ def test_a_supervisor_that_hangs_is_killed(monkeypatch):
     monkeypatch.setattr(supervised, "guard", Mock())
     monkeypatch.setattr("multiprocessing.connection.Connection.poll", lambda *_: False)
     with pytest.raises(JoinError, match="did not respond within 5 s"):
-        Supervised({}, Share(True, ()), 5.0)
+        SupervisorHandle({}, SupervisorShare(True, ()), 5.0)
     process.kill.assert_called_once()

@@ -41,7 +41,7 @@ def test_text_and_aliases_give_the_same_settings():
 
 def test_each_setting_that_must_match_is_compared():
     matching = {name for name, declaration in DECLARATIONS.items() if declaration.must_match}
-    assert Settings().compared().keys() & DECLARATIONS.keys() == matching
+    assert Settings().values_to_compare().keys() & DECLARATIONS.keys() == matching
 
 
 def load(path):

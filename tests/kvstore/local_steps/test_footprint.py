@@ -8,10 +8,10 @@ import pytest
 
 import kvstore
 from kvstore.checkpoint.mounts import Mount
-from kvstore.checkpoint.placement import Placement
+from kvstore.checkpoint.placement import MachinePlacement
 from kvstore.local_steps.footprint import Footprint
 from kvstore.runtime.resources import FreeMemory, free_disk, free_memory
-from kvstore.server.measure.plan import Job, describe_needs
+from kvstore.server.measure.plan import PlannedJob, describe_needs
 from scripts.bench.memory import measure
 from tests.launched import ROOT
 
@@ -20,19 +20,24 @@ TABLE = {
     (job, dtype): [int(figure) for figure in figures.split("|")]
     for job, dtype, figures in re.findall(r"^\| (.*checkpoints.*) \| (b?float\d\d) \|(.*)\|$", PAGE, re.MULTILINE)
 }
-JOINED = Placement(servers=0, folder=Path("state"), has_joined=True, keeps_copy=True)
+JOINED = MachinePlacement(servers=0, folder=Path("state"), has_joined=True, keeps_copy=True)
 
 
 def test_the_table_has_the_figures_that_a_job_expects():
     assert len(TABLE) == 5
     for (job, dtype), figures in TABLE.items():
-        places = [Placement()] * 2 if "no checkpoints" in job else [Placement(folder=Path()), JOINED]
+        places = [MachinePlacement()] * 2 if "no checkpoints" in job else [MachinePlacement(folder=Path()), JOINED]
         first, joined = (Footprint(1, int(dtype[-2:]) / 8, one, "delay" in job, "fragments" in job) for one in places)
         assert figures == [first.worker_memory, first.server_memory, first.disk, joined.disk], job
 
 
 def test_plan_prints_them():
-    assert re.findall(r"([\d.]+) GB", describe_needs(Job(8, 1e9, 1.0, 1e7, 0.1))) == ["46.0", "64.0", "19.0", "64.0"]
+    assert re.findall(r"([\d.]+) GB", describe_needs(PlannedJob(8, 1e9, 1.0, 1e7, 0.1))) == [
+        "46.0",
+        "64.0",
+        "19.0",
+        "64.0",
+    ]
 
 
 @pytest.mark.slow

@@ -52,7 +52,9 @@ def network(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
     known = {"lo": ["127.0.0.1", "::1"], "eth9": ["10.0.0.1", "fd00::1"]}
     monkeypatch.setattr(module, "interfaces", lambda: known)
-    monkeypatch.setattr(module, "_source", lambda scheduler, port: "fd00::1" if ":" in scheduler else "10.0.0.1")
+    monkeypatch.setattr(
+        module, "_local_address_towards", lambda scheduler, port: "fd00::1" if ":" in scheduler else "10.0.0.1"
+    )
 
 
 def config(root: str = "127.0.0.1", role: Role = Role.SERVER, **more: Any) -> Config:
@@ -89,9 +91,9 @@ def test_the_address_for_those_who_come_from_anywhere(monkeypatch: pytest.Monkey
 
     assert outward_host(Config(node_host="lan-name")) == "lan-name"
     assert outward_host(Config(interface="lo")) == "127.0.0.1"
-    monkeypatch.setattr(module, "_source", lambda outside, port: "10.0.0.1")
+    monkeypatch.setattr(module, "_local_address_towards", lambda outside, port: "10.0.0.1")
     assert outward_host(Config()) == "10.0.0.1"
-    monkeypatch.setattr(module, "_source", no_route)
+    monkeypatch.setattr(module, "_local_address_towards", no_route)
     with pytest.raises(AddressError, match=r"no default route: pass --host; interfaces: lo .*, eth9"):
         outward_host(Config())
 
@@ -246,7 +248,7 @@ def test_ipv4_comes_first_where_a_name_has_both() -> None:
 
 def test_route_to_the_scheduler_without_sending(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
-    assert module._source("127.0.0.1", 9) == "127.0.0.1"
+    assert module._local_address_towards("127.0.0.1", 9) == "127.0.0.1"
 
     class NoRoute(socket.socket):
         def connect(self, address: Any, /) -> None:

@@ -3,10 +3,15 @@
 import numpy as np
 import pytest
 
-from kvstore.network.joined import LARGEST_MEAN, LEAST_FRAMES, MARK, joined, separated
+from kvstore.network.joined import MARK, MAX_MEAN_FRAME_BYTES, MIN_JOINED_FRAMES, joined, separated
 
 LIMIT = 4 << 20
-MESSAGE = [b"header", b"", np.arange(3, dtype=np.float32).data, *(bytes([size]) * size for size in range(LEAST_FRAMES))]
+MESSAGE = [
+    b"header",
+    b"",
+    np.arange(3, dtype=np.float32).data,
+    *(bytes([size]) * size for size in range(MIN_JOINED_FRAMES)),
+]
 
 
 def test_frames_of_any_size_come_back():
@@ -17,7 +22,11 @@ def test_frames_of_any_size_come_back():
 
 @pytest.mark.parametrize(
     ("payloads", "limit"),
-    [([b"x"] * (LEAST_FRAMES - 1), LIMIT), ([bytes(LARGEST_MEAN + 1)] * 20, LIMIT), ([bytes(100)] * 20, 1999)],
+    [
+        ([b"x"] * (MIN_JOINED_FRAMES - 1), LIMIT),
+        ([bytes(MAX_MEAN_FRAME_BYTES + 1)] * 20, LIMIT),
+        ([bytes(100)] * 20, 1999),
+    ],
 )
 def test_few_frames_large_ones_and_more_than_a_frame_holds_stay_apart(payloads, limit):
     message = [b"header", *payloads]

@@ -13,7 +13,7 @@ from kvstore.compression.codec import Context
 from kvstore.compression.registry import codec_named
 from kvstore.errors import ProtocolError
 from kvstore.network.packed import PackedTransport
-from kvstore.network.packing import LARGEST, MARK, Packer, is_packed, unpack
+from kvstore.network.packing import MARK, MAX_PACKED_BYTES, Packer, is_packed, unpack
 
 HEADER = b"model.layers.0.lora_A.weight" * 20
 
@@ -53,7 +53,7 @@ def test_a_table_of_equal_rows_takes_less_than_one_of_them(rng):
 
 
 def test_tiny_random_and_huge_messages_are_not_copied(rng):
-    for message in ([b"ack"], [HEADER, rng.bytes(100_000)], [HEADER, bytes(LARGEST)]):
+    for message in ([b"ack"], [HEADER, rng.bytes(100_000)], [HEADER, bytes(MAX_PACKED_BYTES)]):
         assert Packer().pack(message) is message
 
 
@@ -70,7 +70,9 @@ def test_a_message_of_the_wrong_length_is_refused(rng):
             unpack(damaged)
 
 
-@pytest.mark.parametrize(("count", "size", "text"), [(0, LARGEST + 1, "holds more than"), (4097, 0, "limit is 4096")])
+@pytest.mark.parametrize(
+    ("count", "size", "text"), [(0, MAX_PACKED_BYTES + 1, "holds more than"), (4097, 0, "limit is 4096")]
+)
 def test_a_message_beyond_the_limits_is_refused(count, size, text):
     index = zlib.compress(bytes(size), wbits=-15)
     with pytest.raises(ProtocolError, match=text):

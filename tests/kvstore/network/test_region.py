@@ -95,7 +95,7 @@ def test_what_was_not_sent_is_taken_back(region: Region) -> None:
     row, _ = reader(region)
     slot = region.put(b"lost", row)
     assert slot == 0
-    region.take_back(slot, row)
+    region.release_slot(slot, row)
     assert region.put(b"next", row) == 0
 
 

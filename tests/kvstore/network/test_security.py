@@ -12,7 +12,7 @@ import time
 import pytest
 
 from kvstore.config import Config
-from kvstore.network.security import MOST_UNPROVEN, why_refused
+from kvstore.network.security import MAX_UNAUTHENTICATED, why_refused
 from tests.kvstore.network.conftest import PATIENCE, Make
 
 OURS = Config(secret="the secret of this job")
@@ -74,11 +74,11 @@ def test_strangers_cannot_hold_any_number_of_connections(make: Make) -> None:
     with contextlib.ExitStack() as stack:
         strangers = [stack.enter_context(socket.create_connection(("127.0.0.1", port))) for _ in range(80)]
         left, end = set(strangers), time.monotonic() + PATIENCE
-        while len(left) > MOST_UNPROVEN:
+        while len(left) > MAX_UNAUTHENTICATED:
             assert time.monotonic() < end, len(left)
             server.receive(0.05)
             left -= {connection for connection in select.select(list(left), [], [], 0)[0] if _ended(connection)}
-        assert len(left) == MOST_UNPROVEN
+        assert len(left) == MAX_UNAUTHENTICATED
     friend = make(OURS)
     friend.connect("server", f"tcp://127.0.0.1:{port}")
     friend.send("server", [b"hello"])
@@ -94,7 +94,7 @@ def test_those_who_speak_another_protocol_leave_room_for_the_job(make: Make, gre
     """ZeroMQ tells of no failed handshake then, only that the connection ended."""
     server, friend = make(OURS), make(OURS)
     endpoint = server.bind("tcp://127.0.0.1:0")
-    for _ in range(MOST_UNPROVEN + 10):
+    for _ in range(MAX_UNAUTHENTICATED + 10):
         with socket.create_connection(("127.0.0.1", int(endpoint.rpartition(":")[2]))) as stranger:
             stranger.sendall(greeting)
             while not _ended(stranger):

@@ -16,7 +16,7 @@ import pytest
 from kvstore.config import Config, TransportName
 from kvstore.network import shared as shared_transport
 from kvstore.network.addresses import advertise
-from kvstore.network.shared import INLINE, SHARED_FROM, Offer, Placed, SharedTransport
+from kvstore.network.shared import INLINE, SHARED_FROM, Placed, RegionOffer, SharedTransport
 from kvstore.network.zmq import ZmqTransport
 from kvstore.shared_types import Frame, Role
 
@@ -238,7 +238,7 @@ def test_an_offer_of_our_own_region_is_not_accepted(link: Link) -> None:
     server, worker = link()
     region = server.transport._region
     assert region is not None
-    sent, offer = len(server.below.sent), msgspec.msgpack.encode(Offer(region.process, region.file, region.token))
+    sent, offer = len(server.below.sent), msgspec.msgpack.encode(RegionOffer(region.process, region.file, region.token))
     assert exchanged(server, worker, [offer])[1] == [offer]
     assert len(server.below.sent) == sent
 
@@ -246,7 +246,7 @@ def test_an_offer_of_our_own_region_is_not_accepted(link: Link) -> None:
 def test_an_offer_of_something_else_is_not_accepted(link: Link) -> None:
     server, worker = link()
     sent = len(server.below.sent)
-    worker.below.send("server", [msgspec.msgpack.encode(Offer(os.getpid(), 0, "0" * 16))])
+    worker.below.send("server", [msgspec.msgpack.encode(RegionOffer(os.getpid(), 0, "0" * 16))])
     assert exchanged(server, worker, [HEADER])[1] == [HEADER]
     assert len(server.below.sent) == sent
 

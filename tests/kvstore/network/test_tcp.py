@@ -78,7 +78,7 @@ def test_a_number_that_now_belongs_to_another_file_leaves_nothing_open() -> None
 
 def test_a_connection_to_a_far_machine_asks_for_bbr(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tcp, "NEAR", 0.0)
-    monkeypatch.setattr(tcp, "FAR", 0.0)
+    monkeypatch.setattr(tcp, "FAR_ROUND_TRIP_SECONDS", 0.0)
     congestion = socket.IPPROTO_TCP, socket.TCP_CONGESTION
     with socket.create_server((OTHER_HOST, 0)) as server, socket.create_connection(server.getsockname()) as connection:
         with contextlib.suppress(OSError):

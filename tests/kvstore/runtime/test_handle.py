@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.errors import KeyNotInitializedError, OperationTimeoutError
 from kvstore.runtime.handle import Handle, done_at_once
-from kvstore.runtime.interrupts import held
+from kvstore.runtime.interrupts import defer_interrupts
 
 
 def test_a_pending_handle_times_out_and_may_be_waited_for_again() -> None:
@@ -66,7 +66,7 @@ def test_ctrl_c_is_kept_while_a_call_that_has_ended_is_looked_at() -> None:
     """Else it ended a push between its departure and the note that it had left."""
     handle, results = Handle("push"), []
     handle.resolve(1)
-    with pytest.raises(KeyboardInterrupt), held():
+    with pytest.raises(KeyboardInterrupt), defer_interrupts():
         signal.raise_signal(signal.SIGINT)
         results.append(handle.wait())
     assert results == [1]

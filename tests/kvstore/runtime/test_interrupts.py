@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from kvstore.runtime.interrupts import held, interruptible, postpone
+from kvstore.runtime.interrupts import defer_interrupts, interruptible, postpone
 
 
 def ctrl_c() -> None:
@@ -17,8 +17,8 @@ def ctrl_c() -> None:
 def test_it_is_raised_at_the_end_of_the_outermost_block() -> None:
     done = []
     before = signal.getsignal(signal.SIGINT)
-    with pytest.raises(KeyboardInterrupt), held():
-        with held():
+    with pytest.raises(KeyboardInterrupt), defer_interrupts():
+        with defer_interrupts():
             ctrl_c()
             done.append("inner")
         done.append("outer")
@@ -29,7 +29,7 @@ def test_it_is_raised_at_the_end_of_the_outermost_block() -> None:
 @pytest.mark.parametrize("early", [True, False])
 def test_it_ends_a_wait(early: bool) -> None:
     done = []
-    with held():
+    with defer_interrupts():
         if early:
             ctrl_c()
         with pytest.raises(KeyboardInterrupt), interruptible():
@@ -41,7 +41,7 @@ def test_it_ends_a_wait(early: bool) -> None:
 
 def test_what_ended_a_wait_may_be_raised_at_the_end_after_all() -> None:
     done = []
-    with pytest.raises(KeyboardInterrupt), held():
+    with pytest.raises(KeyboardInterrupt), defer_interrupts():
         for _ in range(2):
             try:
                 with interruptible():
@@ -59,17 +59,17 @@ def test_other_handlers_and_other_threads() -> None:
     seen: list[int] = []
     before = signal.signal(signal.SIGINT, lambda number, frame: seen.append(number))
     try:
-        with held():
+        with defer_interrupts():
             ctrl_c()
             assert seen == [signal.SIGINT]
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        with held(), interruptible():
+        with defer_interrupts(), interruptible():
             ctrl_c()
     finally:
         signal.signal(signal.SIGINT, before)
 
     def elsewhere() -> None:
-        with held(), interruptible():
+        with defer_interrupts(), interruptible():
             seen.append(0)
 
     thread = threading.Thread(target=elsewhere)

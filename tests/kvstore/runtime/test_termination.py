@@ -29,19 +29,20 @@ def terminate():
 KILLED = -signal.SIGTERM
 CASES = {
     "it saves once and dies, however often the signal comes": (
-        "termination.Watch(save); terminate(); saving.wait(); terminate(); may_end.set(); threading.Event().wait()",
+        "termination.SigtermWatch(save); terminate(); saving.wait(); terminate(); may_end.set(); "
+        "threading.Event().wait()",
         KILLED, "saved\n",
     ),
     "the end of the program waits": (
-        "termination.Watch(save); terminate(); threading.Timer(0.1, may_end.set).start()", KILLED, "saved\n",
+        "termination.SigtermWatch(save); terminate(); threading.Timer(0.1, may_end.set).start()", KILLED, "saved\n",
     ),
     "an error after the signal is not printed": (
-        "termination.Watch(save); may_end.set(); terminate(); raise ConnectionError", KILLED, "saved\n",
+        "termination.SigtermWatch(save); may_end.set(); terminate(); raise ConnectionError", KILLED, "saved\n",
     ),
     "the main thread never runs the handler": (
         """
 import ctypes
-termination.Watch(save); may_end.set()
+termination.SigtermWatch(save); may_end.set()
 libc, mutex = ctypes.CDLL(None), ctypes.create_string_buffer(128)
 libc.pthread_mutex_lock(mutex)
 threading.Timer(0.3, terminate).start()
@@ -52,33 +53,33 @@ libc.pthread_mutex_lock(mutex)
     "an earlier handler decides": (
         """
 signal.signal(signal.SIGTERM, lambda *_: may_end.set())
-watch = termination.Watch(save); terminate(); saving.wait(); watch.close(); print("goes on")
+watch = termination.SigtermWatch(save); terminate(); saving.wait(); watch.close(); print("goes on")
 """,
         0, "saved\ngoes on\n",
     ),
     "a later handler decides, also if it calls ours": (
         """
-watch = termination.Watch(save)
+watch = termination.SigtermWatch(save)
 ours = signal.signal(signal.SIGTERM, lambda *arguments: (ours(*arguments), may_end.set()))
 terminate(); saving.wait(); watch.close(); print("goes on", signal.getsignal(signal.SIGTERM) != signal.SIG_DFL)
 """,
         0, "saved\ngoes on True\n",
     ),
     "close restores the default": (
-        "termination.Watch(save).close(); print(signal.getsignal(15).name, signal.set_wakeup_fd(-1))",
+        "termination.SigtermWatch(save).close(); print(signal.getsignal(15).name, signal.set_wakeup_fd(-1))",
         0, "SIG_DFL -1\n",
     ),
     "it dies even if the save fails": (
         """
 import logging; logging.basicConfig(stream=sys.stdout, format="%(message)s")
-termination.Watch(lambda stop: 1 / 0); terminate(); threading.Event().wait()
+termination.SigtermWatch(lambda stop: 1 / 0); terminate(); threading.Event().wait()
 """,
         KILLED, "no checkpoint was written on SIGTERM: division by zero\n",
     ),
     "an event loop keeps its descriptor, and our handler is fatal if it is put back after close": (
         """
 _, wakeup = os.pipe(); os.set_blocking(wakeup, False); signal.set_wakeup_fd(wakeup)
-watch = termination.Watch(save); ours = signal.signal(signal.SIGTERM, lambda *_: None); watch.close()
+watch = termination.SigtermWatch(save); ours = signal.signal(signal.SIGTERM, lambda *_: None); watch.close()
 print(signal.set_wakeup_fd(-1) == wakeup, flush=True); signal.signal(signal.SIGTERM, ours); terminate()
 """,
         KILLED, "True\n",
@@ -86,7 +87,7 @@ print(signal.set_wakeup_fd(-1) == wakeup, flush=True); signal.signal(signal.SIGT
     "a forked child dies at once, and alone": (
         """
 import warnings; warnings.simplefilter("ignore")
-watch = termination.Watch(save); may_end.set()
+watch = termination.SigtermWatch(save); may_end.set()
 if not (child := os.fork()):
     terminate(); threading.Event().wait()
 print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])); watch.close()
@@ -98,7 +99,7 @@ print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])); watch.close()
 import multiprocessing, subprocess, types, warnings; warnings.simplefilter("ignore")
 from kvstore.runtime import data_loaders
 torch = sys.modules[data_loaders.LOADER_SIGNALS] = types.SimpleNamespace(_set_worker_signal_handlers=lambda: None)
-termination.PATIENCE = 100
+termination.SIGTERM_GRACE_SECONDS = 100
 ours, theirs = multiprocessing.Pipe()
 
 def load():
@@ -109,7 +110,7 @@ def load():
     os.kill(child, signal.SIGTERM)
     theirs.send([decoder.wait(), os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])]); threading.Event().wait(100)
 
-termination.Watch(save)
+termination.SigtermWatch(save)
 multiprocessing.get_context("fork").Process(target=load, daemon=True).start(); theirs.close(); print(*ours.recv())
 """,
         0, f"{KILLED} {KILLED}\n",

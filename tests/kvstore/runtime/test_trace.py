@@ -70,7 +70,7 @@ def test_a_file_that_cannot_be_written_is_reported_at_once(tmp_path: Path) -> No
 
 
 def test_a_full_buffer_and_a_failed_write_are_only_logged(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr("kvstore.runtime.trace.MOST", 2)
+    monkeypatch.setattr("kvstore.runtime.trace.MAX_TRACE_STEPS", 2)
     (tmp_path / "removed").mkdir()
     trace = Trace(str(tmp_path / "removed/trace.json"))
     (tmp_path / "removed").rename(tmp_path / "elsewhere")

@@ -1,7 +1,7 @@
 """How a long transfer is shown."""
 
 from kvstore.runtime.transfer import Transfer, TransferDisplay
-from kvstore.server.launch.processes.output import Lines
+from kvstore.server.launch.processes.output import LinePrefixer
 
 
 def run(mode, seconds, quiet=0.0):
@@ -31,7 +31,7 @@ def test_a_bar_stays_on_one_line_also_through_the_launcher(capsys):
     run("bar", 10)
     written = capsys.readouterr().err
     assert "50%, 5 s left" in written and written.count("\n") == 1
-    lines = Lines(b"w | ", in_place=True)
+    lines = LinePrefixer(b"w | ", in_place=True)
     states = [b"\r" + state for state in written.encode().split(b"\r")[1:]]
     shown = b"".join(lines.feed(state, tick / 4) for tick, state in enumerate(states))
     assert shown.count(b"\n") == 1 and shown.count(b"\r") >= 8

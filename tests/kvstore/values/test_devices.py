@@ -8,7 +8,7 @@ import pytest
 import kvstore
 from kvstore.compression.registry import known_names
 from kvstore.errors import ArrayError, NonFiniteError, OperationTimeoutError
-from kvstore.group.fingerprints import FirstPushes
+from kvstore.group.fingerprints import PushFingerprinter
 from scripts.tools.fake_cuda import cupy_trace
 from tests.cases.garbage import flat_memory
 from tests.compression.conftest import cupy_or_skip
@@ -211,7 +211,7 @@ def test_rows_are_pulled_into_a_tensor_on_a_gpu():
 def test_only_gradients_on_the_first_device_are_fingerprinted(put):
     cupy_or_skip(devices=2)
     found, noise = [], np.random.default_rng(0).standard_normal(10_000, np.float32)
-    watch = FirstPushes(found.append)
+    watch = PushFingerprinter(found.append)
     for number in range(1, 6):
         watch.observe([("first", number, put(noise, 0)), ("second", number, put(noise, 1))])
     assert [list(fingerprints) for fingerprints in found] == [["'first'@1", "'first'@2"]]

@@ -13,8 +13,8 @@ import pytest
 from kvstore.compression.policy import RAW
 from kvstore.distributed.destination import Destination, pull_parts
 from kvstore.distributed.key import DistKey
-from kvstore.distributed.operation import Pull
-from kvstore.distributed.pushes import DensePush, push_parts, refusals
+from kvstore.distributed.operation import PullPart
+from kvstore.distributed.pushes import DensePush, abort_parts, push_parts
 from kvstore.distributed.settings import to_all_servers
 from kvstore.distributed.startup.assign import declarations
 from kvstore.distributed.startup.catch_up import position_of, steps_to_catch_up
@@ -108,7 +108,7 @@ class Trainer:
 
     def _over_the_link(self, step):
         """Take a step of a catch-up. Chunks are fetched one by one, so they come from different rounds."""
-        if isinstance(step, float) or not self.download or not isinstance(step[0], Pull):
+        if isinstance(step, float) or not self.download or not isinstance(step[0], PullPart):
             yield step
             return
         for pull in step:
@@ -125,7 +125,7 @@ class Trainer:
             worker.keys["w"] = DistKey(
                 "w", like.template, CHUNK, like.num_servers, self.rank, first=like.first, epoch=1, entered=False
             )
-            worker.keys["w"].follow(job.cluster.workers[0].policy)
+            worker.keys["w"].choose_receiver(job.cluster.workers[0].policy)
             yield declarations([worker.keys["w"]], self.member.incarnation)
         self.key = key = worker.keys["w"]
         destination = Destination(key, [])
@@ -177,7 +177,7 @@ class Trainer:
         key.contribution = Contribution(Magnitude(float(np.linalg.norm(gradient)), 10, 10.0))
         if not key.contribution.magnitude.finite:
             key.round = number
-            return refusals([key], 0, NonFiniteError("NaN", key="w", rank=self.rank), key.contribution.magnitude)
+            return abort_parts([key], 0, NonFiniteError("NaN", key="w", rank=self.rank), key.contribution.magnitude)
         push = DensePush(key, key.encoder.prepare(gradient, RAW, number))
         key.round = number
         return [part for batch in push_parts([push], None, 0) for part in batch]

@@ -153,7 +153,7 @@ def test_a_replacement_is_sent_the_push_that_its_predecessor_made(make_cluster):
     job.cluster.run_until(lambda: job.cluster.session("joiner") is not None, 5.0, "the joiner's start")
     joiner.enter("w", lost)
     joiner.keys["w"].lossless = LosslessContext(range(2))
-    joiner.keys["w"].follow(lost.policy)
+    joiner.keys["w"].choose_receiver(lost.policy)
     job.workers.append(joiner)
     assert job.train(2) == [2 * short, short]
 

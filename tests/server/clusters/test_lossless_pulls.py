@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvstore.distributed.lossless import STATE_EVERY, LosslessContext
+from kvstore.distributed.lossless import STATE_FETCH_INTERVAL, LosslessContext
 from kvstore.errors import NonFiniteError
 from kvstore.optimizer import spec
 from kvstore.optimizer.rules import Sgd
@@ -116,37 +116,43 @@ def test_a_new_optimizer_has_new_state(make_cluster: MakeCluster) -> None:
     cluster = start(make_cluster)
     for params, first in [({"momentum": 0.9}, 2 * RAW), ({"momentum": 0.9}, 2 * RAW), ({}, SHORT)]:
         cluster.set_optimizer("sgd", **params)
-        assert train(cluster, STATE_EVERY) == [first] + [SHORT] * (STATE_EVERY - 1)
+        assert train(cluster, STATE_FETCH_INTERVAL) == [first] + [SHORT] * (STATE_FETCH_INTERVAL - 1)
 
 
 def test_a_worker_that_skips_every_other_round_fetches_the_state_once(make_cluster: MakeCluster) -> None:
     cluster = start(make_cluster)
     cluster.set_optimizer("adam")
     sizes = []
-    for _ in range(2 * STATE_EVERY):
+    for _ in range(2 * STATE_FETCH_INTERVAL):
         push(cluster)
         sizes += train(cluster, 1)
-    assert sizes == [3 * RAW, *[RAW] * (2 * STATE_EVERY - 1)]
+    assert sizes == [3 * RAW, *[RAW] * (2 * STATE_FETCH_INTERVAL - 1)]
     assert train(cluster, 2) == [3 * RAW, SHORT]
 
 
 def test_a_worker_whose_copies_are_of_little_use_fetches_them_more_and_more_seldom(make_cluster: MakeCluster) -> None:
     cluster = start(make_cluster)
     sizes = []
-    for _ in range(3 * STATE_EVERY + 1):
+    for _ in range(3 * STATE_FETCH_INTERVAL + 1):
         cluster.set_optimizer("adam")
         sizes += train(cluster, 1)
-    assert sizes == [3 * RAW, *[RAW] * (STATE_EVERY - 1), 3 * RAW, *[RAW] * (2 * STATE_EVERY - 1), 3 * RAW]
+    assert sizes == [
+        3 * RAW,
+        *[RAW] * (STATE_FETCH_INTERVAL - 1),
+        3 * RAW,
+        *[RAW] * (2 * STATE_FETCH_INTERVAL - 1),
+        3 * RAW,
+    ]
 
 
 def test_a_worker_that_skips_rounds_seldom_fetches_master_weights(make_cluster: MakeCluster) -> None:
     cluster = start(make_cluster, dtype=np.float16)
     cluster.set_optimizer("sgd")
     sizes = []
-    for _ in range(STATE_EVERY):
+    for _ in range(STATE_FETCH_INTERVAL):
         push(cluster)
         sizes += train(cluster, 1)
-    assert sizes == [RAW, *[RAW // 2] * (STATE_EVERY - 1)]
+    assert sizes == [RAW, *[RAW // 2] * (STATE_FETCH_INTERVAL - 1)]
 
 
 def test_values_that_are_not_finite_are_sent_uncompressed(make_cluster: MakeCluster) -> None:
@@ -169,7 +175,7 @@ def test_an_update_with_another_result_is_pulled_again_before_the_next_push(
             worker.push("w", gradient(worker), **TWO_BIT)
             pulls += [worker.pull("w"), worker.pull("w")]
         cluster.wait([operation for operation, _ in pulls])
-        return [value.tobytes() for _, value in pulls], train(cluster, STATE_EVERY + 2)[-2:]
+        return [value.tobytes() for _, value in pulls], train(cluster, STATE_FETCH_INTERVAL + 2)[-2:]
 
     expected, sizes = run(differs=False)
     assert sizes == [SHORT] * 2
@@ -225,7 +231,7 @@ def test_a_lost_worker_and_its_replacement(make_cluster: MakeCluster) -> None:
     cluster.run_until(lambda: cluster.session("joiner") is not None, 5.0, "the joiner's start")
     joiner.enter("w", lost)
     joiner.keys["w"].lossless = LosslessContext(range(len(cluster.servers)))
-    joiner.keys["w"].follow(lost.policy)
+    joiner.keys["w"].choose_receiver(lost.policy)
     cluster.workers.append(joiner)
     assert train(cluster, 2) == [2 * RAW, of_three]
 

@@ -149,7 +149,7 @@ def test_by_default_a_smaller_model_gets_snapshots_more_often(
     calls: Any = Calls(worker)
     snapshots = writer_of(cluster, worker, calls, registry := Registry())
     monkeypatch.setattr(type(key), "nbytes", megabytes * 1e6)
-    monkeypatch.setattr("kvstore.distributed.checkpoint.taken.Taken.start", lambda self: None)
+    monkeypatch.setattr("kvstore.distributed.checkpoint.taken.CheckpointWriteTask.start", lambda self: None)
     entry = Entry("average", False, bytes, serialize_periodic=lambda: np.zeros(copied * 10**6, np.uint8))
     registry.add("average", entry)
     for second in range(61):  # a round takes one

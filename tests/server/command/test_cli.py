@@ -23,12 +23,12 @@ from click.testing import CliRunner, Result
 from kvstore import __version__
 from kvstore.checkpoint.format import Checkpoint, write_checkpoint
 from kvstore.checkpoint.periodic import PeriodicCheckpoint, write_part
-from kvstore.config import ENVIRONMENT, LONGEST, Config, TransportName
+from kvstore.config import ENVIRONMENT, MAX_POSITIVE_SETTING, Config, TransportName
 from kvstore.errors import KVStoreError
 from kvstore.launchers.resume import find_starting_point
 from kvstore.server import cli as cli_module
 from kvstore.server.cli import cli
-from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.plan import LaunchPlan
 from kvstore.shared_types import Role
 
 pytestmark = pytest.mark.fresh_processes
@@ -69,11 +69,11 @@ def ran(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 
 
 @pytest.fixture
-def planned(monkeypatch: pytest.MonkeyPatch) -> list[Plan]:
+def planned(monkeypatch: pytest.MonkeyPatch) -> list[LaunchPlan]:
     """The plan that would have been launched."""
-    found: list[Plan] = []
+    found: list[LaunchPlan] = []
 
-    def record(plan: Plan, **_: object) -> int:
+    def record(plan: LaunchPlan, **_: object) -> int:
         found.append(plan)
         return 7
 
@@ -183,7 +183,7 @@ def test_errors_are_one_line(monkeypatch: pytest.MonkeyPatch, error: BaseExcepti
 # --- launch -----------------------------------------------------------------------------------------------------------
 
 
-def test_launch_options(planned: list[Plan]) -> None:
+def test_launch_options(planned: list[LaunchPlan]) -> None:
     options = "-n 3 -s 2 --host localhost --port 9000 --grace 1.5 --no-prefix --import mine --interface lo"
     variables = ["--env", "A=x y", "--env", "HERE", "--worker-env", "B=1", "--server-env", "C=2"]
     settings = "--insecure --timeout 7 --transport ipc --log info"
@@ -200,7 +200,9 @@ def test_launch_options(planned: list[Plan]) -> None:
     }  # fmt: skip
 
 
-def test_a_launch_with_remote_workers_listens_for_them(planned: list[Plan], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_launch_with_remote_workers_listens_for_them(
+    planned: list[LaunchPlan], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """With a secret of its own, unless the user has set one or wants none."""
     monkeypatch.setattr("kvstore.network.addresses.outward_host", lambda config: {"eth7": "10.7.0.1"}[config.interface])
     start = ["launch", "-n", "2", "--remote-workers", "1", "--interface", "eth7"]
@@ -253,7 +255,7 @@ def test_a_launch_within_a_job_does_not_inherit_its_remote_workers(planned):
     assert [plan.remote_workers for plan in planned] == [0]
 
 
-def test_the_dashboard_is_on_unless_turned_off(planned: list[Plan]) -> None:
+def test_the_dashboard_is_on_unless_turned_off(planned: list[LaunchPlan]) -> None:
     run("launch", "-n", "1", sys.executable)
     run("launch", "-n", "1", "--dashboard", "off", sys.executable, KVSTORE_DASHBOARD="9000")
     assert "KVSTORE_DASHBOARD" in clean(run("launch", "-n", "1", "--dashboard", "http", sys.executable), 2)
@@ -261,7 +263,7 @@ def test_the_dashboard_is_on_unless_turned_off(planned: list[Plan]) -> None:
 
 
 @pytest.mark.parametrize("option", ["--env", "--worker-env", "--server-env"])
-def test_a_wrong_number_of_threads_is_refused_before_the_start(planned: list[Plan], option: str) -> None:
+def test_a_wrong_number_of_threads_is_refused_before_the_start(planned: list[LaunchPlan], option: str) -> None:
     refused = clean(run("launch", "-n", "1", option, "KVSTORE_THREADS=two", sys.executable), 2)
     assert "KVSTORE_THREADS='two'" in refused and not planned
 
@@ -308,7 +310,7 @@ def test_checkpoint_options_that_would_do_nothing_are_refused() -> None:
 
 @pytest.mark.parametrize(("code", "kept"), [(0, False), (130, False), (1, True)])
 def test_temporary_checkpoints_are_kept_only_after_a_failure(code, kept, tmp_path, monkeypatch) -> None:
-    def job(plan: Plan, **_: object) -> int:
+    def job(plan: LaunchPlan, **_: object) -> int:
         write_part(PeriodicCheckpoint(Path(plan.checkpoint_dir), 100, "00000000", 1), 0, [], {}, {})
         return code
 
@@ -340,7 +342,7 @@ def test_a_server_started_by_hand_refuses_the_checkpoints_of_another_job(tmp_pat
 
 
 def test_a_launch_that_may_start_again_leaves_no_folder(
-    planned: list[Plan], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    planned: list[LaunchPlan], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     assert "was not found" in clean(run("launch", "-n", "1", "--max-restarts", "1", "no-such-command"), 2)
@@ -349,19 +351,19 @@ def test_a_launch_that_may_start_again_leaves_no_folder(
     assert Path(planned[0].checkpoint_dir).parent == tmp_path and not list(tmp_path.iterdir())
 
 
-def test_launch_needs_no_dashes_before_the_command(planned: list[Plan]) -> None:
+def test_launch_needs_no_dashes_before_the_command(planned: list[LaunchPlan]) -> None:
     run("launch", "-n", "1", sys.executable, "-n", "--help", DMLC_ROLE="nonsense of an outer job")
     assert planned[0].command == (sys.executable, "-n", "--help")
     assert (planned[0].servers, planned[0].port, planned[0].env) == (1, 0, {})
 
 
-def test_survivors_may_take_as_long_as_an_operation_to_save(planned: list[Plan]) -> None:
+def test_survivors_may_take_as_long_as_an_operation_to_save(planned: list[LaunchPlan]) -> None:
     run("launch", "-n", "1", sys.executable)
     run("launch", "-n", "1", "--timeout", "300", sys.executable)
     assert [plan.grace for plan in planned] == [60.0, 300.0]
 
 
-def test_launch_grants_the_time_in_which_a_dead_scheduler_is_noticed(planned: list[Plan]) -> None:
+def test_launch_grants_the_time_in_which_a_dead_scheduler_is_noticed(planned: list[LaunchPlan]) -> None:
     run("launch", "-n", "1", sys.executable)
     run("launch", "-n", "1", "--env", "KVSTORE_DEAD_AFTER=3", sys.executable, KVSTORE_HEARTBEAT="0.5")
     assert [plan.notice for plan in planned] == [32.0, 4.0]
@@ -499,7 +501,7 @@ def test_a_scheduler_without_a_launcher_serves_its_own_dashboard():
 
 def test_the_grace_period_may_be_infinite(planned):
     run("launch", "-n", "1", "--grace", "inf", "true")
-    assert planned[0].grace == LONGEST
+    assert planned[0].grace == MAX_POSITIVE_SETTING
 
 
 def test_hosts_that_get_no_worker_are_named(planned):

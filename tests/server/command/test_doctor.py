@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from kvstore.server import doctor, doctor_codec
 from kvstore.server.cli import cli
-from kvstore.server.doctor import Job, Verdict, WorkerReport
+from kvstore.server.doctor import DoctorJobResult, DoctorWorkerResult, Verdict
 from kvstore.server.doctor_codec import CodecRates
 from kvstore.server.doctor_cupy import CupyReport, _pip_command
 from kvstore.server.launch.processes.gpus import find_gpus
@@ -31,7 +31,7 @@ def run_doctor(*options):
 def job(values=(1, 1, 1), **fields):
     usual = {"has_gpu": True, "losses": (4, 3), "milliseconds": ON_HOST | {"check_device": 1.0}}
     adapters = [{"lora_A": np.full(4, 100.0), "lora_B": np.full(4, float(value))} for value in values]
-    return Job([WorkerReport("a device", **usual | fields)] * 2, adapters)
+    return DoctorJobResult([DoctorWorkerResult("a device", **usual | fields)] * 2, adapters)
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,7 @@ def job(values=(1, 1, 1), **fields):
         ([job([1.001] * 3), job()], 1, "", "PASSED", "differ by 0.1%"),
         ([job([1.02] * 3), job()], 1, "", "FAILED", "differ by 2%"),
         ([job([np.nan] * 3), job()], 1, "", "FAILED", "another adapter"),
-        ([job(), Job(error="it crashed")], 1, "", "FAILED", "it crashed"),
+        ([job(), DoctorJobResult(error="it crashed")], 1, "", "FAILED", "it crashed"),
         ([job([1, 1.001, 1])], 1, "", "FAILED", "worker 1 has another adapter"),
         ([job([1, 1, 1.001])], 1, "", "FAILED", "the checkpoint directory has another adapter"),
         ([job(losses=(4, 3.9))], 1, "", "FAILED", "did not learn"),
@@ -171,7 +171,7 @@ PASSED_CUPY = CupyReport("14", devices=["a device"], differing={"device": [], "d
     ],
 )
 def test_verdicts_with_cupy(error, report, gpus, has_torch, before, verdict, text):
-    cupy = doctor.judge_cupy(Job(error=error), report, gpus)
+    cupy = doctor.judge_cupy(DoctorJobResult(error=error), report, gpus)
     found, reason = doctor.with_cupy(Verdict[before], "before", cupy, has_torch)
     assert found is Verdict[verdict]
     assert text in reason

@@ -14,9 +14,9 @@ import pytest
 
 from kvstore.config import Config
 from kvstore.network.tunnel import Tunnel
-from kvstore.server.launch.processes.output import Process
+from kvstore.server.launch.processes.output import ProcessSlot
 from kvstore.server.launch.remote.address import PublicAddress
-from kvstore.server.launch.remote.gateway import Gateway
+from kvstore.server.launch.remote.gateway import LauncherGateway
 from kvstore.server.launch.remote.token import read_token, write_token
 from kvstore.server.launch.remote.workers import RemoteWorkers
 from kvstore.shared_types import Role
@@ -234,9 +234,9 @@ def test_only_one_port_listens_beyond_loopback(commands):
 
 
 def test_the_port_leads_only_to_running_processes_of_the_job():
-    config, server = Config(secret="known to the job alone"), Process(Role.SERVER, 0)
+    config, server = Config(secret="known to the job alone"), ProcessSlot(Role.SERVER, 0)
     with (
-        closing(Gateway(PublicAddress(), config, RemoteWorkers(dead_after=10.0))) as gateway,
+        closing(LauncherGateway(PublicAddress(), config, RemoteWorkers(dead_after=10.0))) as gateway,
         closing(Tunnel(config.secret, 3.0)) as tunnel,
         socket.create_server(("127.0.0.1", 0)) as other,
     ):

@@ -10,7 +10,7 @@ from click.testing import CliRunner, Result
 from kvstore.config import Config
 from kvstore.server import cli as cli_module
 from kvstore.server.cli import cli
-from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.plan import LaunchPlan
 
 
 def run(*options: str) -> Result:
@@ -84,9 +84,9 @@ def test_scheduler_of_a_gossip_job_needs_no_servers(monkeypatch: pytest.MonkeyPa
 
 
 def test_launch_of_a_gossip_job_has_no_servers(monkeypatch: pytest.MonkeyPatch) -> None:
-    found: list[Plan] = []
+    found: list[LaunchPlan] = []
 
-    def record(plan: Plan, **_: object) -> int:
+    def record(plan: LaunchPlan, **_: object) -> int:
         found.append(plan)
         return 7
 

@@ -27,7 +27,7 @@ from kvstore.server.cli import cli
 from kvstore.server.launch.remote import join as join_module
 from kvstore.server.launch.remote import join_server
 from kvstore.server.launch.remote.address import PublicAddress
-from kvstore.server.launch.remote.gateway import Gateway
+from kvstore.server.launch.remote.gateway import LauncherGateway
 from kvstore.server.launch.remote.join import gossip_warning, launcher_timeout
 from kvstore.server.launch.remote.token import write_token
 from kvstore.server.launch.remote.workers import RemoteWorkers
@@ -207,7 +207,7 @@ def test_workers_that_failed_have_not_left(workers: str, code: int, verdict: str
 @pytest.mark.slow
 def test_a_hostile_launcher_sets_no_other_variable() -> None:
     config = Config(secret=JOB["KVSTORE_SECRET"])
-    with closing(Gateway(PublicAddress(), config, RemoteWorkers(dead_after=10.0))) as gateway:
+    with closing(LauncherGateway(PublicAddress(), config, RemoteWorkers(dead_after=10.0))) as gateway:
         launcher, port = gateway.join_server._transport, str(gateway.address.listen_port)
         token = write_token({**JOB, "DMLC_PS_ROOT_URI": "127.0.0.1", "DMLC_PS_ROOT_PORT": port})
         command = [sys.executable, "-m", "kvstore.server", "join", token, "true"]
@@ -233,7 +233,7 @@ def test_join_repeats_that_it_leaves_if_that_message_is_lost(monkeypatch) -> Non
         receive(node, heartbeat, closed_ranks)
 
     monkeypatch.setattr(workers, "receive", lose_the_first_departure)
-    with closing(Gateway(PublicAddress(), Config(secret=JOB["KVSTORE_SECRET"]), workers)) as gateway:
+    with closing(LauncherGateway(PublicAddress(), Config(secret=JOB["KVSTORE_SECRET"]), workers)) as gateway:
         port = str(gateway.address.listen_port)
         token = write_token({**JOB, "DMLC_PS_ROOT_URI": "127.0.0.1", "DMLC_PS_ROOT_PORT": port})
         with subprocess.Popen([sys.executable, "-m", "kvstore.server", "join", token, "true"]) as joined:

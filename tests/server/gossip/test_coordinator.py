@@ -24,7 +24,7 @@ from kvstore.network.messages import (
 )
 from kvstore.network.messages.gossip import AskSource, Finish, Outcome, RoundEnd
 from kvstore.runtime.roster import SlotState
-from kvstore.server.gossip.workers import Phase
+from kvstore.server.gossip.workers import GossipWorkerPhase
 from kvstore.shared_types import Role
 from tests.server.gossip.clusters.driver import Driver, settings, speed
 
@@ -34,7 +34,7 @@ def failure(job: Driver, node: str) -> tuple[str, str]:
     return failed.failure.error, failed.failure.text
 
 
-def state(job: Driver, rank: int) -> SlotState | Phase:
+def state(job: Driver, rank: int) -> SlotState | GossipWorkerPhase:
     """The phase of a worker that is in the job, else how it went."""
     worker = job.coordinator.workers[rank]
     return worker.phase if worker.state is SlotState.ACTIVE else worker.state
@@ -252,7 +252,7 @@ def test_a_finish_says_all_that_a_ready_does() -> None:
     job.begin()
     job.enter(2)
     job.send("n2", Finish(sequence=1, rank=2, round=1, schema="s", timeout=50.0))
-    assert state(job, 2) is Phase.DONE
+    assert state(job, 2) is GossipWorkerPhase.DONE
     job.enter(3)
     job.send("n3", Finish(sequence=1, rank=3, round=1, schema="other", timeout=50.0))
     assert state(job, 3) is SlotState.LEFT
@@ -331,7 +331,7 @@ def test_launcher_knows_workers_by_the_rank_they_wished_for() -> None:
     job.send("launcher", Exited(role=Role.WORKER, rank=1, code=-9))
     assert (state(job, 1), state(job, 3)) == (SlotState.LOST, SlotState.LOST)
     job.send("n2", Exited(role=Role.WORKER, rank=2, code=1))
-    assert (state(job, 0), state(job, 2)) == (Phase.TRAINING, SlotState.LOST)
+    assert (state(job, 0), state(job, 2)) == (GossipWorkerPhase.TRAINING, SlotState.LOST)
 
 
 def test_end_of_the_job() -> None:

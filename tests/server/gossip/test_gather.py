@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from kvstore.network.messages import Failed
 from kvstore.network.messages.gossip import Agreed, Finish, Gather, Result
-from kvstore.server.gossip.gather import Answer, Gathering
-from kvstore.server.gossip.workers import Worker
+from kvstore.server.gossip.gather import Answer, FinalModelCoordinator
+from kvstore.server.gossip.workers import GossipWorkerSlot
 from kvstore.server.scheduler.process import Identity
 from kvstore.shared_types import Role
 from tests.simulator.invariants import check
 
 
-def worker(rank: int, loss: float | None) -> Worker:
-    return Worker(Role.WORKER, rank, identity=Identity(endpoint=f"e{rank}"), loss=loss)
+def worker(rank: int, loss: float | None) -> GossipWorkerSlot:
+    return GossipWorkerSlot(Role.WORKER, rank, identity=Identity(endpoint=f"e{rank}"), loss=loss)
 
 
 WORKERS = {rank: worker(rank, loss) for rank, loss in enumerate([0.5, 0.2, None, 0.3, 0.2])}
@@ -26,7 +26,7 @@ def finish(
     )
 
 
-def called(gathering: Gathering, *ranks: int, now: float = 0.0, round: int = 1) -> None:
+def called(gathering: FinalModelCoordinator, *ranks: int, now: float = 0.0, round: int = 1) -> None:
     for rank in ranks:
         assert gathering.finish(finish(rank, round=round), now) == []
 
@@ -47,7 +47,7 @@ def agreed(answers: list[Answer], result: Result) -> list[int]:
 
 
 def test_mean_is_gathered_when_nobody_trains_any_more() -> None:
-    gathering = Gathering("average", WORKERS)
+    gathering = FinalModelCoordinator("average", WORKERS)
     called(gathering, 4, 0, 1, 3)
     assert gathering.settle(True, 1.0) == []
     answers = gathering.settle(False, 1.0)
@@ -57,7 +57,7 @@ def test_mean_is_gathered_when_nobody_trains_any_more() -> None:
 
 
 def test_what_was_lost_is_sent_again_until_it_is_answered() -> None:
-    gathering = Gathering("average", WORKERS)
+    gathering = FinalModelCoordinator("average", WORKERS)
     called(gathering, 0, 1)
     answers = dict(gathering.settle(False, 1.0))
     assert gathering.repeat(1) == [(1, answers[1])]
@@ -67,7 +67,7 @@ def test_what_was_lost_is_sent_again_until_it_is_answered() -> None:
 
 
 def test_those_who_wait_for_half_their_time_begin_without_the_others() -> None:
-    gathering = Gathering("average", WORKERS)
+    gathering = FinalModelCoordinator("average", WORKERS)
     called(gathering, 0, 1, now=5.0)
     assert gathering.settle(True, 14.9) == []
     assert set(places(gathering.settle(True, 15.0))) == {0, 1}
@@ -75,7 +75,7 @@ def test_those_who_wait_for_half_their_time_begin_without_the_others() -> None:
 
 def test_one_models_way_to_all() -> None:
     for choice, first in (("any", 0), ("best", 1)):
-        gathering = Gathering(choice, WORKERS)
+        gathering = FinalModelCoordinator(choice, WORKERS)
         called(gathering, 0, 1, 2, 3, 4)
         answers = gathering.settle(False, 1.0)
         assert not any(isinstance(message, Gather) and message.sums for _, message in answers)
@@ -85,7 +85,7 @@ def test_one_models_way_to_all() -> None:
 
 
 def test_best_needs_a_loss() -> None:
-    gathering = Gathering("best", WORKERS)
+    gathering = FinalModelCoordinator("best", WORKERS)
     called(gathering, 2)
     ((rank, answer),) = gathering.settle(False, 1.0)
     assert rank == 2
@@ -96,7 +96,7 @@ def test_best_needs_a_loss() -> None:
 
 
 def test_loss_of_a_worker_begins_another_attempt() -> None:
-    gathering = Gathering("average", WORKERS)
+    gathering = FinalModelCoordinator("average", WORKERS)
     called(gathering, 0, 1, 3)
     first = gathering.settle(False, 1.0)
     gathering.leave(1)
@@ -106,7 +106,7 @@ def test_loss_of_a_worker_begins_another_attempt() -> None:
 
 
 def test_it_is_given_once_all_who_wait_have_it() -> None:
-    gathering, result = Gathering("average", WORKERS), Result(1, 1, "d")
+    gathering, result = FinalModelCoordinator("average", WORKERS), Result(1, 1, "d")
     called(gathering, 0, 1)
     gathering.settle(False, 1.0)
     gathering.finish(finish(0, result), 1.0)
@@ -120,7 +120,7 @@ def test_it_is_given_once_all_who_wait_have_it() -> None:
 
 def test_a_final_model_that_is_there_is_handed_on() -> None:
     """So whoever was left out by a lost worker, or comes late, gets the one that others have."""
-    gathering, result = Gathering("average", WORKERS), Result(1, 1, "d")
+    gathering, result = FinalModelCoordinator("average", WORKERS), Result(1, 1, "d")
     called(gathering, 0, 1, 3)
     gathering.settle(False, 1.0)
     gathering.finish(finish(3, result), 1.0)
@@ -136,7 +136,7 @@ def test_a_final_model_that_is_there_is_handed_on() -> None:
 
 def test_another_coordinator_learns_who_has_it() -> None:
     """Its attempts have numbers that workers do not know yet."""
-    gathering, result = Gathering("average", WORKERS), Result(1, 7, "d")
+    gathering, result = FinalModelCoordinator("average", WORKERS), Result(1, 7, "d")
     assert gathering.finish(finish(1, result, timeout=0.0, attempt=8), 1.0) == [(1, Agreed(sequence=11))]
     called(gathering, 0)
     assert gathering.settle(True, 2.0) == [], "others may come back"
@@ -146,7 +146,7 @@ def test_another_coordinator_learns_who_has_it() -> None:
 
 
 def test_after_more_rounds_it_is_outdated() -> None:
-    gathering, result = Gathering("average", WORKERS), Result(1, 1, "d")
+    gathering, result = FinalModelCoordinator("average", WORKERS), Result(1, 1, "d")
     gathering.finish(finish(1, result, timeout=0.0), 1.0)
     called(gathering, 0, 3, round=2)
     answers = gathering.settle(False, 2.0)
@@ -156,7 +156,7 @@ def test_after_more_rounds_it_is_outdated() -> None:
 
 def test_who_comes_after_all_have_left_gets_no_other_model() -> None:
     """Also of the next coordinator, which reads in the journal that there was one."""
-    gathering = Gathering("average", WORKERS, final=Result(1, 1, "d"))
+    gathering = FinalModelCoordinator("average", WORKERS, final=Result(1, 1, "d"))
     called(gathering, 0)
     ((_, answer),) = gathering.settle(False, 1.0)
     assert isinstance(answer, Failed)
@@ -165,7 +165,7 @@ def test_who_comes_after_all_have_left_gets_no_other_model() -> None:
 
 
 def test_half_the_time_restarts_for_each_final_model() -> None:
-    gathering, result = Gathering("average", WORKERS), Result(1, 1, "d")
+    gathering, result = FinalModelCoordinator("average", WORKERS), Result(1, 1, "d")
     called(gathering, 0)
     gathering.settle(False, 1.0)
     gathering.finish(finish(0, result), 1.0)

@@ -7,7 +7,15 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from kvstore.server.gossip.graph import Purpose, blocks, fast_tree, heaviest_matching, parts, shuffled, spanning_forest
+from kvstore.server.gossip.graph import (
+    ShufflePurpose,
+    blocks,
+    connected_components,
+    fast_tree,
+    heaviest_matching,
+    shuffled,
+    spanning_forest,
+)
 
 
 def random_graph(rng: np.random.Generator, count: int) -> NDArray[np.bool_]:
@@ -62,7 +70,7 @@ def test_blocks_are_even_but_for_the_last_and_none_is_small() -> None:
 @pytest.mark.parametrize("seed", range(20))
 def test_parts_are_the_connected_components(seed: int) -> None:
     graph = random_graph(np.random.default_rng(seed), 25)
-    labels = parts(graph)
+    labels = connected_components(graph)
     expected = {frozenset(part) for part in networkx.connected_components(networkx.from_numpy_array(graph))}
     assert {frozenset(np.flatnonzero(labels == part).tolist()) for part in range(labels.max() + 1)} == expected
 
@@ -80,9 +88,9 @@ def test_spanning_trees_are_as_heavy_as_the_best(seed: int) -> None:
 
 
 def test_orders_are_the_recorded_ones() -> None:
-    assert shuffled(1, 2, Purpose.PAIRS, 8).tolist() == [0, 2, 5, 4, 3, 7, 6, 1]
-    assert shuffled(1, 2, Purpose.PROBES, 8).tolist() == [7, 6, 3, 2, 1, 5, 4, 0]
-    assert shuffled(1, 2, Purpose.PAIRS, 0).size == 0
+    assert shuffled(1, 2, ShufflePurpose.PAIRS, 8).tolist() == [0, 2, 5, 4, 3, 7, 6, 1]
+    assert shuffled(1, 2, ShufflePurpose.PROBES, 8).tolist() == [7, 6, 3, 2, 1, 5, 4, 0]
+    assert shuffled(1, 2, ShufflePurpose.PAIRS, 0).size == 0
 
 
 def test_links_of_about_one_speed_give_a_binary_tree() -> None:

@@ -10,9 +10,9 @@ import pytest
 
 from kvstore.errors import CheckpointError
 from kvstore.network.messages.gossip import Result
-from kvstore.server.gossip.journal import Journal, JournalFile, Known, read_journal
+from kvstore.server.gossip.journal import Journal, JournalFile, JournalWorker, read_journal
 
-KNOWN = Known(rank=2, wanted_rank=1, endpoint="tcp://h:1", host="h", pid=5, schema="s")
+KNOWN = JournalWorker(rank=2, wanted_rank=1, endpoint="tcp://h:1", host="h", pid=5, schema="s")
 JOURNAL = Journal(job="j", settings="{}", schema="s", round=7, ranks=3, workers=[KNOWN])
 
 

@@ -6,7 +6,7 @@ import numpy as np
 
 from kvstore.gossip.settings import GossipSettings
 from kvstore.network.messages.gossip import Outcome, RoundEnd, Speed
-from kvstore.server.gossip.matching import THRESHOLD_EVERY, Pairings
+from kvstore.server.gossip.matching import THRESHOLD_EVERY, PairingPlanner
 from kvstore.server.measure.gossip import uniform
 
 MEMBERS = [0, 1, 2, 3]
@@ -24,7 +24,7 @@ def ends(round: int, factor: float = 1) -> list[RoundEnd]:
 
 
 def test_pairs_use_fast_links_once_they_are_known() -> None:
-    pairings = Pairings(GossipSettings(b_thres=2.0))
+    pairings = PairingPlanner(GossipSettings(b_thres=2.0))
     for rank in MEMBERS:
         pairings.join(rank, 0)
         pairings.join(rank, 0)  # nothing happens
@@ -38,7 +38,7 @@ def test_pairs_use_fast_links_once_they_are_known() -> None:
 
 
 def test_threshold_is_chosen_again_now_and_then() -> None:
-    pairings = Pairings(GossipSettings())
+    pairings = PairingPlanner(GossipSettings())
     for rank in MEMBERS:
         pairings.join(rank, 0)
     pairings.plan(1, MEMBERS)
@@ -62,7 +62,7 @@ def test_a_job_soon_leaves_slow_links_alone() -> None:
     """Of 32 workers, each measures another one per round; all 31 links are known after as many rounds."""
     members, slow = range(32), []
     for seed in range(8):
-        speeds, pairings = uniform(32, seed) * 1e6, Pairings(GossipSettings(seed=seed))
+        speeds, pairings = uniform(32, seed) * 1e6, PairingPlanner(GossipSettings(seed=seed))
         for rank in members:
             pairings.join(rank, 0)
         for round in range(1, 32):

@@ -11,7 +11,7 @@ import pytest
 from numpy.typing import NDArray
 
 from kvstore.server.gossip.speeds import (
-    HIGHEST,
+    MAX_BYTES_PER_SECOND,
     PROBE_EVERY,
     RETRY_AFTER,
     STALE_AFTER,
@@ -53,7 +53,7 @@ def test_a_link_is_unknown_until_somebody_tells() -> None:
 def test_the_slower_direction_counts_and_claims_are_cut() -> None:
     assert tell(new_book(2), 9, back=4) == 4
     assert tell(new_book(2), 4, back=1e300) == 4
-    assert tell(new_book(2), 1e300) == HIGHEST
+    assert tell(new_book(2), 1e300) == MAX_BYTES_PER_SECOND
 
 
 def test_an_outlier_changes_nothing_and_a_lasting_change_is_taken_up_slowly() -> None:

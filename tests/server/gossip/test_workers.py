@@ -9,27 +9,29 @@ from kvstore.errors import JoinError
 from kvstore.gossip.settings import GossipSettings
 from kvstore.runtime.roster import SlotState
 from kvstore.server.gossip.coordinator import settings_error
-from kvstore.server.gossip.workers import Phase, Worker, Workers
+from kvstore.server.gossip.workers import GossipWorkerPhase, GossipWorkerSlot, GossipWorkerSlots
 from kvstore.shared_types import Role
 
 
-def workers(*states: SlotState | Phase, ready: tuple[int, ...] = ()) -> Workers:
-    found = Workers()
+def workers(*states: SlotState | GossipWorkerPhase, ready: tuple[int, ...] = ()) -> GossipWorkerSlots:
+    found = GossipWorkerSlots()
     for rank, state in enumerate(states):
-        found[rank] = worker = Worker(Role.WORKER, rank, SlotState.ACTIVE, schema="s" if rank in ready else "")
-        if isinstance(state, Phase):
+        found[rank] = worker = GossipWorkerSlot(
+            Role.WORKER, rank, SlotState.ACTIVE, schema="s" if rank in ready else ""
+        )
+        if isinstance(state, GossipWorkerPhase):
             worker.phase = state
         else:
             worker.state = state
     return found
 
 
-def source(known: Workers, rank: int, lost: int | None = None) -> int | None:
+def source(known: GossipWorkerSlots, rank: int, lost: int | None = None) -> int | None:
     found = known.source_for(known[rank], lost)
     return None if found is None else found.rank
 
 
-J, A, S, D = Phase.PREPARING, Phase.TRAINING, Phase.SUSPECT, SlotState.LOST
+J, A, S, D = GossipWorkerPhase.PREPARING, GossipWorkerPhase.TRAINING, GossipWorkerPhase.SUSPECT, SlotState.LOST
 
 
 def test_first_models_come_down_a_tree() -> None:

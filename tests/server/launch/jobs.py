@@ -6,19 +6,19 @@ from collections.abc import Sequence
 
 from kvstore.launchers.link import LAST
 from kvstore.network.messages import Exited, ProcessStatus, Status
-from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.plan import LaunchPlan
 from kvstore.server.launch.processes.exits import Exit
-from kvstore.server.launch.processes.output import Process
+from kvstore.server.launch.processes.output import ProcessSlot
 from kvstore.server.launch.remote.workers import RemoteWorkers
 from kvstore.server.launch.supervision import SCHEDULER, Supervision
 from kvstore.shared_types import Role
 
 SCHED = SCHEDULER
-S0 = Process(Role.SERVER, 0)
-W0, W1, W2 = (Process(Role.WORKER, rank) for rank in range(3))
+S0 = ProcessSlot(Role.SERVER, 0)
+W0, W1, W2 = (ProcessSlot(Role.WORKER, rank) for rank in range(3))
 
 
-def supervised(plan: Plan, remote: RemoteWorkers | None = None) -> Supervision:
+def supervised(plan: LaunchPlan, remote: RemoteWorkers | None = None) -> Supervision:
     """Return a job whose local processes have been running since time 0."""
     supervision = Supervision(plan, plan.restarts, remote or RemoteWorkers(dead_after=10.0))
     supervision.remote.open(plan)
@@ -49,9 +49,9 @@ def status(*workers: str, servers: Sequence[str] = ("active",), is_final: bool =
 NOT_STARTED = status(servers=["joining"])
 
 
-def remote_exit(process: Process, code: int, **fields: bool) -> Exit:
+def remote_exit(process: ProcessSlot, code: int, **fields: bool) -> Exit:
     return Exit(process, code, node=f"join of {process}", **fields)
 
 
-def report(process: Process, code: int, replaced: bool = False) -> Exited:
+def report(process: ProcessSlot, code: int, replaced: bool = False) -> Exited:
     return Exited(role=process.role, rank=process.rank, code=code, replaced=replaced)

@@ -11,7 +11,7 @@ from kvstore.network.messages import LauncherHeartbeat
 from kvstore.network.messages.launch import CommandState
 from kvstore.server.launch.processes.exits import Exit
 from kvstore.server.launch.remote.workers import TOO_LATE
-from kvstore.server.launch.supervision import AWAITS_OUTCOME, Dismiss, Phase, Restart, Say
+from kvstore.server.launch.supervision import OUTCOME_WAIT_SECONDS, Dismiss, JobPhase, Restart, Say
 from kvstore.shared_types import MUST_RESTART
 from tests.server.launch.jobs import NOT_STARTED, S0, SCHED, W0, status
 from tests.server.launch.remote.test_workers import ELASTIC, arrived, assignments, heartbeat
@@ -39,9 +39,9 @@ def test_a_job_whose_workers_are_refused_ends_with_the_last_one():
     job.local_states = {0: REFUSED}
     job.update_roster(status("lost", "lost", "vacant"))
     assert job.exited(Exit(W0, 1), 1.0)[1:] == [Say("worker 0 exited with code 1")]
-    assert job.phase is Phase.RUNNING
+    assert job.phase is JobPhase.RUNNING
     job.exited(*heartbeat(job, "a", run=1, state=REFUSED, code=1), 2.0)
-    assert (job.phase, job.exit_code, job.describe_losses()) == (Phase.OVER, 1, "")
+    assert (job.phase, job.exit_code, job.describe_losses()) == (JobPhase.OVER, 1, "")
 
 
 @pytest.mark.parametrize(("state", "is_lost"), [(REFUSED, False), (JOINED, True)])
@@ -50,7 +50,7 @@ def test_a_refused_joiner_is_neither_restarted_nor_lost(state, is_lost):
     job.update_roster(status("active", "lost", "vacant"))
     (exit,) = heartbeat(job, "a", run=1, state=state, code=1)
     assert (Restart(exit) in job.exited(exit, 1.0)) == bool(job.describe_losses()) == is_lost
-    assert job.phase is Phase.RUNNING
+    assert job.phase is JobPhase.RUNNING
 
 
 @pytest.mark.parametrize("answer", [None, status("active", "vacant", "vacant")])
@@ -59,7 +59,7 @@ def test_a_refusal_at_the_start_does_not_wait_for_a_joiner_that_still_loads(answ
     job.local_states = {0: REFUSED}
     job.update_roster(answer)
     actions = [*job.exited(Exit(SCHED, MUST_RESTART), 1.0), *job.exited(Exit(W0, 1), 2.0), *job.tick(4.0)]
-    assert (actions, job.phase, job.exit_code, job.restarts_job) == ([], Phase.OVER, 1, False)
+    assert (actions, job.phase, job.exit_code, job.restarts_job) == ([], JobPhase.OVER, 1, False)
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_the_join_of_a_finished_trainer_awaits_the_result_for_a_while():
     job.update_roster(status("active", "left", "vacant"))
     (exit,) = heartbeat(job, "a", run=1, state=FINISHED, code=0)
     assert job.exited(exit, 0.0) == []
-    assert job.tick(AWAITS_OUTCOME) == [Dismiss(exit)]
+    assert job.tick(OUTCOME_WAIT_SECONDS) == [Dismiss(exit)]
 
 
 def test_the_end_of_the_training_ends_only_the_commands_that_still_start():

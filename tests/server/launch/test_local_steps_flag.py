@@ -10,12 +10,12 @@ from click.testing import CliRunner
 from kvstore.errors import ConfigError
 from kvstore.local_steps.launch_options import decode_options, encode_options
 from kvstore.server.cli import cli
-from kvstore.server.launch.plan import Plan, joined_environment
+from kvstore.server.launch.plan import LaunchPlan, joined_environment
 from kvstore.server.launch.processes.exits import Exit
-from kvstore.server.launch.processes.output import Process
+from kvstore.server.launch.processes.output import ProcessSlot
 from kvstore.server.launch.remote.token import read_token, write_token
 from kvstore.server.launch.restart_policy import NO_TRAINER
-from kvstore.server.launch.supervision import Dismiss, Phase
+from kvstore.server.launch.supervision import Dismiss, JobPhase
 from kvstore.shared_types import Role
 from tests.kvstore.conftest import make_job
 from tests.server.launch.remote.test_remote_ends import NOT_STARTED, W0, W1, remote_exit, supervised
@@ -24,7 +24,7 @@ __all__ = ["make_job"]
 
 
 def plan(**fields):
-    return Plan(**{"command": ("true",), "workers": 2, "servers": 1, "local_steps": "{}"} | fields)
+    return LaunchPlan(**{"command": ("true",), "workers": 2, "servers": 1, "local_steps": "{}"} | fields)
 
 
 def test_options_replace_the_automatic_defaults():
@@ -83,7 +83,7 @@ def test_only_workers_under_the_flag_are_patched():
         joined_environment({}, inherited),
     ):
         assert not environment.keys() & {"PYTHONPATH", "KVSTORE_LOCAL_STEPS"}
-    server = plan().environment(Process(Role.SERVER, 0), 1, {})
+    server = plan().environment(ProcessSlot(Role.SERVER, 0), 1, {})
     assert "PYTHONPATH" not in server and server["KVSTORE_LOCAL_STEPS"] == "{}", "it only words its remedies by it"
 
 
@@ -100,7 +100,7 @@ def test_a_command_without_a_trainer_fails_the_job(fields):
     supervision = supervised(plan(**fields))
     supervision.update_roster(NOT_STARTED)
     supervision.exited(Exit(W0, 0), 1.0)
-    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 1)
+    assert (supervision.phase, supervision.exit_code) == (JobPhase.OVER, 1)
     assert supervision.closing_message == f"worker 0 exited {NO_TRAINER}"
 
 
@@ -108,7 +108,7 @@ def test_a_joiner_without_a_trainer_fails_alone():
     supervision, exit = supervised(plan(remote_workers=1)), remote_exit(W1, 0)
     supervision.update_roster(NOT_STARTED)
     assert Dismiss(exit, f"worker 1 exited {NO_TRAINER}", 1) in supervision.exited(exit, 1.0)
-    assert supervision.phase is Phase.RUNNING
+    assert supervision.phase is JobPhase.RUNNING
 
 
 @pytest.mark.slow

@@ -4,9 +4,9 @@ import pytest
 from msgspec import structs
 
 from kvstore.network.report import Report
-from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.plan import LaunchPlan
 from kvstore.server.launch.processes.exits import Exit
-from kvstore.server.launch.supervision import Phase
+from kvstore.server.launch.supervision import JobPhase
 from kvstore.values.tally import Tally
 from kvstore.values.throughput import Throughput
 from tests.server.launch.jobs import S0, SCHED, W0, W1, status, supervised
@@ -35,16 +35,16 @@ def reporting(answer, **fields):
     ],
 )
 def test_the_last_line_has_what_was_trained_and_what_was_asked(tally, code, line):
-    job = supervised(Plan(command=("true",), workers=2, servers=1))
+    job = supervised(LaunchPlan(command=("true",), workers=2, servers=1))
     job.update_roster(reporting(status("left", "left", servers=["left"], is_final=True), report=Report(tally=tally)))
     for process in (W0, W1, S0, SCHED):
         job.exited(Exit(process, 0), 1.0)
-    assert (job.phase, job.exit_code) == (Phase.OVER, code)
+    assert (job.phase, job.exit_code) == (JobPhase.OVER, code)
     assert (job.describe_success() + job.closing_message).partition(". ")[0] == line
 
 
 def test_a_job_fails_if_any_worker_has_stopped_it_at_a_limit_from_the_loaders_length():
-    job = supervised(Plan(command=("true",), workers=2, servers=1))
+    job = supervised(LaunchPlan(command=("true",), workers=2, servers=1))
     answer = status("left", "left", servers=["left"], is_final=True)
     for rank in (0, 1):
         report = Report(tally=Tally("samples", 80, 79, 1, is_stopped=True, is_at_limit=rank == 1))
@@ -71,7 +71,7 @@ def test_a_job_fails_if_any_worker_has_stopped_it_at_a_limit_from_the_loaders_le
     ids=["a join", "the fastest is lost", "a resume", "alone"],
 )
 def test_the_last_line_compares_the_throughput_with_the_fastest_machines(first, ending):
-    job = supervised(Plan(command=("true",), workers=2, servers=1))
+    job = supervised(LaunchPlan(command=("true",), workers=2, servers=1))
     answer = status("left", "left", servers=["left"], is_final=True)
     own = Report(tally=Tally("steps", 40, 40, 0, False), throughput=first)
     for rank, report in enumerate([own, Report(first_step=30, throughput=Throughput(30, 5.0, 0.0, 80, 10.0))]):

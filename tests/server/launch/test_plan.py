@@ -11,18 +11,18 @@ from msgspec import structs
 
 from kvstore.config import REQUIRED_FOR_GOSSIP, read_config
 from kvstore.errors import ConfigError
-from kvstore.server.launch.plan import Plan, joined_environment, variables
-from kvstore.server.launch.processes.output import Process
+from kvstore.server.launch.plan import LaunchPlan, joined_environment, variables
+from kvstore.server.launch.processes.output import ProcessSlot
 from kvstore.server.launch.remote.address import PublicAddress
 from kvstore.server.launch.remote.token import read_token
 from kvstore.server.process import MALLOC_ENVIRONMENT
 from kvstore.shared_types import Role
 
-SCHEDULER, SERVER, WORKER = Process(Role.SCHEDULER, 0), Process(Role.SERVER, 1), Process(Role.WORKER, 2)
+SCHEDULER, SERVER, WORKER = ProcessSlot(Role.SCHEDULER, 0), ProcessSlot(Role.SERVER, 1), ProcessSlot(Role.WORKER, 2)
 
 
-def plan(**settings: Any) -> Plan:
-    return Plan(**{"command": (sys.executable, "-c", "pass"), "workers": 3, "servers": 2, **settings})
+def plan(**settings: Any) -> LaunchPlan:
+    return LaunchPlan(**{"command": (sys.executable, "-c", "pass"), "workers": 3, "servers": 2, **settings})
 
 
 def test_environment_of_each_role_is_what_the_config_reads() -> None:
@@ -67,7 +67,7 @@ def test_workers_share_the_cores_unless_the_user_says_otherwise(monkeypatch: pyt
     monkeypatch.setattr("kvstore.server.launch.plan._cores", lambda: 8)
     for workers, threads in ((1, None), (3, "2"), (8, "1"), (20, "1")):
         made = plan(workers=workers)
-        seen = made.environment(Process(Role.WORKER, 0), 1, {})
+        seen = made.environment(ProcessSlot(Role.WORKER, 0), 1, {})
         assert (seen.get("OMP_NUM_THREADS"), seen.get("NUMBA_NUM_THREADS")) == (threads, threads)
         assert (f"uses {threads} thread" in made.remark({})) == (workers > 1)
         assert "OMP_NUM_THREADS" not in made.environment(SERVER, 1, {}), "servers compute with one thread anyway"
@@ -89,7 +89,7 @@ def test_workers_share_the_cores_unless_the_user_says_otherwise(monkeypatch: pyt
 def test_the_workers_of_launch_and_join_give_up_idle_cores_and_keep_all_threads(
     by_user: dict[str, str], spin_count: str | None
 ) -> None:
-    first = Process(Role.WORKER, 0)
+    first = ProcessSlot(Role.WORKER, 0)
     for seen in (
         plan(remote_workers=2).environment(first, 1, by_user),
         plan(remote_workers=2, env=by_user).environment(first, 1, {}),
@@ -140,7 +140,7 @@ def test_remote_workers_belong_to_the_job_and_are_not_started_here() -> None:
     assert first.startswith("waiting up to 900 s for 1 worker from other machines. Only one TCP port")
     _, command, token, _, *program = shlex.split(last)
     assert (command, program) == ("join", [sys.executable, "-c", "pass"])
-    local = read_config(made.environment(Process(Role.WORKER, 0), 4711, {}))
+    local = read_config(made.environment(ProcessSlot(Role.WORKER, 0), 4711, {}))
     assert (local.root_uri, local.root_port, local.remote_workers) == ("127.0.0.1", 4711, 1)
     assert read_config(read_token(token)) == structs.replace(
         local, root_uri="example.org", root_port=40122, remote_workers=0, worker_id=None, local_rank=None, job=""
@@ -151,7 +151,7 @@ def test_remote_workers_belong_to_the_job_and_are_not_started_here() -> None:
 
 def test_behind_a_gateway_only_gossip_workers_listen_beyond_loopback():
     given = {"DMLC_NODE_HOST": "10.0.0.2", "DMLC_INTERFACE": "eth0", "KVSTORE_BIND_HOST": "::", "KVSTORE_PROXY": "p"}
-    for process in (SCHEDULER, SERVER, Process(Role.WORKER, 0)):
+    for process in (SCHEDULER, SERVER, ProcessSlot(Role.WORKER, 0)):
         assert not given.keys() & plan(remote_workers=1, server_env=given).environment(process, 1, given).keys()
 
     def gossip(public, process=WORKER, **inherited):

@@ -8,26 +8,28 @@ from typing import Any
 import pytest
 
 from kvstore.config import read_config
-from kvstore.launchers.supervised import Share
-from kvstore.server.launch.plan import Plan, plan_of
+from kvstore.launchers.supervised import SupervisorShare
+from kvstore.server.launch.plan import LaunchPlan, plan_of
 from kvstore.server.launch.processes.exits import Exit
-from kvstore.server.launch.processes.output import Process
+from kvstore.server.launch.processes.output import ProcessSlot
 from kvstore.server.launch.remote.workers import RemoteWorkers
-from kvstore.server.launch.supervision import Action, Dismiss, Phase, Restart, Say, Signal, Supervision
+from kvstore.server.launch.supervision import Action, Dismiss, JobPhase, Restart, Say, Signal, Supervision
 from kvstore.shared_types import MUST_RESTART, Role
 from tests.server.launch.jobs import NOT_STARTED, S0, SCHED, W0, W1, remote_exit, report, status, supervised
 
 TERM, INT, HUP = signal.SIGTERM, signal.SIGINT, signal.SIGHUP
 
 
-def not_started(plan: Plan) -> Supervision:
+def not_started(plan: LaunchPlan) -> Supervision:
     return Supervision(plan, plan.restarts, RemoteWorkers(dead_after=10.0))
 
 
 def running(restarts: int = 0, checkpoints: str = "", **settings: Any) -> Supervision:
-    """A job of two workers and a server that runs since time 0. `settings`: of its `Plan`."""
+    """A job of two workers and a server that runs since time 0. `settings`: of its `LaunchPlan`."""
     fields = {"servers": 1, "grace": 5.0, "drain": 4.0, "notice": 17.0, **settings}
-    plan = Plan(command=("true",), workers=2, restarts=restarts, env={"KVSTORE_CHECKPOINT_DIR": checkpoints}, **fields)
+    plan = LaunchPlan(
+        command=("true",), workers=2, restarts=restarts, env={"KVSTORE_CHECKPOINT_DIR": checkpoints}, **fields
+    )
     return supervised(plan)
 
 
@@ -40,182 +42,182 @@ def play(supervision: Supervision, *events: tuple[Any, ...]) -> list[Action]:
 
 
 # name: (events, actions of the last event, phase, exit code)
-TABLE: dict[str, tuple[list[tuple[Any, ...]], list[Action], Phase, int]] = {
-    "one worker done": ([("exited", Exit(W0, 0), 1.0)], [report(W0, 0)], Phase.RUNNING, 0),
+TABLE: dict[str, tuple[list[tuple[Any, ...]], list[Action], JobPhase, int]] = {
+    "one worker done": ([("exited", Exit(W0, 0), 1.0)], [report(W0, 0)], JobPhase.RUNNING, 0),
     "all workers done": (
         [("exited", Exit(W0, 0), 1.0), ("exited", Exit(W1, 0), 2.0)],
         [report(W1, 0)],
-        Phase.DRAINING,
+        JobPhase.DRAINING,
         0,
     ),
     "all ended by themselves": (
         [("exited", Exit(p, 0), 1.0) for p in (W0, W1, S0, SCHED)],
         [],
-        Phase.OVER,
+        JobPhase.OVER,
         0,
     ),
     "a server ends first, as all workers have left": (
         [("exited", Exit(S0, 0), 1.0)],
         [report(S0, 0)],
-        Phase.RUNNING,
+        JobPhase.RUNNING,
         0,
     ),
     "the scheduler ended first: nobody to report to": (
         [("exited", Exit(SCHED, 0), 1.0), ("exited", Exit(W0, 0), 1.0)],
         [],
-        Phase.RUNNING,
+        JobPhase.RUNNING,
         0,
     ),
     "servers stay after the last worker": (
         [("exited", Exit(W0, 0), 1.0), ("exited", Exit(W1, 0), 2.0), ("tick", 5.9)],
         [],
-        Phase.DRAINING,
+        JobPhase.DRAINING,
         0,
     ),
     "servers stay too long": (
         [("exited", Exit(W0, 0), 1.0), ("exited", Exit(W1, 0), 2.0), ("tick", 6.0)],
         [Say("all workers have exited; stopping the remaining processes: scheduler, server 0")],
-        Phase.OVER,
+        JobPhase.OVER,
         0,
     ),
     "a server fails at the end": (
         [("exited", Exit(W0, 0), 1.0), ("exited", Exit(W1, 0), 2.0), ("exited", Exit(S0, 1), 3.0)],
         [report(S0, 1)],
-        Phase.OVER,
+        JobPhase.OVER,
         1,
     ),
     "a worker fails": (
         [("exited", Exit(W1, 3), 1.0)],
         [report(W1, 3)],
-        Phase.GRACE,
+        JobPhase.GRACE,
         3,
     ),
     "a worker is killed": (
         [("exited", Exit(W1, -9), 1.0)],
         [report(W1, -9)],
-        Phase.GRACE,
+        JobPhase.GRACE,
         137,
     ),
     "a server is killed": (
         [("exited", Exit(S0, -9), 1.0)],
         [report(S0, -9)],
-        Phase.GRACE,
+        JobPhase.GRACE,
         137,
     ),
     "the scheduler fails": (
         [("exited", Exit(SCHED, 1), 1.0)],
         [],
-        Phase.GRACE,
+        JobPhase.GRACE,
         1,
     ),
     "the others need time to notice that the scheduler is gone": (
         [("exited", Exit(SCHED, 1), 1.0), ("tick", 4.0), ("tick", 22.9)],
         [],
-        Phase.GRACE,
+        JobPhase.GRACE,
         1,
     ),
     "nobody noticed": (
         [("exited", Exit(SCHED, 1), 1.0), ("tick", 23.0)],
         [],
-        Phase.OVER,
+        JobPhase.OVER,
         1,
     ),
     "the first failure counts": (
         [("exited", Exit(W1, 3), 1.0), ("exited", Exit(S0, 7), 1.5)],
         [report(S0, 7)],
-        Phase.GRACE,
+        JobPhase.GRACE,
         3,
     ),
     "the survivors end: no need to wait for the grace": (
         [("exited", Exit(W1, 3), 1.0), ("exited", Exit(W0, 0), 2.0)],
         [report(W0, 0)],
-        Phase.OVER,
+        JobPhase.OVER,
         3,
     ),
-    "a short wait is not explained": ([("exited", Exit(W1, 3), 1.0), ("tick", 3.9)], [], Phase.GRACE, 3),
+    "a short wait is not explained": ([("exited", Exit(W1, 3), 1.0), ("tick", 3.9)], [], JobPhase.GRACE, 3),
     "a longer wait is explained": (
         [("exited", Exit(W1, 3), 1.0), ("tick", 4.0)],
         [Say("worker 1 exited with code 3; waiting up to 2 s more for worker 0 to exit. Ctrl-C ends the job now")],
-        Phase.GRACE,
+        JobPhase.GRACE,
         3,
     ),
-    "it is explained once": ([("exited", Exit(W1, 3), 1.0), ("tick", 4.0), ("tick", 5.9)], [], Phase.GRACE, 3),
+    "it is explained once": ([("exited", Exit(W1, 3), 1.0), ("tick", 4.0), ("tick", 5.9)], [], JobPhase.GRACE, 3),
     "grace is over": (
         [("exited", Exit(W1, 3), 1.0), ("tick", 6.0)],
         [],
-        Phase.OVER,
+        JobPhase.OVER,
         3,
     ),
     "Ctrl-C goes to the workers": (
         [("signalled", INT, 1.0)],
         [Signal(INT)],
-        Phase.GRACE,
+        JobPhase.GRACE,
         130,
     ),
     "SIGTERM goes to the workers": (
         [("signalled", TERM, 1.0)],
         [Signal(TERM)],
-        Phase.GRACE,
+        JobPhase.GRACE,
         143,
     ),
     "the terminal closes": (
         [("signalled", HUP, 1.0)],
         [Signal(TERM)],
-        Phase.GRACE,
+        JobPhase.GRACE,
         129,
     ),
     "the workers end after Ctrl-C": (
         [("signalled", INT, 1.0), ("exited", Exit(W0, -2), 1.1), ("exited", Exit(W1, 1), 1.2)],
         [report(W1, 1)],
-        Phase.OVER,
+        JobPhase.OVER,
         130,
     ),
     "Ctrl-C twice": (
         [("signalled", INT, 1.0), ("signalled", INT, 1.5)],
         [Say("killing the job")],
-        Phase.OVER,
+        JobPhase.OVER,
         130,
     ),
     "Ctrl-C during the grace of a failure": (
         [("exited", Exit(W1, 3), 1.0), ("signalled", INT, 1.5)],
         [],
-        Phase.OVER,
+        JobPhase.OVER,
         3,
     ),
     "Ctrl-C while servers end": (
         [("exited", Exit(W0, 0), 1.0), ("exited", Exit(W1, 0), 2.0), ("signalled", INT, 2.5)],
         [Signal(INT)],
-        Phase.OVER,
+        JobPhase.OVER,
         130,
     ),
     "SIGTERM and SIGHUP may repeat": (
         [("signalled", TERM, 1.0), ("signalled", HUP, 1.1), ("signalled", TERM, 1.2)],
         [],
-        Phase.GRACE,
+        JobPhase.GRACE,
         143,
     ),
     "a repeated SIGTERM does not extend the grace period": (
         [("signalled", TERM, 1.0), ("signalled", TERM, 5.0), ("tick", 6.0)],
         [],
-        Phase.OVER,
+        JobPhase.OVER,
         143,
     ),
     "Ctrl-C after SIGTERM": (
         [("signalled", TERM, 1.0), ("signalled", INT, 1.5)],
         [Say("killing the job")],
-        Phase.OVER,
+        JobPhase.OVER,
         143,
     ),
     "a worker dies of SIGTERM before the launcher gets it": (
         [("exited", Exit(W1, -TERM), 1.0), ("signalled", TERM, 1.1)],
         [Signal(TERM)],
-        Phase.GRACE,
+        JobPhase.GRACE,
         143,
     ),
     "a signal while killing changes nothing": (
         [("signalled", INT, 1.0), ("signalled", INT, 1.5), ("signalled", TERM, 1.6)],
         [],
-        Phase.OVER,
+        JobPhase.OVER,
         130,
     ),
 }
@@ -235,7 +237,7 @@ def test_a_signal_has_a_grace_period_of_its_own_in_which_nothing_restarts() -> N
     assert supervision.exited(Exit(W0, -TERM), 2.0) == [report(W0, -TERM)]
     assert supervision.exited(Exit(S0, 143), 2.5) == [report(S0, 143)]
     supervision.tick(100.9)
-    assert (supervision.phase, supervision.saves_until, supervision.restarts_job) == (Phase.GRACE, 101.0, False)
+    assert (supervision.phase, supervision.saves_until, supervision.restarts_job) == (JobPhase.GRACE, 101.0, False)
 
 
 @pytest.mark.parametrize(
@@ -266,31 +268,31 @@ def starting(restarts: int = 0, **settings: Any) -> Supervision:
 @pytest.mark.parametrize(
     ("events", "phase", "code", "verdict"),
     [
-        ([("tick", 129.9)], Phase.STARTING, 0, ""),
-        ([("tick", 130.0)], Phase.OVER, 1, "the scheduler did not start within 30 s (KVSTORE_JOIN_TIMEOUT)"),
+        ([("tick", 129.9)], JobPhase.STARTING, 0, ""),
+        ([("tick", 130.0)], JobPhase.OVER, 1, "the scheduler did not start within 30 s (KVSTORE_JOIN_TIMEOUT)"),
         (
             [("exited", Exit(SCHED, 2), 101.0)],
-            Phase.OVER,
+            JobPhase.OVER,
             2,
             "scheduler exited with code 2 before the job had started",
         ),
         (
             [("exited", Exit(SCHED, 0), 101.0)],
-            Phase.OVER,
+            JobPhase.OVER,
             1,
             "scheduler exited with code 0 before the job had started",
         ),
-        ([("signalled", INT, 101.0)], Phase.OVER, 130, "stopped by SIGINT"),
-        ([("fail", "cannot start worker 1: no", 101.0)], Phase.OVER, 1, "cannot start worker 1: no"),
+        ([("signalled", INT, 101.0)], JobPhase.OVER, 130, "stopped by SIGINT"),
+        ([("fail", "cannot start worker 1: no", 101.0)], JobPhase.OVER, 1, "cannot start worker 1: no"),
     ],
 )
-def test_job_that_starts(events: list[tuple[Any, ...]], phase: Phase, code: int, verdict: str) -> None:
+def test_job_that_starts(events: list[tuple[Any, ...]], phase: JobPhase, code: int, verdict: str) -> None:
     supervision = starting()
     play(supervision, *events)
     assert (supervision.phase, supervision.exit_code, supervision.verdict) == (phase, code, verdict)
 
 
-@pytest.mark.parametrize("settings", [{}, {"gossip": True, "servers": 0}, {"share": Share(True, (0,))}])
+@pytest.mark.parametrize("settings", [{}, {"gossip": True, "servers": 0}, {"share": SupervisorShare(True, (0,))}])
 @pytest.mark.parametrize("code", [-9, 1])
 def test_a_scheduler_that_dies_before_it_listens_costs_one_restart(code: int, settings: dict[str, Any]) -> None:
     supervision = starting(restarts=2, **settings)
@@ -302,34 +304,34 @@ def test_a_scheduler_that_dies_before_it_listens_costs_one_restart(code: int, se
 
     # The replacement has the whole start timeout of 30 s.
     play(supervision, ("started", SCHED, 129.0), ("tick", 158.9))
-    assert (supervision.phase, supervision.policy.restarts_left) == (Phase.STARTING, 1)
+    assert (supervision.phase, supervision.policy.restarts_left) == (JobPhase.STARTING, 1)
 
     play(supervision, ("exited", crash, 158.9), ("started", SCHED, 158.9), ("exited", crash, 159.0))
-    assert (supervision.phase, supervision.verdict) == (Phase.OVER, f"{crash} before the job had started")
+    assert (supervision.phase, supervision.verdict) == (JobPhase.OVER, f"{crash} before the job had started")
 
 
 @pytest.mark.parametrize("code", [0, 2])
 def test_a_scheduler_that_refuses_to_start_is_not_replaced(code: int) -> None:
     supervision = starting(restarts=2)
     assert supervision.exited(Exit(SCHED, code), 101.0) == []
-    assert (supervision.phase, supervision.policy.restarts_left) == (Phase.OVER, 2)
+    assert (supervision.phase, supervision.policy.restarts_left) == (JobPhase.OVER, 2)
 
 
 def test_nothing_started_at_all() -> None:
     supervision = not_started(running().plan)
     assert supervision.fail("cannot start scheduler: no", 0.0) == []
-    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 1)
+    assert (supervision.phase, supervision.exit_code) == (JobPhase.OVER, 1)
 
 
 @pytest.mark.parametrize("first", [W0, W1, S0, SCHED])
 @pytest.mark.parametrize("code", [0, 1, -9])
-def test_every_job_finishes_whatever_ends_first(first: Process, code: int) -> None:
+def test_every_job_finishes_whatever_ends_first(first: ProcessSlot, code: int) -> None:
     """If nobody reacts to anything but SIGKILL, the job still finishes within its deadlines."""
     supervision = running()
     supervision.exited(Exit(first, code), 1.0)
     supervision.signalled(TERM, 2.0)
     now = 2.0
-    while supervision.phase is not Phase.OVER:
+    while supervision.phase is not JobPhase.OVER:
         assert now < 20.0
         now += 0.5
         supervision.tick(now)
@@ -343,7 +345,7 @@ def test_every_job_finishes_whatever_ends_first(first: Process, code: int) -> No
         (SCHED, -100, "scheduler was killed by signal 100"),
     ],
 )
-def test_description_of_an_exit(process: Process, code: int, text: str) -> None:
+def test_description_of_an_exit(process: ProcessSlot, code: int, text: str) -> None:
     assert str(Exit(process, code)) == text
 
 
@@ -353,18 +355,18 @@ def test_gossip_job_continues_without_workers_that_fail() -> None:
         report(W1, -9),
         Say("worker 1 was killed by SIGKILL; the others continue"),
     ]
-    assert (supervision.phase, supervision.verdict) == (Phase.RUNNING, "")
+    assert (supervision.phase, supervision.verdict) == (JobPhase.RUNNING, "")
     play(supervision, ("exited", Exit(W0, 3), 50.0))
-    assert supervision.phase is Phase.DRAINING
+    assert supervision.phase is JobPhase.DRAINING
     play(supervision, ("exited", Exit(SCHED, 0), 51.0))
-    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 137)
+    assert (supervision.phase, supervision.exit_code) == (JobPhase.OVER, 137)
     assert supervision.verdict == "worker 1 was killed by SIGKILL", "the first"
 
 
 def test_gossip_job_ends_without_its_scheduler() -> None:
     supervision = running(gossip=True, servers=0)
     play(supervision, ("exited", Exit(SCHED, 1), 1.0))
-    assert (supervision.phase, supervision.exit_code) == (Phase.GRACE, 1)
+    assert (supervision.phase, supervision.exit_code) == (JobPhase.GRACE, 1)
 
 
 def test_failed_workers_of_a_gossip_job_are_replaced_so_often() -> None:
@@ -388,16 +390,16 @@ def test_failed_workers_of_a_gossip_job_are_replaced_so_often() -> None:
 def test_job_ends_once_fewer_than_its_least_number_of_workers_are_left() -> None:
     supervision = running(min_workers=2)
     assert play(supervision, ("exited", Exit(W1, -9), 1.0)) == [report(W1, -9)]
-    assert (supervision.phase, supervision.exit_code) == (Phase.GRACE, 137)
+    assert (supervision.phase, supervision.exit_code) == (JobPhase.GRACE, 137)
     assert supervision.verdict == "worker 1 was killed by SIGKILL; fewer than 2 workers are left"
     supervision = running(restarts=1, min_workers=2)
     play(supervision, ("exited", Exit(W1, -9), 1.0), ("started", W1, 1.0), ("exited", Exit(W1, -9), 9.0))
-    assert supervision.phase is Phase.GRACE
+    assert supervision.phase is JobPhase.GRACE
     assert supervision.closing_message == f"{supervision.verdict}. The job has used up --max-restarts 1"
 
 
 # name: (processes that end, with exit code and those that stand still, whether the job starts again)
-IRREPLACEABLE: dict[str, tuple[list[tuple[Process, int, list[Process]]], bool]] = {
+IRREPLACEABLE: dict[str, tuple[list[tuple[ProcessSlot, int, list[ProcessSlot]]], bool]] = {
     "a server": ([(S0, -9, [])], True),
     "a server that stands still": ([(W0, 1, [S0])], True),
     "a server that refuses its settings": ([(S0, 2, [])], False),
@@ -418,7 +420,7 @@ def test_job_with_checkpoints_starts_again_without_what_it_needs(lost: str) -> N
     if again:
         (first,) = actions
         assert isinstance(first, Say) and first.text.endswith("; restarting the job")
-        assert (supervision.phase, supervision.policy.restarts_left) == (Phase.OVER, 0), "at once"
+        assert (supervision.phase, supervision.policy.restarts_left) == (JobPhase.OVER, 0), "at once"
 
 
 def test_job_whose_rank_0_was_lost_too_early_restarts_without_checkpoints() -> None:
@@ -449,7 +451,7 @@ def test_worker_that_fails_after_it_has_left_is_missed_by_nobody(restarts: int) 
     for process in (W0, W1):
         assert supervision.exited(Exit(process, -11), 1.0) == [report(process, -11)]
     play(supervision, ("exited", Exit(S0, 0), 2.0), ("exited", Exit(SCHED, 0), 2.0))
-    assert (supervision.phase, supervision.restarts_job, supervision.exit_code) == (Phase.OVER, False, 139)
+    assert (supervision.phase, supervision.restarts_job, supervision.exit_code) == (JobPhase.OVER, False, 139)
     assert supervision.verdict == "worker 0 was killed by SIGSEGV after it had left the job"
 
 
@@ -461,9 +463,9 @@ def test_the_scheduler_of_a_job_with_servers_is_replaced() -> None:
     ]
     supervision.started(SCHED, 1.1)
     assert play(supervision, ("exited", Exit(W0, 0), 2.0)) == [report(W0, 0)]
-    assert (supervision.phase, supervision.policy.restarts_left) == (Phase.RUNNING, 0)
+    assert (supervision.phase, supervision.policy.restarts_left) == (JobPhase.RUNNING, 0)
     play(supervision, ("exited", Exit(SCHED, -9), 3.0))
-    assert (supervision.phase, supervision.exit_code) == (Phase.GRACE, 137), "no restart is left"
+    assert (supervision.phase, supervision.exit_code) == (JobPhase.GRACE, 137), "no restart is left"
     assert supervision.closing_message == "scheduler was killed by SIGKILL. The job has used up --max-restarts 1"
 
 
@@ -503,9 +505,9 @@ def test_remote_workers_share_the_restarts() -> None:
 def test_only_a_local_worker_stops_the_job_by_its_failure() -> None:
     supervision = running(remote_workers=1)
     supervision.exited(remote_exit(W1, 3), 1.0)
-    assert (supervision.phase, supervision.exit_code) == (Phase.RUNNING, 0)
+    assert (supervision.phase, supervision.exit_code) == (JobPhase.RUNNING, 0)
     supervision.exited(Exit(W0, 4), 2.0)
-    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 4)
+    assert (supervision.phase, supervision.exit_code) == (JobPhase.OVER, 4)
 
 
 def test_a_remote_worker_that_fails_before_the_first_start_uses_no_restart() -> None:
@@ -564,7 +566,7 @@ def test_join_of_a_finished_worker_stays_while_the_job_may_restart(restarts: int
 def test_a_job_whose_workers_are_all_remote_restarts_for_a_stopped_server() -> None:
     supervision = running(restarts=1, checkpoints="saved", remote_workers=2)
     play(supervision, ("tick", 1.0), ("exited", remote_exit(W1, 1), 2.0, [S0]))
-    assert (supervision.restarts_job, supervision.phase) == (True, Phase.OVER)
+    assert (supervision.restarts_job, supervision.phase) == (True, JobPhase.OVER)
 
 
 def test_nobody_is_replaced_in_a_job_that_is_over() -> None:
@@ -606,31 +608,31 @@ def test_an_outage_of_links_uses_up_no_restart(restarts: int) -> None:
 
 
 def test_under_another_launcher_the_scheduler_is_replaced_and_a_lost_server_ends_the_job() -> None:
-    supervision = running(2, "saved", share=Share(True, (0,)))
+    supervision = running(2, "saved", share=SupervisorShare(True, (0,)))
     assert supervision.tick(1000.0) == [] and supervision.takes_workers
     assert Restart(Exit(SCHED, -9)) in supervision.exited(Exit(SCHED, -9), 1001.0)
     supervision.started(SCHED, 1001.0)
     assert supervision.takes_workers
-    server = Process(Role.SERVER, 0)
+    server = ProcessSlot(Role.SERVER, 0)
     first, said = supervision.exited(Exit(server, -9), 1002.0)
     assert first == report(server, -9) and "will resume from its last checkpoint" in said.text
-    assert (supervision.phase, supervision.restarts_job, supervision.takes_workers) == (Phase.GRACE, False, False)
+    assert (supervision.phase, supervision.restarts_job, supervision.takes_workers) == (JobPhase.GRACE, False, False)
 
 
 def test_a_supervisor_without_the_scheduler_reports_its_servers() -> None:
-    plan = Plan(command=(), workers=2, servers=4, share=Share(False, (1, 3)))
+    plan = LaunchPlan(command=(), workers=2, servers=4, share=SupervisorShare(False, (1, 3)))
     supervision, (first, second) = not_started(plan), plan.others
     for process in plan.others:
         supervision.started(process, 0.0)
     supervision.all_started()
-    assert supervision.exited(Exit(first, -9), 1.0)[0] == report(Process(Role.SERVER, 1), -9)
+    assert supervision.exited(Exit(first, -9), 1.0)[0] == report(ProcessSlot(Role.SERVER, 1), -9)
     assert supervision.abandoned(signal.SIGKILL) == [report(second, -9)]
-    assert (supervision.phase, supervision.kills) == (Phase.OVER, True)
+    assert (supervision.phase, supervision.kills) == (JobPhase.OVER, True)
 
 
 @pytest.mark.parametrize(("restarts", "advice"), [(0, "With KVSTORE_MAX_RESTARTS=N"), (2, "replaced 2 times")])
 def test_under_another_launcher_a_crashed_scheduler_is_explained_by_its_restarts(restarts, advice):
-    supervision = running(restarts, share=Share(True, (0,)))
+    supervision = running(restarts, share=SupervisorShare(True, (0,)))
     for _ in range(restarts):
         play(supervision, ("exited", Exit(SCHED, -9), 1.0), ("started", SCHED, 1.0))
     (said,) = supervision.exited(Exit(SCHED, -9), 2.0)

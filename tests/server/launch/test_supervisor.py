@@ -23,8 +23,8 @@ from kvstore.launchers import guard
 from kvstore.launchers.link import SchedulerLink
 from kvstore.network.messages import Exited, JoinHeartbeat, Status
 from kvstore.server.launch import event_loop, supervisor
-from kvstore.server.launch.plan import Plan
-from kvstore.server.launch.processes.children import Children
+from kvstore.server.launch.plan import LaunchPlan
+from kvstore.server.launch.processes.children import ChildProcesses
 from kvstore.server.launch.processes.output import Sink
 from kvstore.server.launch.remote.address import PublicAddress
 from kvstore.server.launch.supervisor import supervise
@@ -33,7 +33,7 @@ from tests.server.launch.jobs import NOT_STARTED, SCHED, W0, status
 
 pytestmark = pytest.mark.fresh_processes
 
-Planner: TypeAlias = Callable[..., Plan]
+Planner: TypeAlias = Callable[..., LaunchPlan]
 Living: TypeAlias = Callable[[str], list[psutil.Process]]
 
 STUBBORN = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('ready', flush=True); signal.pause()"
@@ -68,7 +68,7 @@ class Link(SchedulerLink):
 class Result:
     """A launch in this process: exit code, lines of output, the reports to the scheduler."""
 
-    def __init__(self, plan: Plan, tmp_path: Path) -> None:
+    def __init__(self, plan: LaunchPlan, tmp_path: Path) -> None:
         self.links: list[Link] = []
         out, err = tmp_path / f"{plan.job}.out", tmp_path / f"{plan.job}.err"
         with out.open("wb") as out_file, err.open("wb") as err_file:
@@ -319,9 +319,9 @@ def mocked(monkeypatch):
     mocks.children.strays.return_value = set()
     mocks.children.command_states.return_value = {}
     mocks.Gateway.return_value.address = PublicAddress(host="127.0.0.1")
-    monkeypatch.setattr(event_loop, "Children", lambda *arguments: mocks.children)
+    monkeypatch.setattr(event_loop, "ChildProcesses", lambda *arguments: mocks.children)
     monkeypatch.setattr(supervisor, "SchedulerLink", lambda *arguments, **options: mocks.link)
-    monkeypatch.setattr(supervisor, "Gateway", mocks.Gateway)
+    monkeypatch.setattr(supervisor, "LauncherGateway", mocks.Gateway)
     return mocks
 
 
@@ -372,7 +372,7 @@ def test_a_process_that_cannot_be_terminated_is_named_and_its_last_output_is_sho
     monkeypatch.setattr("subprocess.Popen", lambda *arguments, **options: child)
     monkeypatch.setattr("kvstore.server.launch.processes.children.guard", mock.Mock(**{"end.return_value": {4711}}))
     monkeypatch.setattr("kvstore.server.launch.processes.children.LAST_OUTPUT", 0.0)
-    children = Children(make_plan(""), Sink(1), Sink(2))
+    children = ChildProcesses(make_plan(""), Sink(1), Sink(2))
     children.start(W0, 1)
     with os.fdopen(writing, "wb", buffering=0) as output:
         children.selector.get_key(reading).data()  # a spurious wakeup is not the end of the output

@@ -14,11 +14,11 @@ from typing import Any, TypeAlias
 import psutil
 import pytest
 
-from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.plan import LaunchPlan
 
 pytestmark = [pytest.mark.slow, pytest.mark.fresh_processes]
 
-Planner: TypeAlias = Callable[..., Plan]
+Planner: TypeAlias = Callable[..., LaunchPlan]
 Living: TypeAlias = Callable[[str], list[psutil.Process]]
 
 STUBBORN = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('ready', flush=True); signal.pause()"
@@ -26,19 +26,19 @@ WAITING = "import signal; print('ready', flush=True); signal.pause()"
 
 DRIVER = """
 import json, signal, sys
-from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.plan import LaunchPlan
 from kvstore.server.launch.supervisor import supervise
 settings = {name: tuple(value) if isinstance(value, list) else value for name, value in json.loads(sys.argv[1]).items()}
 del settings["gpus"]  # the default, which JSON has turned into a dictionary
 signal.signal(signal.SIGHUP, signal.SIG_DFL)  # which nohup leaves ignored
-sys.exit(supervise(Plan(**settings)))
+sys.exit(supervise(LaunchPlan(**settings)))
 """
 
 
 class Launcher:
     """A launcher process whose workers have each said `ready`."""
 
-    def __init__(self, made: Plan, **streams: Any) -> None:
+    def __init__(self, made: LaunchPlan, **streams: Any) -> None:
         self.job, self.workers = made.job, made.workers
         self.process = subprocess.Popen(
             [sys.executable, "-c", DRIVER, json.dumps({**asdict(made), "drain": 0.2})],
@@ -60,7 +60,7 @@ class Launcher:
 def start(living: Living) -> Iterator[Callable[..., Launcher]]:
     started: list[Launcher] = []
 
-    def begin(made: Plan, **streams: Any) -> Launcher:
+    def begin(made: LaunchPlan, **streams: Any) -> Launcher:
         started.append(Launcher(made, **streams))
         return started[-1]
 

@@ -11,7 +11,7 @@ import pytest
 from kvstore.compression.registry import known_names, label
 from kvstore.errors import ArrayError, ParameterError, UnknownNameError
 from kvstore.server.measure import codecs as bench
-from kvstore.server.measure.codecs import Figure
+from kvstore.server.measure.codecs import CodecMeasurement
 
 MILLION = 10**6
 
@@ -69,15 +69,15 @@ def test_what_sends_nothing_is_put_last_with_a_proposal(rng: np.random.Generator
 
 
 def test_rounds_are_predicted_by_the_slowest_stage() -> None:
-    figure = Figure("x", encode_seconds=1, decode_seconds=2, sent_bytes=10, raw_bytes=40)
+    figure = CodecMeasurement("x", encode_seconds=1, decode_seconds=2, sent_bytes=10, raw_bytes=40)
     assert figure.round_seconds(10) == 2 + 4, "decoding two payloads would cost more than it saves"
     assert figure.round_seconds(1) == 10 + 10
     assert figure.round_seconds(1, workers=8) == 10 + 40
 
 
 def test_a_pull_codec_has_its_own_stages() -> None:
-    pull = Figure("y", encode_seconds=12, decode_seconds=2, sent_bytes=5, raw_bytes=40)
-    figure = Figure("x", sent_bytes=10, raw_bytes=40, pull=pull)
+    pull = CodecMeasurement("y", encode_seconds=12, decode_seconds=2, sent_bytes=5, raw_bytes=40)
+    figure = CodecMeasurement("x", sent_bytes=10, raw_bytes=40, pull=pull)
     assert [figure.round_seconds(1, workers) for workers in (2, 4)] == [10 + 6, 10 + 5]
     assert figure.round_seconds(10, workers=12) == 1 + 2
 
@@ -94,18 +94,22 @@ def test_the_pulls_of_real_codecs(rng: np.random.Generator, codec: str, workers:
 
 
 def test_the_error_of_a_pull_codec_counts() -> None:
-    raw = Figure("none", sent_bytes=100, raw_bytes=100)
-    lossy = Figure(
-        "fp8", nmse=0.001, sent_bytes=25, raw_bytes=100, pull=Figure("y", nmse=0.2, sent_bytes=5, raw_bytes=100)
+    raw = CodecMeasurement("none", sent_bytes=100, raw_bytes=100)
+    lossy = CodecMeasurement(
+        "fp8",
+        nmse=0.001,
+        sent_bytes=25,
+        raw_bytes=100,
+        pull=CodecMeasurement("y", nmse=0.2, sent_bytes=5, raw_bytes=100),
     )
     assert bench.verdict([raw, lossy], 1).endswith("no codec helps.")
 
 
 def test_the_verdict_depends_on_the_bandwidth() -> None:
     figures = [
-        Figure("none", sent_bytes=100 * MILLION, raw_bytes=100 * MILLION),
-        Figure("2bit", encode_seconds=0.1, sent_bytes=6 * MILLION, raw_bytes=100 * MILLION),
-        Figure("broken", error="ValueError: no"),
+        CodecMeasurement("none", sent_bytes=100 * MILLION, raw_bytes=100 * MILLION),
+        CodecMeasurement("2bit", encode_seconds=0.1, sent_bytes=6 * MILLION, raw_bytes=100 * MILLION),
+        CodecMeasurement("broken", error="ValueError: no"),
     ]
     assert (
         bench.verdict(figures, 1e8)
@@ -117,9 +121,9 @@ def test_the_verdict_depends_on_the_bandwidth() -> None:
 
 
 def test_the_verdict_names_the_best_that_loses_little() -> None:
-    raw = Figure("none", sent_bytes=100 * MILLION, raw_bytes=100 * MILLION)
-    rough = Figure("topk", nmse=0.9, sent_bytes=MILLION, raw_bytes=100 * MILLION)
-    fine = Figure("fp8", nmse=0.001, sent_bytes=25 * MILLION, raw_bytes=100 * MILLION)
+    raw = CodecMeasurement("none", sent_bytes=100 * MILLION, raw_bytes=100 * MILLION)
+    rough = CodecMeasurement("topk", nmse=0.9, sent_bytes=MILLION, raw_bytes=100 * MILLION)
+    fine = CodecMeasurement("fp8", nmse=0.001, sent_bytes=25 * MILLION, raw_bytes=100 * MILLION)
     assert bench.verdict([raw, rough, fine], 1e8).endswith(
         "topk takes 1% of the uncompressed 2000.0 ms; among codecs with an NMSE up to 0.1, fp8 takes 25%."
     )
@@ -127,7 +131,7 @@ def test_the_verdict_names_the_best_that_loses_little() -> None:
 
 
 def test_a_codec_that_fails_is_told_and_hides_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    def failing(*_: object) -> Figure:
+    def failing(*_: object) -> CodecMeasurement:
         raise ValueError("no")
 
     monkeypatch.setattr(bench, "measure", failing)

@@ -10,12 +10,12 @@ import pytest
 from click.testing import CliRunner
 
 from kvstore.server.cli import cli
-from kvstore.server.measure.codecs import Figure, bench_json, print_bench
+from kvstore.server.measure.codecs import CodecMeasurement, bench_json, print_bench
 
 FIGURES = [
-    Figure("none", 32, 0, 0.1, 0.1, 4000, 4000),
-    Figure("2bit", 2, 0.75, 0.2, 0.1, 250, 4000),
-    Figure("broken", error="ValueError: no"),
+    CodecMeasurement("none", 32, 0, 0.1, 0.1, 4000, 4000),
+    CodecMeasurement("2bit", 2, 0.75, 0.2, 0.1, 250, 4000),
+    CodecMeasurement("broken", error="ValueError: no"),
 ]
 
 

@@ -11,10 +11,10 @@ from kvstore.errors import ParameterError
 from kvstore.gossip.mask import masks
 from kvstore.gossip.settings import GossipSettings
 from kvstore.server.measure.gossip import (
-    NEAR,
+    CONSENSUS_DISTANCE,
     Scheme,
     cities,
-    compared,
+    compare_schemes,
     exchanges,
     mix,
     read_speeds,
@@ -69,9 +69,9 @@ def test_a_comparison_goes_by_the_clock() -> None:
     sites = np.arange(8) // 4
     speeds = np.where(sites[:, None] == sites, 100.0, 0.25) * (1 - np.eye(8))
     settings = GossipSettings(c=4, b_thres=1.0)
-    adaptive, random = compared([Scheme.ADAPTIVE, Scheme.RANDOM], speeds, settings, 60, 10**6)
+    adaptive, random = compare_schemes([Scheme.ADAPTIVE, Scheme.RANDOM], speeds, settings, 60, 10**6)
     assert len(random.slowest) == 60 < len(adaptive.slowest)
-    assert adaptive.time_to(NEAR) == adaptive.seconds[-1] < random.time_to(NEAR) < np.inf
+    assert adaptive.time_to(CONSENSUS_DISTANCE) == adaptive.seconds[-1] < random.time_to(CONSENSUS_DISTANCE) < np.inf
 
 
 @pytest.mark.parametrize(("speed", "failed", "seconds"), [(1200e-6, 0, 128_000 / 1200), (1000e-6, 3, 32.768 + 30)])

@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 
 from kvstore.errors import KVStoreError
-from kvstore.server.measure.gossip import Scheme, Trace, plot, print_traces
+from kvstore.server.measure.gossip import Scheme, SchemeResult, plot, print_traces
 
 
-def trace(scheme: Scheme, distance: float) -> Trace:
+def trace(scheme: Scheme, distance: float) -> SchemeResult:
     slowest, mean, seconds = np.array([1.0, 3.0]), np.array([2.0, 4.0]), np.array([0.0, 1000.0, 2000.0])
-    return Trace(scheme, 0.5, slowest, mean, 0.5, np.array([1, 0.5, distance]), seconds)
+    return SchemeResult(scheme, 0.5, slowest, mean, 0.5, np.array([1, 0.5, distance]), seconds)
 
 
 def test_table(capsys: pytest.CaptureFixture[str]) -> None:

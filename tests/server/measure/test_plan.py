@@ -12,18 +12,20 @@ from kvstore.server.cli import cli
 from kvstore.server.measure import cpu_times, launched, plan
 from kvstore.server.measure.coding import GpuTimes
 from kvstore.server.measure.every_step import codec_hook
-from kvstore.server.measure.plan import HEADERS, Coding, Job, Way, recommended, verdict, ways
+from kvstore.server.measure.plan import HEADERS, CodecCost, EveryStepMethod, PlannedJob, recommended, verdict, ways
 
-SLOW = Job(workers=4, elements=12.5e6, step=0.4, bandwidth=12.5e6 * HEADERS, latency=0.0)  # 100 Mbit/s of payload
-TWO_BITS = Coding(share=1 / 16)
+SLOW = PlannedJob(
+    workers=4, elements=12.5e6, step=0.4, bandwidth=12.5e6 * HEADERS, latency=0.0
+)  # 100 Mbit/s of payload
+TWO_BITS = CodecCost(share=1 / 16)
 AUTO = {"auto": (TWO_BITS, TWO_BITS)}
 
 
-def every_step(job: Job, codecs: dict[str, tuple[Coding, Coding]]) -> list[Way]:
-    return [way for way in ways(job, codecs) if isinstance(way, Way)]
+def every_step(job: PlannedJob, codecs: dict[str, tuple[CodecCost, CodecCost]]) -> list[EveryStepMethod]:
+    return [way for way in ways(job, codecs) if isinstance(way, EveryStepMethod)]
 
 
-def seconds(job: Job) -> dict[str, float]:
+def seconds(job: PlannedJob) -> dict[str, float]:
     return {way.name: way.seconds(job) for way in every_step(job, AUTO)}
 
 
@@ -38,7 +40,7 @@ def test_a_step_takes_what_its_busiest_link_carries() -> None:
 
 
 def test_the_hook_sends_what_servers_do_unless_it_has_to_all_gather() -> None:
-    codecs = {**AUTO, "topk": (replace(TWO_BITS, two_stages=False), Coding())}
+    codecs = {**AUTO, "topk": (replace(TWO_BITS, two_stages=False), CodecCost())}
     found = {way.name: way.bytes for way in every_step(replace(SLOW, workers=8), codecs)}
     assert found["codec_hook, auto"] == found["servers, auto"] == 2 * 7 / 8 * 50e6 / 16
     assert found["codec_hook, topk"] == 7 * 50e6 / 16
@@ -60,7 +62,7 @@ def test_only_the_last_batch_of_an_accumulation_hides_the_exchange() -> None:
     assert seconds(replace(SLOW, accumulation=4))["servers, raw"] == pytest.approx(6 + 0.3 + 0.1 / 3)
 
 
-def rounds(job: Job) -> dict[str, float]:
+def rounds(job: PlannedJob) -> dict[str, float]:
     return {way.name: way.round_seconds(job) for way in ways(job, AUTO)}
 
 
@@ -82,7 +84,7 @@ def test_ddp_needs_round_trips_for_each_bucket_and_our_methods_do_not(elements: 
 def test_loss_and_the_window_limit_one_connection(
     mbit: int, latency: float, loss: float, one: float, many: int
 ) -> None:
-    job = Job(2, 1e6, 1.0, mbit * 125e3 * HEADERS, latency, loss)
+    job = PlannedJob(2, 1e6, 1.0, mbit * 125e3 * HEADERS, latency, loss)
     assert [job.throughput(count) / 125e3 for count in (1, 64)] == pytest.approx([one, many], rel=0.01)
 
 
@@ -204,7 +206,7 @@ def test_the_fp16_hook_sends_half_of_what_ddp_does() -> None:
 @pytest.mark.parametrize(("workers", "pull_share"), [(2, 0.1), (4, 0.3), (16, 1.0)])
 def test_servers_forward_the_payloads_of_few_workers(workers: int, pull_share: float) -> None:
     job = replace(SLOW, workers=workers)
-    found = {way.name: way for way in ways(job, {"qsgd": (Coding(share=0.1), Coding())})}
+    found = {way.name: way for way in ways(job, {"qsgd": (CodecCost(share=0.1), CodecCost())})}
     assert found["servers, qsgd"].bytes == pytest.approx((workers - 1) / workers * 50e6 * (0.1 + pull_share))
     assert found["local steps, qsgd"].pull.share == 1
 
@@ -213,18 +215,20 @@ def test_a_worker_decodes_forwarded_payloads_only_from_the_servers_of_other_host
     """The server decodes two pushes of half of the model, and so does the worker for the other half."""
     job = replace(SLOW, workers=2)
     (way,) = (
-        way for way in every_step(job, {"qsgd": (Coding(0.1, decode=1e-9), Coding())}) if way.name == "servers, qsgd"
+        way
+        for way in every_step(job, {"qsgd": (CodecCost(0.1, decode=1e-9), CodecCost())})
+        if way.name == "servers, qsgd"
     )
-    assert way.computing == pytest.approx(plan.HANDLING * 50e6 * 2e-9)
+    assert way.computing == pytest.approx(plan.HANDLING_FACTOR * 50e6 * 2e-9)
 
 
-TIMED = Coding(share=1 / 16, encode=4e-10, decode=2e-10)
+TIMED = CodecCost(share=1 / 16, encode=4e-10, decode=2e-10)
 
 
 def test_on_a_gpu_the_hook_encodes_and_decodes_but_the_servers_way_only_encodes() -> None:
     job, push = replace(SLOW, workers=2), replace(TIMED, gpu=GpuTimes(encode=4e-11, decode=1e-11))
     found = {way.name: (way.computing, way.gpu_computing) for way in every_step(job, {"auto": (push, TIMED)})}
-    size = plan.HANDLING * 50e6
+    size = plan.HANDLING_FACTOR * 50e6
     assert found["codec_hook, auto"] == pytest.approx((0, size * (4e-11 + 2 * 1e-11)))
     assert found["servers, auto"] == pytest.approx((size * (2e-10 + 4e-10 / 2 + 2e-10), size * 4e-11))
 
@@ -232,7 +236,7 @@ def test_on_a_gpu_the_hook_encodes_and_decodes_but_the_servers_way_only_encodes(
 def test_backward_hides_only_the_work_of_another_processor() -> None:
     job = replace(SLOW, workers=2, bandwidth=1e18)
     on_gpu = replace(TIMED, gpu=GpuTimes(TIMED.encode, TIMED.decode))
-    coding = plan.HANDLING * 50e6 * (4e-10 + 2 * 2e-10)
+    coding = plan.HANDLING_FACTOR * 50e6 * (4e-10 + 2 * 2e-10)
     assert codec_hook(job, "auto", TIMED).seconds(job) == pytest.approx(0.4)
     assert codec_hook(job, "auto", on_gpu).seconds(job) == pytest.approx(0.4 + coding)
     assert codec_hook(job, "auto", TIMED).seconds(replace(job, trains_on_cpu=True)) == pytest.approx(0.4 + coding)
@@ -320,7 +324,7 @@ def test_an_ambiguous_bandwidth_names_the_choices() -> None:
 
 
 def test_says_when_the_processors_are_the_limit() -> None:
-    slow = Coding(1 / 16, encode=1e-8, decode=1e-8)
+    slow = CodecCost(1 / 16, encode=1e-8, decode=1e-8)
     found = ways(SLOW, {"auto": (slow, slow)})
     assert "encoding and decoding would limit utilization to" in verdict(found, SLOW)
 

@@ -12,7 +12,7 @@ from kvstore.server.measure.speedup import describe_speedup, speedup_range
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 PAGE = (DOCS / "measured/speedup.md").read_text()
-AUTO = plan.Coding(share=2.05 / 32, encode=1e-9, decode=3e-10)
+AUTO = plan.CodecCost(share=2.05 / 32, encode=1e-9, decode=3e-10)
 EMULATED_JOB = "--params 40M --step-time 12s --accumulation 8"
 HOME = "--upload 20Mbit/s --latency 40ms --loss 0.5%"
 LINKS = {

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from kvstore.network.messages import ProcessStatus, Status
 from kvstore.network.report import KeyGroup, Report
-from kvstore.server.observe.history import History
+from kvstore.server.observe.history import JobHistory
 from kvstore.shared_types import Role
-from kvstore.values.progress import Logged
+from kvstore.values.progress import LoggedMetrics
 
 GROUP = KeyGroup("layer", "2bit", 1000, 4000, 250, 0.5, 1.25)
 
@@ -33,9 +33,9 @@ def report(second: float, round: int, waited: float = 0.0, **more: object) -> Re
     return Report(seconds=second, round=round, wait_seconds=waited, **{**fields, **more})  # type: ignore[arg-type]
 
 
-def history(slow: bool = False, workers: int = 3) -> History:
+def history(slow: bool = False, workers: int = 3) -> JobHistory:
     """After a minute with workers that make two rounds a second; with `slow`, all wait for worker 1."""
-    made = History()
+    made = JobHistory()
     for second in range(61):
         waits = [0.1 if rank == 1 or not slow else 0.6 for rank in range(workers)]
         loss = {"loss": 1 / (1 + second)}
@@ -51,9 +51,9 @@ def history(slow: bool = False, workers: int = 3) -> History:
     return made
 
 
-def diverged(name: str = "loss") -> History:
+def diverged(name: str = "loss") -> JobHistory:
     """`history`, after worker 1 has logged NaN under `name`."""
-    made, logged = history(), Logged()
+    made, logged = history(), LoggedMetrics()
     logged.add({name: float("nan")})
     nan = report(61, 122, 6.1, logged=logged.take(), non_finite=logged.non_finite)
     made.add(status(worker(0, report(61, 122, 6.1)), worker(1, nan), worker(2, report(61, 122, 6.1))), 161.0)

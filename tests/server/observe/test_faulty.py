@@ -3,9 +3,9 @@
 import json
 import math
 
-from kvstore.server.observe.history import History
+from kvstore.server.observe.history import JobHistory
 from kvstore.server.observe.metrics import metrics_text
-from kvstore.server.observe.progress import Progress
+from kvstore.server.observe.progress import ProgressReporter
 from kvstore.server.observe.view import view_of
 from kvstore.server.status.ask import JobStatus
 from kvstore.server.status.report import print_status, status_json
@@ -19,7 +19,7 @@ def job(times, norm=2e6):
 
 def test_dashboard_status_and_metrics(capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "200")
-    history = History()
+    history = JobHistory()
     history.add(job(1), 0.0)
     text = "worker 1 was left out of round 7: its pseudo-gradient (norm 2e+06) was far larger than the others'"
     assert view_of(history).alerts == [text]
@@ -31,7 +31,7 @@ def test_dashboard_status_and_metrics(capsys, monkeypatch):
 
 
 def test_the_launcher_warns_at_once_and_then_less_and_less_often():
-    history, progress, warned = History(), Progress(), []
+    history, progress, warned = JobHistory(), ProgressReporter(), []
     for times in range(1, 10):
         history.add(job(times), 0.0)
         warned += [times for line in progress.lines(history) if line.startswith("warning: worker 1 was left out")]
@@ -39,7 +39,7 @@ def test_the_launcher_warns_at_once_and_then_less_and_less_often():
 
 
 def test_vacant_ranks_are_neither_expected_nor_late():
-    history = History()
+    history = JobHistory()
     history.add(status(worker(0, report(1, 9)), worker(1, None, "vacant", age=99.0)), 0.0)
     view = view_of(history)
     assert (view.expected, len(view.workers), view.remarks) == (1, 1, [])

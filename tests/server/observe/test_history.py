@@ -7,8 +7,8 @@ from msgspec import structs
 
 from kvstore.network.messages import ProcessStatus
 from kvstore.network.report import Report
-from kvstore.server.observe.history import PACE, History, Remark
-from kvstore.server.observe.progress import Progress
+from kvstore.server.observe.history import PACE, JobHistory, Remark
+from kvstore.server.observe.progress import ProgressReporter
 from kvstore.shared_types import Role
 from tests.server.observe.job import history, report, status, worker
 
@@ -32,7 +32,7 @@ def test_the_fastest_worker_is_no_straggler_to_balanced_ones():
 
 @pytest.mark.parametrize(("link_share", "cause"), [(0.35, "slow link"), (0.05, "straggler")])
 def test_slow_uploads_are_a_slow_link_unless_that_has_been_much_faster(link_share, cause):
-    job = History()
+    job = JobHistory()
     for second in range(61):
         slow = report(second, second, 0.5 * second, push_seconds=0.4 * second, link_seconds=link_share * second)
         job.add(status(worker(0, report(second, second, 0.5 * second)), worker(1, slow)), second)
@@ -40,7 +40,7 @@ def test_slow_uploads_are_a_slow_link_unless_that_has_been_much_faster(link_shar
 
 
 def test_each_joiner_is_announced_once_when_it_begins_to_train():
-    job, progress, lines = History(), Progress(), []
+    job, progress, lines = JobHistory(), ProgressReporter(), []
     for second, step in enumerate([None, 0, 0, None, 12, 12]):
         job.add(status(worker(0, report(second, 1)), worker(1, report(second, 1, first_step=step))), second)
         lines += progress.lines(job)

@@ -16,9 +16,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from kvstore import __version__
 from kvstore.network.messages import Status
 from kvstore.network.report import Report
-from kvstore.server.observe.history import History
+from kvstore.server.observe.history import JobHistory
 from kvstore.server.observe.metrics import metrics_text
-from kvstore.server.observe.web import Address, Observer
+from kvstore.server.observe.web import DashboardAddress, Observer
 from kvstore.shared_types import Role
 from tests.server.observe.job import diverged, history, report, status, worker
 
@@ -68,7 +68,7 @@ def test_the_manual_lists_all_that_is_served_without_the_token() -> None:
 
 
 def test_metrics_before_anybody_has_joined() -> None:
-    assert read(metrics_text(History()))["gradkv_rounds_total",] == 0
+    assert read(metrics_text(JobHistory()))["gradkv_rounds_total",] == 0
 
 
 def test_the_board_for_grafana_shows_what_there_is() -> None:
@@ -93,7 +93,7 @@ def five_rounds(sequence: int, now: float) -> Status:
 
 
 def test_metrics_are_served_while_the_scheduler_goes_on() -> None:
-    with Address.at(0) as address:
+    with DashboardAddress.at(0) as address:
         url = f"http://127.0.0.1:{address.listener.getsockname()[1]}/metrics"
         observer = Observer(address)
         try:
@@ -109,7 +109,7 @@ def test_metrics_are_served_while_the_scheduler_goes_on() -> None:
 
 
 def test_workers_are_counted_by_state_and_pushes_by_staleness():
-    job, server = History(), structs.replace(worker(0, Report(staleness=[(1, 5), (3, 2)])), role=Role.SERVER)
+    job, server = JobHistory(), structs.replace(worker(0, Report(staleness=[(1, 5), (3, 2)])), role=Role.SERVER)
     job.add(status(worker(0, None, "lost"), worker(1, None, "joining"), worker(2, None, "joining"), server), 0.0)
     values = read(metrics_text(job))
     assert [values["gradkv_workers", state] for state in ("live", "dead", "joining")] == [0, 1, 2]

@@ -15,10 +15,10 @@ import pytest
 from msgspec import structs
 
 from kvstore.network.messages.gossip import GossipStatus
-from kvstore.server.observe.history import History
+from kvstore.server.observe.history import JobHistory
 from kvstore.server.observe.requests import PAGE, respond
 from kvstore.server.observe.view import view_of
-from kvstore.server.observe.web import MOST, Address, Observer
+from kvstore.server.observe.web import MAX_CONCURRENT_REQUESTS, DashboardAddress, Observer
 from tests.server.observe.job import diverged, history
 from tests.server.observe.test_metrics import NO_PROXY, five_rounds, read
 
@@ -43,7 +43,7 @@ def browse(address: str, folder: Path) -> str:
 @pytest.mark.slow
 @needs_browser
 def test_the_page_follows_a_job(tmp_path: Path) -> None:
-    with Address.at(0) as address:
+    with DashboardAddress.at(0) as address:
         observer = Observer(address)
         try:
             observer.start()
@@ -93,19 +93,19 @@ def test_a_saved_page_shows_all_and_saves_itself_again(tmp_path: Path) -> None:
 
 
 def test_who_asks_and_never_ends_does_not_take_all_files_of_the_scheduler() -> None:
-    with Address.at(0) as address, ExitStack() as stack:
+    with DashboardAddress.at(0) as address, ExitStack() as stack:
         observer = Observer(address)
         stack.callback(observer.close)
         observer.start()
         place = address.listener.getsockname()
-        slow = [stack.enter_context(socket.create_connection(place, 5)) for _ in range(MOST + 1)]
+        slow = [stack.enter_context(socket.create_connection(place, 5)) for _ in range(MAX_CONCURRENT_REQUESTS + 1)]
         assert slow[-1].recv(1) == b"", "it is turned away"
         slow[0].sendall(b"GET /metrics HTTP/1.0\r\n\r\n")
         assert slow[0].recv(12) == b"HTTP/1.0 200"
 
 
 def test_only_the_numbers_are_shown_without_the_token() -> None:
-    job = History()
+    job = JobHistory()
     assert respond(job, "/metrics", "secret").status == 200
     assert {respond(job, path, "secret").status for path in ("/", "/data", "/data?token=", "/?token=wrong")} == {403}
     assert respond(job, "/?token=secret", "secret").body == PAGE.read_bytes()

@@ -5,8 +5,8 @@ from msgspec import structs
 
 from kvstore.network.messages import ProcessStatus
 from kvstore.network.report import Exchanges, Report
-from kvstore.server.observe.history import NO_STATUS, History
-from kvstore.server.observe.progress import Progress
+from kvstore.server.observe.history import NO_STATUS, JobHistory
+from kvstore.server.observe.progress import ProgressReporter
 from kvstore.server.observe.traffic import TrafficNote
 from kvstore.shared_types import Role
 
@@ -15,7 +15,7 @@ SIZE = 3_000_000
 
 def warnings(peaks, exchange_seconds, round_seconds, push_seconds=1.6, about="first machine", **fields):
     """`peaks`: each worker's bandwidth in MB/s, or 0 on the first machine."""
-    history, progress, lines = History(), Progress(), []
+    history, progress, lines = JobHistory(), ProgressReporter(), []
     for number in range(1, 12):
         exchanges, now = Exchanges(number, number * exchange_seconds, number * SIZE), number * round_seconds
         pushes = {"push_seconds": number * push_seconds, "sent": {"auto": number * SIZE}, **fields}

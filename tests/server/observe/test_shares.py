@@ -6,7 +6,7 @@ import pytest
 from msgspec import structs
 
 from kvstore.network.report import Report
-from kvstore.server.observe.shares import Spent, holding_back, shares_text, spent
+from kvstore.server.observe.shares import TimeShares, find_stragglers, shares_text, spent
 from tests.server.observe.job import worker
 
 
@@ -23,21 +23,21 @@ def reports(*workers: tuple[float, float, float]) -> tuple[dict[int, Report], di
 def test_workers_that_wait_for_each_other_in_turn_do_not_blame_the_network() -> None:
     before, after = reports((0, 4, 0), (0, 4, 0))
     after = {rank: structs.replace(report, straggler_seconds=3.0) for rank, report in after.items()}
-    assert spent(before, after)[0] == pytest.approx(Spent(0.6, 0.0, 0.1, 0.3))
+    assert spent(before, after)[0] == pytest.approx(TimeShares(0.6, 0.0, 0.1, 0.3))
 
 
 def test_the_last_worker_waits_for_the_network_only() -> None:
     shares = spent(*reports((1, 2, 1), (1, 6, 1), (1, 5, 1)))
     assert shares == {
-        0: pytest.approx(Spent(0.7, 0.1, 0.2, 0.0)),
-        1: pytest.approx(Spent(0.3, 0.1, 0.2, 0.4)),
-        2: pytest.approx(Spent(0.4, 0.1, 0.2, 0.3)),
+        0: pytest.approx(TimeShares(0.7, 0.1, 0.2, 0.0)),
+        1: pytest.approx(TimeShares(0.3, 0.1, 0.2, 0.4)),
+        2: pytest.approx(TimeShares(0.4, 0.1, 0.2, 0.3)),
     }
-    assert holding_back(shares) == {0: pytest.approx(0.35)}
+    assert find_stragglers(shares) == {0: pytest.approx(0.35)}
 
 
 def test_a_worker_with_a_slow_link_holds_the_others_back() -> None:
-    assert list(holding_back(spent(*reports((0, 8, 7), (0, 8, 1), (0, 8, 1))))) == [0]
+    assert list(find_stragglers(spent(*reports((0, 8, 7), (0, 8, 1), (0, 8, 1))))) == [0]
 
 
 @pytest.mark.parametrize(
@@ -49,11 +49,11 @@ def test_a_worker_with_a_slow_link_holds_the_others_back() -> None:
     ],
 )
 def test_nobody_is_named_without_reason(workers: list[tuple[float, float, float]]) -> None:
-    assert holding_back(spent(*reports(*workers))) == {}
+    assert find_stragglers(spent(*reports(*workers))) == {}
 
 
 def test_asynchronous_workers_wait_for_nobody() -> None:
-    assert spent(*reports((0, 2, 1), (0, 6, 1)), together=False)[1] == pytest.approx(Spent(0.4, 0.0, 0.6, 0.0))
+    assert spent(*reports((0, 2, 1), (0, 6, 1)), together=False)[1] == pytest.approx(TimeShares(0.4, 0.0, 0.6, 0.0))
 
 
 def test_a_worker_that_has_just_come_has_no_shares_yet() -> None:
@@ -79,4 +79,4 @@ def test_shares_of_the_samples(samples, text):
 def test_all_cpu_work_of_a_round_counts_as_communication() -> None:
     before, after = reports((1, 2, 2))
     after = {0: structs.replace(after[0], overhead_seconds=3.0)}
-    assert spent(before, after)[0] == pytest.approx(Spent(0.5, 0.3, 0.2, 0.0))
+    assert spent(before, after)[0] == pytest.approx(TimeShares(0.5, 0.3, 0.2, 0.0))

@@ -14,8 +14,8 @@ from kvstore.errors import KVStoreError, OperationTimeoutError
 from kvstore.network.messages import Status
 from kvstore.server.cli import cli
 from kvstore.server.observe import terminal
-from kvstore.server.observe.history import History
-from kvstore.server.observe.progress import FIRST, Progress, progress
+from kvstore.server.observe.history import JobHistory
+from kvstore.server.observe.progress import FIRST_PAUSE_SECONDS, ProgressReporter, progress
 from kvstore.server.observe.terminal import screen, spark, watch
 from kvstore.server.observe.view import view_of
 from tests.server.observe.job import diverged, history, report, status, worker
@@ -26,21 +26,21 @@ CONFIG = Config(root_uri="127.0.0.1", root_port=1)
 def test_a_line_says_how_a_job_goes() -> None:
     assert progress(view_of(history())) == "round 120, 120/min, 10 % communication, loss 0.01639"
     assert "10 % communication, 33 % waiting, loss" in progress(view_of(history(slow=True)))
-    assert progress(view_of(History())) == "round 0"
+    assert progress(view_of(JobHistory())) == "round 0"
 
 
 def test_lines_come_less_and_less_often_and_name_a_worker_once() -> None:
-    said, job = Progress(), History()
+    said, job = ProgressReporter(), JobHistory()
     at = {}
     for second in range(100):
         for_it = [worker(rank, report(second, 2 * second, second * (0.1 if rank else 0.6))) for rank in range(3)]
         job.add(status(*for_it, worker(3, report(second, 0), "lost", 9.0)), second)
         if lines := said.lines(job):
             at[second] = [line.partition(":")[0] for line in lines[1:]]
-    assert at == {1 + FIRST: ["worker 3"], 1 + 3 * FIRST: []}
+    assert at == {1 + FIRST_PAUSE_SECONDS: ["worker 3"], 1 + 3 * FIRST_PAUSE_SECONDS: []}
 
 
-def shown(job: History, width: int = 80) -> str:
+def shown(job: JobHistory, width: int = 80) -> str:
     console = Console(file=io.StringIO(), width=width)
     console.print(screen(view_of(job)))
     text = console.file.getvalue()  # type: ignore[attr-defined]
@@ -57,13 +57,13 @@ def test_what_a_watched_job_looks_like() -> None:
 
 
 def test_a_nan_is_announced_at_once_and_only_once() -> None:
-    said, job = Progress(), diverged()
+    said, job = ProgressReporter(), diverged()
     assert (said.lines(job), said.lines(job)) == (["warning: loss is NaN or infinite on worker 1"], [])
     assert "Warning: loss is NaN or infinite on worker 1" in shown(job)
 
 
 def test_a_large_job_fits_too() -> None:
-    job = History()
+    job = JobHistory()
     for second in (0, 1, 2):
         job.add(status(*(worker(rank, report(second, 10**9 * second)) for rank in range(1000))), second)
     assert "and 984 more workers" in shown(job)
@@ -94,7 +94,7 @@ def test_watch_ends_with_the_job(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_nan_on_many_workers_gives_their_number():
-    job, nan = History(), report(1, 1, logged={"loss": float("nan")}, non_finite={"loss": 1})
+    job, nan = JobHistory(), report(1, 1, logged={"loss": float("nan")}, non_finite={"loss": 1})
     job.add(status(*(worker(rank, nan) for rank in range(5))), 0.0)
     assert "loss is NaN or infinite on 5 workers" in shown(job)
 

@@ -6,14 +6,17 @@ import math
 
 import pytest
 
-from kvstore.server.observe.history import MOST, Curve
-from kvstore.server.observe.view import Traffic, view_of
+from kvstore.server.observe.history import MAX_CURVE_POINTS, Curve
+from kvstore.server.observe.view import TrafficTotals, view_of
 from tests.server.observe.job import GROUP, diverged, history, report, status, worker
 
 
 def test_traffic_codecs_and_groups() -> None:
     view = view_of(history())
-    assert (view.pushed, view.pulled) == (Traffic(360_000_000, 5_760_000_000), Traffic(720_000_000, 5_760_000_000))
+    assert (view.pushed, view.pulled) == (
+        TrafficTotals(360_000_000, 5_760_000_000),
+        TrafficTotals(720_000_000, 5_760_000_000),
+    )
     assert (view.codecs, view.groups, view.gossip) == (["eden"], [GROUP], None)
 
 
@@ -32,7 +35,7 @@ def test_a_nan_raises_an_alert_that_persists() -> None:
 
 def test_an_occasional_nan_does_not_erase_a_long_curve() -> None:
     curve = Curve()
-    for second in range(8 * MOST):
+    for second in range(8 * MAX_CURVE_POINTS):
         curve.add(second, [1.0, math.nan if second % 4 == 0 else 3.0])
     assert {point[1:] for point in curve.points} == {(2.0, 1.0, 3.0)}
 

@@ -7,7 +7,7 @@ import pytest
 from kvstore.errors import ProtocolError
 from kvstore.group.description import Subject
 from kvstore.network.messages import Ack, AllGather, AllGathered, Barrier, Failed, Gone
-from kvstore.server.scheduler.collective import Answer, Collective, Participants
+from kvstore.server.scheduler.collective import CollectiveCalls, CollectiveReply, Participants
 from kvstore.shared_types import LAST_STEP_TOPIC, Role
 from tests.simulator.invariants import check
 
@@ -29,11 +29,11 @@ def values_of(answer):
     return [(rank, answer.frames[index].decode()) for rank, index in answer.message.ranks]
 
 
-def acks(*ranks: int) -> list[Answer]:
-    return [Answer(rank, Ack(sequences=[rank])) for rank in ranks]
+def acks(*ranks: int) -> list[CollectiveReply]:
+    return [CollectiveReply(rank, Ack(sequences=[rank])) for rank in ranks]
 
 
-def failures(answers: list[Answer]) -> list[tuple[int, str]]:
+def failures(answers: list[CollectiveReply]) -> list[tuple[int, str]]:
     found = []
     for rank, message, _ in answers:
         assert isinstance(message, Failed)
@@ -41,13 +41,13 @@ def failures(answers: list[Answer]) -> list[tuple[int, str]]:
     return found
 
 
-def text_of(answer: Answer) -> str:
+def text_of(answer: CollectiveReply) -> str:
     assert isinstance(answer[1], Failed)
     return answer[1].failure.text
 
 
 def test_barrier_is_answered_when_all_have_called() -> None:
-    collective = Collective(3)
+    collective = CollectiveCalls(3)
     assert collective.call(barrier(2), 0.0) == []
     assert collective.call(barrier(0), 1.0) == []
     assert collective.call(barrier(0), 2.0) == []  # repeated while it is open
@@ -57,7 +57,7 @@ def test_barrier_is_answered_when_all_have_called() -> None:
 
 
 def test_turns_do_not_mix() -> None:
-    collective = Collective(3)
+    collective = CollectiveCalls(3)
     collective.call(barrier(0, 0), 0.0)
     assert collective.call(barrier(1, 1), 0.0) == []
     assert collective.call(gather(1, "x"), 0.0) == []
@@ -67,14 +67,14 @@ def test_turns_do_not_mix() -> None:
 
 
 def test_one_turn_called_twice_is_refused() -> None:
-    collective = Collective(2)
+    collective = CollectiveCalls(2)
     collective.call(barrier(0, sequence=4), 0.0)
     with pytest.raises(ProtocolError, match="worker 0 called barrier 0 twice, with sequence numbers 4 and 5"):
         collective.call(barrier(0, sequence=5), 0.0)
 
 
 def test_timeout_names_who_has_not_called_and_late_callers_get_the_same() -> None:
-    collective = Collective(4)
+    collective = CollectiveCalls(4)
     collective.call(barrier(1, timeout=60.0), 0.0)
     collective.call(barrier(3, timeout=10.0), 1.0)
     collective.call(barrier(2, turn=1, timeout=5.0), 1.0)
@@ -93,10 +93,10 @@ def test_timeout_names_who_has_not_called_and_late_callers_get_the_same() -> Non
 
 @pytest.mark.parametrize(("gone", "kind"), [(LOST, "PeerLostError"), (LEFT, "PeerLeftError")])
 def test_gone_worker_ends_waits_of_now_and_later(gone: Gone, kind: str) -> None:
-    collective = Collective(3)
+    collective = CollectiveCalls(3)
     collective.call(barrier(0), 0.0)
     collective.call(gather(1, "x"), 0.0)
-    answers = collective.follow(Participants({0, 1, 2}, gone={2: gone}))
+    answers = collective.set_participants(Participants({0, 1, 2}, gone={2: gone}))
     assert failures(answers) == [(0, kind), (1, kind)]
     failed = answers[0][1]
     assert isinstance(failed, Failed)
@@ -110,18 +110,18 @@ def test_gone_worker_ends_waits_of_now_and_later(gone: Gone, kind: str) -> None:
 
 
 def test_lost_worker_with_exit_code_is_named_with_it() -> None:
-    collective = Collective(2)
+    collective = CollectiveCalls(2)
     collective.call(barrier(0), 0.0)
-    (answer,) = collective.follow(Participants({0, 1}, gone={1: Gone(Role.WORKER, 1, True, 0.5, -9)}))
+    (answer,) = collective.set_participants(Participants({0, 1}, gone={1: Gone(Role.WORKER, 1, True, 0.5, -9)}))
     assert "worker 1 ended with exit code -9; its last heartbeat was 0.5 s before" in text_of(answer)
 
 
 def test_worker_that_called_before_it_left_counts_but_not_one_that_died() -> None:
     for gone, expected in ((LEFT, ["Ack", "Ack", "Ack"]), (LOST, ["Failed", "Failed"])):
-        collective = Collective(3)
+        collective = CollectiveCalls(3)
         collective.call(barrier(0), 0.0)
         collective.call(barrier(2), 0.0)
-        answers = collective.follow(Participants({0, 1, 2}, gone={2: gone}))
+        answers = collective.set_participants(Participants({0, 1, 2}, gone={2: gone}))
         if not answers:
             answers = collective.call(barrier(1), 0.0)
         assert [type(message).__name__ for _, message, _ in answers] == expected
@@ -129,16 +129,16 @@ def test_worker_that_called_before_it_left_counts_but_not_one_that_died() -> Non
 
 
 def test_settled_call_stays_settled() -> None:
-    collective = Collective(3)
+    collective = CollectiveCalls(3)
     for rank in range(3):
         collective.call(barrier(rank), 0.0)
-    assert collective.follow(Participants({0, 1, 2}, gone={2: LOST})) == []
+    assert collective.set_participants(Participants({0, 1, 2}, gone={2: LOST})) == []
     assert collective.tick(59.0) == []
     assert collective.call(barrier(1), 59.0) == acks(1)
 
 
 def test_all_gather_gives_every_rank_all_values_and_sends_equal_ones_once() -> None:
-    collective = Collective(3)
+    collective = CollectiveCalls(3)
     assert collective.call(gather(1, "b"), 0.0) == []
     assert collective.call(gather(2, "a"), 0.0) == []
     answers = collective.call(gather(0, "a"), 0.0)
@@ -149,7 +149,7 @@ def test_all_gather_gives_every_rank_all_values_and_sends_equal_ones_once() -> N
 
 
 def test_workers_in_different_calls_fail_at_once() -> None:
-    collective = Collective(3)
+    collective = CollectiveCalls(3)
     assert collective.call(gather(0, "2bit", turn=2), 0.0) == []
     assert collective.call(barrier(1, turn=7), 0.0) == []
     answers = collective.call(gather(2, "w", topic="broadcast"), 0.0)
@@ -163,20 +163,20 @@ def test_workers_in_different_calls_fail_at_once() -> None:
 
 
 def test_a_late_copy_of_a_finished_call_is_nobody_waiting() -> None:
-    collective = Collective(2)
+    collective = CollectiveCalls(2)
     collective.call(barrier(0, turn=1), 0.0)
     collective.call(barrier(1, turn=1), 0.0)
     collective.tick(100.0)  # forgotten
     assert collective.call(barrier(0, turn=1), 101.0) == []
     assert collective.call(barrier(1, turn=2), 102.0) == []  # worker 0 is still computing
     assert collective.call(barrier(0, turn=2), 103.0) == [
-        Answer(0, Ack(sequences=[20])),
-        Answer(1, Ack(sequences=[21])),
+        CollectiveReply(0, Ack(sequences=[20])),
+        CollectiveReply(1, Ack(sequences=[21])),
     ]
 
 
 def test_nothing_is_kept_for_ever() -> None:
-    collective = Collective(2)
+    collective = CollectiveCalls(2)
     for turn in range(100):
         collective.call(barrier(0, turn), float(turn))
         collective.call(barrier(1, turn), float(turn))
@@ -190,34 +190,37 @@ def test_nothing_is_kept_for_ever() -> None:
 
 
 def test_complete_when_all_that_can_have_called() -> None:
-    collective = Collective(3)
+    collective = CollectiveCalls(3)
     collective.call(barrier(0, sequence=5), 0.0)
     collective.call(barrier(2, sequence=7), 2.0)
-    assert collective.follow(Participants({0, 2})) == [Answer(0, Ack(sequences=[5])), Answer(2, Ack(sequences=[7]))], (
-        "1 was lost"
+    assert collective.set_participants(Participants({0, 2})) == [
+        CollectiveReply(0, Ack(sequences=[5])),
+        CollectiveReply(2, Ack(sequences=[7])),
+    ], "1 was lost"
+    assert collective.call(barrier(0, sequence=5), 4.0) == [CollectiveReply(0, Ack(sequences=[5]))], (
+        "its answer was lost"
     )
-    assert collective.call(barrier(0, sequence=5), 4.0) == [Answer(0, Ack(sequences=[5]))], "its answer was lost"
     assert collective.call(barrier(0, 1, sequence=6), 4.0) == [], "the next barrier"
-    assert collective.follow(Participants({0, 2})) == []
+    assert collective.set_participants(Participants({0, 2})) == []
     check(collective)
 
 
 def test_calls_of_the_lost_are_forgotten_with_their_deadlines() -> None:
-    collective = Collective(3)
+    collective = CollectiveCalls(3)
     collective.call(barrier(0, timeout=5.0), 0.0)
     collective.call(barrier(1, timeout=50.0), 0.0)
-    assert collective.follow(Participants({1, 2})) == []
+    assert collective.set_participants(Participants({1, 2})) == []
     assert collective.tick(10.0) == []
     assert collective.call(barrier(2), 11.0) == acks(1, 2)
-    assert collective.follow(Participants({0, 1, 2})) == []
+    assert collective.set_participants(Participants({0, 1, 2})) == []
     collective.call(barrier(0, 1), 12.0)
-    assert collective.follow(Participants({1, 2})) == []
-    assert not collective.waits
+    assert collective.set_participants(Participants({1, 2})) == []
+    assert not collective.has_open_calls
     check(collective)
 
 
 def test_turn_is_that_of_the_barrier_in_which_workers_wait() -> None:
-    collective = Collective(2)
+    collective = CollectiveCalls(2)
     assert collective.turn == 1
     collective.call(barrier(0, 1), 0.0)
     assert collective.turn == 1
@@ -226,21 +229,21 @@ def test_turn_is_that_of_the_barrier_in_which_workers_wait() -> None:
 
 
 def test_joiners_do_not_keep_old_calls() -> None:
-    collective = Collective(2)
+    collective = CollectiveCalls(2)
     for turn in (1, 2, 3):
         collective.call(barrier(0, turn), 0.0)
         collective.call(barrier(1, turn), 0.0)
-    collective.follow(Participants({0, 1, 2}))
+    collective.set_participants(Participants({0, 1, 2}))
     collective.tick(100.0)
     assert not collective._gatherings
 
 
 def test_replacement_passes_barriers_and_gets_the_settings_of_the_job() -> None:
-    collective, topic = Collective(2), "the settings of LocalSteps"
+    collective, topic = CollectiveCalls(2), "the settings of LocalSteps"
     for turn, value in enumerate(("first", "second")):
         for rank in (0, 1):
             collective.call(gather(rank, value, turn, topic), 0.0)
-    collective.follow(Participants({0}, entering={1}))
+    collective.set_participants(Participants({0}, entering={1}))
     collective.tick(1000.0)
     assert collective.call(barrier(1), 1000.0, incarnation=1) == acks(1)
     for value, recorded in (("first", "first"), ("other", "second")):
@@ -251,8 +254,8 @@ def test_replacement_passes_barriers_and_gets_the_settings_of_the_job() -> None:
 
 
 def test_all_gather_at_a_round_waits_for_replacements_and_puts_an_original_worker_first() -> None:
-    collective = Collective(3)
-    collective.follow(Participants({2}, replacements={1}, entering={0}))
+    collective = CollectiveCalls(3)
+    collective.set_participants(Participants({2}, replacements={1}, entering={0}))
     assert collective.call(gather(0, "entering", round=7), 0.0, incarnation=1) == []
     assert collective.call(gather(2, "original", round=7), 0.0) == []
     answers = collective.call(gather(1, "replacement", round=7), 0.0, incarnation=1)
@@ -261,10 +264,10 @@ def test_all_gather_at_a_round_waits_for_replacements_and_puts_an_original_worke
 
 
 def test_worker_that_enters_after_an_all_gather_gets_its_result_until_a_later_round() -> None:
-    collective = Collective(2)
+    collective = CollectiveCalls(2)
     collective.call(gather(0, "a", round=7), 0.0)
     collective.call(gather(1, "b", round=7), 0.0)
-    collective.follow(Participants({0}, entering={1}))
+    collective.set_participants(Participants({0}, entering={1}))
     collective.tick(1000.0)
     (answer,) = collective.call(gather(1, "late", round=7, sequence=99), 1000.0, incarnation=1)
     assert values_of(answer) == [(0, "a"), (1, "b")] and answer.message.is_late
@@ -274,8 +277,8 @@ def test_worker_that_enters_after_an_all_gather_gets_its_result_until_a_later_ro
 
 
 def test_barrier_of_the_original_workers_is_no_deadlock_with_a_waiting_replacement() -> None:
-    collective = Collective(3)
-    collective.follow(Participants({0, 1}, replacements={2}))
+    collective = CollectiveCalls(3)
+    collective.set_participants(Participants({0, 1}, replacements={2}))
     assert collective.call(gather(2, "c", round=7), 0.0, incarnation=1) == []
     assert collective.call(barrier(0), 0.0) == []
     assert collective.call(barrier(1), 0.0) == acks(0, 1)
@@ -287,7 +290,7 @@ def ends_at(rank, step):
 
 
 def test_a_worker_that_wants_to_end_learns_of_each_later_step():
-    collective = Collective(2)
+    collective = CollectiveCalls(2)
     assert collective.call(ends_at(0, 33), 0.0) == collective.note_step(1, 33) == []
     assert [values_of(answer) for answer in collective.note_step(1, 34)] == [[(1, "34")]]
     assert collective.call(ends_at(1, 36), 0.0) == []
@@ -296,21 +299,21 @@ def test_a_worker_that_wants_to_end_learns_of_each_later_step():
 
 
 def test_the_end_waits_for_a_joiner_from_its_first_step_until_it_is_gone():
-    collective = Collective(1)
-    collective.follow(Participants({0}, entering={1}))
+    collective = CollectiveCalls(1)
+    collective.set_participants(Participants({0}, entering={1}))
     assert len(collective.call(ends_at(0, 30), 0.0)) == 1
     assert collective.note_step(1, 31) == collective.call(ends_at(0, 33), 0.0) == []
-    assert [values_of(answer) for answer in collective.follow(Participants({0}))] == [[(0, "33")]]
+    assert [values_of(answer) for answer in collective.set_participants(Participants({0}))] == [[(0, "33")]]
 
 
 @pytest.mark.parametrize("topic", [f"{LAST_STEP_TOPIC}3", Subject.DATA.topic])
 def test_a_value_that_the_scheduler_has_to_read_is_checked(topic):
-    collective = Collective(2)
+    collective = CollectiveCalls(2)
     with pytest.raises(ProtocolError, match="worker 0 sent"):
         collective.call(gather(0, "[", topic=topic), 0.0)
-    assert not collective.waits
+    assert not collective.has_open_calls
 
 
 def test_a_restarted_scheduler_has_no_description_for_a_joiner():
-    (answer,) = Collective(2).call(gather(1, "{}", 1, Subject.DATA.topic), 0.0, incarnation=1)
+    (answer,) = CollectiveCalls(2).call(gather(1, "{}", 1, Subject.DATA.topic), 0.0, incarnation=1)
     assert values_of(answer) == []

@@ -14,26 +14,26 @@ from kvstore.compression.codec import Context, Payload
 from kvstore.compression.codecs.randomk import RandomK, RandomKParams
 from kvstore.compression.registry import codec_named, known_names, make_codec
 from kvstore.errors import PayloadError
-from kvstore.server.shard.aggregate import KEPT_WHERE_IT_ARRIVED, Aggregate, Array, Encoded
+from kvstore.server.shard.aggregate import MIN_ZERO_COPY_BYTES, Aggregate, Array, EncodedPush
 
 
-def raw(rank: int, values: Any, dtype: Any = np.float32) -> Encoded:
+def raw(rank: int, values: Any, dtype: Any = np.float32) -> EncodedPush:
     array = np.asarray(values, dtype)
-    return Encoded(
+    return EncodedPush(
         codec_named("none"), Payload(array.tobytes()), Context("w", array.size, rank=rank, dtype=array.dtype)
     )
 
 
-def two_bit(rank: int, codes: bytes, threshold: float, n: int = 4, dtype: Any = np.float32) -> Encoded:
+def two_bit(rank: int, codes: bytes, threshold: float, n: int = 4, dtype: Any = np.float32) -> EncodedPush:
     payload = Payload(codes, {"threshold": threshold})
-    return Encoded(codec_named("2bit"), payload, Context("w", n, rank=rank, dtype=np.dtype(dtype)))
+    return EncodedPush(codec_named("2bit"), payload, Context("w", n, rank=rank, dtype=np.dtype(dtype)))
 
 
 # One byte holds four elements, the first one in the highest bits: 11 is plus, 10 minus the threshold, 00 nothing.
 PLUS, MINUS, NONE, MIXED = b"\xff\0\0\0", b"\xaa\0\0\0", b"\0\0\0\0", b"\xe0\0\0\0"  # MIXED: + - 0 0
 
 
-def total(pushes: list[Encoded], dtype: Any = np.float32, **how: Any) -> Array:
+def total(pushes: list[EncodedPush], dtype: Any = np.float32, **how: Any) -> Array:
     aggregate = Aggregate(np.dtype(dtype))
     for push in pushes:
         aggregate.add(push)
@@ -97,7 +97,7 @@ def test_no_codec_depends_on_arrival(name: str) -> None:
         ctx = Context("w", 1024, rank=rank, shape=(32, 32))
         payload, _ = codec.encode(rng.standard_normal(1024).astype(np.float32) * np.float32(10.0**rank), None, ctx)
         codec.decode_add(payload, expected, ctx)
-        pushes.append(Encoded(codec, payload, ctx))
+        pushes.append(EncodedPush(codec, payload, ctx))
     results = {total(list(arrival)).tobytes() for arrival in itertools.permutations(pushes)}
     assert len(results) == 1
     assert np.allclose(np.frombuffer(results.pop(), np.float32), expected, rtol=1e-5, atol=1e-4)
@@ -133,11 +133,11 @@ def test_integers_wrap_and_bools_are_ored(dtype: Any, values: list[int], expecte
     assert (result.dtype, result.tolist()) == (np.dtype(dtype), [expected])
 
 
-def random_k(rank: int, value: float, seed: int = 1, dtype: Any = np.float32) -> Encoded:
+def random_k(rank: int, value: float, seed: int = 1, dtype: Any = np.float32) -> EncodedPush:
     codec = make_codec(RandomKParams(ratio=0.25))
     context = Context("w", 40, rank=rank, round=3, seed=seed, dtype=np.dtype(dtype))
     payload, _ = codec.encode(np.full(40, value, np.float32), None, context)
-    return Encoded(codec, payload, context)
+    return EncodedPush(codec, payload, context)
 
 
 def test_a_linear_codec_is_summed_without_decoding(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -183,7 +183,7 @@ def test_empty_chunk() -> None:
     assert total([raw(0, []), raw(1, [])]).tolist() == []
 
 
-@pytest.mark.parametrize("size", [8, KEPT_WHERE_IT_ARRIVED])
+@pytest.mark.parametrize("size", [8, MIN_ZERO_COPY_BYTES])
 @pytest.mark.parametrize("count", [1, 2, 3])
 def test_received_bytes_are_never_written_to(size: int, count: int) -> None:
     frames = [bytearray(np.full(size // 4, rank + 1, np.float32).tobytes()) for rank in range(count)]
@@ -197,7 +197,7 @@ def test_received_bytes_are_never_written_to(size: int, count: int) -> None:
 
 
 def test_single_large_push_may_stay_where_it_arrived() -> None:
-    frame = np.ones(KEPT_WHERE_IT_ARRIVED // 4, np.float32).tobytes()
+    frame = np.ones(MIN_ZERO_COPY_BYTES // 4, np.float32).tobytes()
     push = structs.replace(raw(0, np.frombuffer(frame, np.float32)), payload=Payload(frame))
     assert np.shares_memory(total([push], writable=False), np.frombuffer(frame, np.uint8))
     assert not np.shares_memory(total([push]), np.frombuffer(frame, np.uint8))
@@ -218,7 +218,7 @@ def test_single_large_push_may_stay_where_it_arrived() -> None:
         structs.replace(two_bit(1, PLUS, 0.5), payload=Payload(PLUS, {"threshold": "big"})),
     ],
 )
-def test_bad_payload_changes_nothing(bad: Encoded) -> None:
+def test_bad_payload_changes_nothing(bad: EncodedPush) -> None:
     aggregate = Aggregate(np.dtype(np.float32))
     aggregate.add(raw(0, [2.0] * bad.context.n))
     with pytest.raises(PayloadError) as caught:

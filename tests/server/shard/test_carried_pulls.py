@@ -1,7 +1,7 @@
 """A push that carries its pull is served like two messages."""
 
 from kvstore.network.messages import ChunkEntry, Pull, Push, PushEntry
-from kvstore.server.shard.push_pull import NEAR
+from kvstore.server.shard.push_pull import MAX_ACK_ROUNDS_AHEAD
 from tests.server.shard.conftest import f
 
 
@@ -27,5 +27,5 @@ def test_a_carried_pull_fails_under_its_own_number(w):
 
 
 def test_a_worker_that_is_far_ahead_is_held_back(w):
-    assert push_and_pull(w, NEAR) == ["w0 ack 7"]
-    assert push_and_pull(w, NEAR + 1) == []
+    assert push_and_pull(w, MAX_ACK_ROUNDS_AHEAD) == ["w0 ack 7"]
+    assert push_and_pull(w, MAX_ACK_ROUNDS_AHEAD + 1) == []

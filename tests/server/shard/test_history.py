@@ -7,16 +7,16 @@ from kvstore.distributed.receiver import HeldCopy
 from kvstore.errors import ProtocolError
 from kvstore.network.messages import ChunkEntry, ValueEntry
 from kvstore.network.messages.data import MissedEntry
-from kvstore.server.shard.history import Difference, History
+from kvstore.server.shard.history import DeltaHistory, EncodedDelta
 
 
 def history_of(bases, limit=100):
     """Rank 0 follows every version, and rank 1 holds version 1."""
-    history = History()
+    history = DeltaHistory()
     history.note(1, 1)
     for base in bases:
         history.note(0, base)
-        history.add(Difference("eden", {}, bytes(10), base), limit)
+        history.add(EncodedDelta("eden", {}, bytes(10), base), limit)
     return history
 
 
@@ -41,7 +41,7 @@ def test_nothing_is_kept_for_a_worker_that_is_gone():
     history = history_of([1, 2])
     history.forget(1)
     history.note(0, 3)
-    history.add(Difference("eden", {}, bytes(10), 3), 100)
+    history.add(EncodedDelta("eden", {}, bytes(10), 3), 100)
     assert history.nbytes == 10
 
 

@@ -10,8 +10,8 @@ from kvstore.compression.codecs.none import NoneCodec
 from kvstore.errors import KVStoreError
 from kvstore.network.messages import Gone
 from kvstore.runtime.roster import RosterCopy
-from kvstore.server.shard.aggregate import Aggregate, Encoded
-from kvstore.server.shard.quorum import Attendance, PendingRound, Quorum, Screen
+from kvstore.server.shard.aggregate import Aggregate, EncodedPush
+from kvstore.server.shard.quorum import Attendance, OutlierDetector, PendingRound, Quorum
 from kvstore.shared_types import Role
 from kvstore.values.magnitude import Magnitude
 
@@ -161,7 +161,7 @@ def test_the_verdict_on_a_complete_round(pushes, error, left_out):
 
 
 def screen_of(norms, steps=None, workers=None):
-    screen = Screen(workers or len(norms))
+    screen = OutlierDetector(workers or len(norms))
     for rank, norm in enumerate(norms):
         screen.add(rank, Magnitude(norm, steps[rank] if steps else 100, 30.0))
     return screen
@@ -201,10 +201,10 @@ def test_a_push_that_was_safe_never_turns_out_faulty(seed):
 
 def test_healthy_pushes_are_summed_once_half_of_them_are_there():
     aggregate, held = Aggregate(np.dtype("f4")), []
-    aggregate.screen = Screen(8)
+    aggregate.screen = OutlierDetector(8)
     for rank in range(8):
         context = Context("w", 4, 0, 0, rank=rank, dtype=np.dtype("f4"))
         aggregate.screen.add(rank, Magnitude(1.0 + rank, 10, 30.0))
-        aggregate.add(Encoded(NoneCodec(), NoneCodec().encode(np.ones(4, "f4"), None, context)[0], context))
+        aggregate.add(EncodedPush(NoneCodec(), NoneCodec().encode(np.ones(4, "f4"), None, context)[0], context))
         held.append(len(aggregate._held))
     assert held == [1, 2, 3, 0, 0, 0, 0, 0] and aggregate.finish().tolist() == [8] * 4

@@ -40,7 +40,7 @@ from kvstore.network.messages import (
 from kvstore.network.messages.rows import ROWS, RowQuery
 from kvstore.runtime.state_machine import Send
 from kvstore.server.shard.dense import DenseChunk
-from kvstore.server.shard.push_pull import NEAR
+from kvstore.server.shard.push_pull import MAX_ACK_ROUNDS_AHEAD
 from kvstore.server.shard.updates import MAX_ROUNDS_AHEAD
 from kvstore.shared_types import OnStale
 from kvstore.values.digests import ZEROS
@@ -350,15 +350,17 @@ def test_compression_that_this_server_does_not_know_is_refused(w: Any, params: s
 
 def test_pushes_far_ahead_are_acknowledged_when_their_rounds_are_near(w: Any) -> None:
     """A refused push left its round open for ever; an unbounded one filled the server's memory."""
-    assert [w.push(0, "w", number, f(1, 1)) for number in range(1, NEAR + 1)] == [
-        [f"w0 ack {sequence}"] for sequence in range(2, NEAR + 2)
+    assert [w.push(0, "w", number, f(1, 1)) for number in range(1, MAX_ACK_ROUNDS_AHEAD + 1)] == [
+        [f"w0 ack {sequence}"] for sequence in range(2, MAX_ACK_ROUNDS_AHEAD + 2)
     ]
-    assert w.push(0, "w", NEAR + 1, f(1, 1)) == []
+    assert w.push(0, "w", MAX_ACK_ROUNDS_AHEAD + 1, f(1, 1)) == []
     assert w.push(0, "w", MAX_ROUNDS_AHEAD + 1, f(1, 1)) == [], "not kept either"
-    assert w.push(1, "w", 1, f(1, 1))[0] == f"w0 ack {NEAR + 2}"
-    for number in range(2, NEAR + 2):
+    assert w.push(1, "w", 1, f(1, 1))[0] == f"w0 ack {MAX_ACK_ROUNDS_AHEAD + 2}"
+    for number in range(2, MAX_ACK_ROUNDS_AHEAD + 2):
         w.push(1, "w", number, f(number, 1))
-    assert w.pull(0, "w", NEAR + 1) == [f"w0 w@{NEAR + 1} [{NEAR + 2:.1f}, 2.0]"]
+    assert w.pull(0, "w", MAX_ACK_ROUNDS_AHEAD + 1) == [
+        f"w0 w@{MAX_ACK_ROUNDS_AHEAD + 1} [{MAX_ACK_ROUNDS_AHEAD + 2:.1f}, 2.0]"
+    ]
 
 
 def test_another_attempt_at_init_replaces_the_first(make_shard: Callable[[], Any]) -> None:

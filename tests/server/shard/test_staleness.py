@@ -10,10 +10,10 @@ import pytest
 from kvstore.network.messages import Gone
 from kvstore.runtime.roster import RosterCopy
 from kvstore.server.shard.dense import DenseChunk
-from kvstore.server.shard.installed_optimizer import Optimizers
-from kvstore.server.shard.keys import KeyTable
+from kvstore.server.shard.installed_optimizer import ActiveOptimizers
+from kvstore.server.shard.keys import ServerKeys
 from kvstore.server.shard.quorum import Quorum
-from kvstore.server.shard.staleness import MOST, Staleness
+from kvstore.server.shard.staleness import MAX_HISTOGRAM_AGE, StalenessTracker
 from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey
 from kvstore.shared_types import OnStale, Role
 from tests.server.shard.conftest import f
@@ -33,7 +33,7 @@ def stored(bound: int, policy: OnStale = OnStale.BLOCK, sync: bool = False) -> t
 def test_a_push_six_updates_old(bound: int, policy: OnStale, factor: float) -> None:
     key, chunk = stored(bound, policy)
     chunk.step, chunk.seen[1] = 10, 4
-    staleness = Staleness()
+    staleness = StalenessTracker()
     assert staleness.factor(key, [chunk], 1) == factor
     assert staleness.histogram() == [(6, 1)]
     assert (staleness.dropped, staleness.scaled) == (int(factor == 0), int(factor == 0.5))
@@ -44,7 +44,7 @@ def test_the_oldest_chunk_counts_where_several_are_updated_together() -> None:
     other = stored(3)[1]
     chunk.step = other.step = 5
     chunk.seen[0], other.seen[0] = 5, 1
-    assert Staleness().factor(key, [chunk, other], 0) == 0
+    assert StalenessTracker().factor(key, [chunk, other], 0) == 0
 
 
 def test_joint_rounds_have_no_age(make_shard: Any) -> None:
@@ -62,15 +62,15 @@ def test_counting_starts_where_updates_do() -> None:
     key, chunk = stored(0, OnStale.DROP)
     chunk.seen[0] = 3
     chunk.start_counting(7)
-    assert Staleness().factor(key, [chunk], 0) == 1
+    assert StalenessTracker().factor(key, [chunk], 0) == 1
 
 
 def test_the_histogram_is_bounded() -> None:
     key, chunk = stored(-1)
-    staleness = Staleness()
-    for chunk.step in (0, 5, 5, MOST, MOST + 9):
+    staleness = StalenessTracker()
+    for chunk.step in (0, 5, 5, MAX_HISTOGRAM_AGE, MAX_HISTOGRAM_AGE + 9):
         staleness.factor(key, [chunk], 0)
-    assert staleness.histogram() == [(0, 1), (5, 2), (MOST, 2)]
+    assert staleness.histogram() == [(0, 1), (5, 2), (MAX_HISTOGRAM_AGE, 2)]
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ def test_who_is_waited_for(change: dict[str, Any], expected: dict[int, int]) -> 
     for name, value in change.items():
         setattr(key, name, value)
     roster = RosterCopy()
-    updates = KeyTable(Quorum(4, roster), Optimizers()).add(key)
+    updates = ServerKeys(Quorum(4, roster), ActiveOptimizers()).add(key)
     chunk.done[JOINT] = 5
     assert updates.can_answer(chunk, 0, 5) == (not expected)
     if expected:

@@ -15,8 +15,8 @@ from kvstore.network.messages import Gone, PushEntry
 from kvstore.optimizer.spec import Optimizer, OptimizerParams, create_optimizer, make_spec
 from kvstore.runtime.roster import RosterCopy
 from kvstore.server.shard.dense import DenseChunk
-from kvstore.server.shard.installed_optimizer import Optimizers
-from kvstore.server.shard.keys import KeyTable
+from kvstore.server.shard.installed_optimizer import ActiveOptimizers
+from kvstore.server.shard.keys import ServerKeys
 from kvstore.server.shard.quorum import Quorum
 from kvstore.server.shard.stored import StoredKey
 from kvstore.server.shard.updates import KEPT_FAILURES, MAX_ROUNDS_AHEAD
@@ -64,7 +64,7 @@ class Harness:
         **facts: Any,
     ) -> None:
         self.roster = RosterCopy()
-        self.optimizers = Optimizers()
+        self.optimizers = ActiveOptimizers()
         self.dtype = np.dtype(dtype)
         fields = {"average": False, "on_one_server": False, **facts}
         self.stored = StoredKey("w", (sum(chunks),), self.dtype, sum(chunks), sync, **fields)
@@ -75,7 +75,7 @@ class Harness:
             master = value.astype(WIDE.get(self.dtype.name, self.dtype), copy=False)
             self.stored.chunks[index] = DenseChunk("w", index, start, master, value, 1)
             start += size
-        self.updates = KeyTable(Quorum(workers, self.roster), self.optimizers, new_array).add(self.stored)
+        self.updates = ServerKeys(Quorum(workers, self.roster), self.optimizers, new_array).add(self.stored)
 
     def install(self, name: str, **params: Any) -> None:
         self.optimizers.install(create_optimizer(make_spec(name, **params)), [self.stored])

@@ -7,7 +7,7 @@ from functools import partial
 from kvstore.errors import KVStoreError, OperationTimeoutError
 from kvstore.network.messages import Ack, ChunkEntry, Failed, ValueEntry, Values
 from kvstore.runtime.state_machine import Send
-from kvstore.server.shard.waiting import OnTimeout, Outbox, Waiter, Waiting
+from kvstore.server.shard.waiting import OnTimeout, Outbox, PendingRequest, PendingRequests
 from kvstore.shared_types import Failure
 
 ENTRY = ChunkEntry("w", 0, 1, 1)
@@ -16,7 +16,7 @@ ENTRY = ChunkEntry("w", 0, 1, 1)
 class Harness:
     def __init__(self) -> None:
         self.out = Outbox(100)
-        self.waiting = Waiting(self.out)
+        self.waiting = PendingRequests(self.out)
         self.ready: set[str] = set()
         self.answered: list[str] = []
 
@@ -27,7 +27,7 @@ class Harness:
             self.answered.append(name)
             return None
 
-        self.waiting.serve(subject, Waiter(sender, sequence, deadline, attempt))
+        self.waiting.serve(subject, PendingRequest(sender, sequence, deadline, attempt))
 
     def left(self) -> int:
         return sum(map(len, self.waiting._by_subject.values()))
@@ -80,7 +80,7 @@ def test_deadline_ends_a_wait_with_its_reason() -> None:
 
 def test_waiter_may_come_while_others_are_retried() -> None:
     harness = Harness()
-    harness.waiting.keep("x", Waiter("a", 1, 10.0, partial(harness.add, "x", "new", sequence=2)))
+    harness.waiting.keep("x", PendingRequest("a", 1, 10.0, partial(harness.add, "x", "new", sequence=2)))
     harness.waiting.retry("x")
     assert harness.left() == 1
     harness.ready.add("new")

@@ -20,7 +20,7 @@ from kvstore.network.messages import AskStatus, Failed, Message, ProcessStatus, 
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
 from kvstore.server.cli import cli
-from kvstore.server.status.ask import Finding, ask_job, ask_status, check_job, within
+from kvstore.server.status.ask import Finding, ask_job, ask_status, check_job, run_in_parallel
 from kvstore.shared_types import Failure, Role
 
 KEY = "w"
@@ -255,12 +255,12 @@ def test_a_check_that_is_cut_off_blames_dns_only_while_it_resolves_a_name(host, 
         raise KVStoreError("released")
 
     def cut_off(seconds, calls):
-        results = within(0, calls)
+        results = run_in_parallel(0, calls)
         assert seconds == 30 and reached.wait(30)
         return results
 
     monkeypatch.setattr(f"kvstore.server.status.ask.{hangs}", hang)
-    monkeypatch.setattr("kvstore.server.status.ask.within", cut_off)
+    monkeypatch.setattr("kvstore.server.status.ask.run_in_parallel", cut_off)
     failure = only_failure(check_job(config(mute.replace("127.0.0.1", host)), 30))
     released.set()
     assert text in failure.text and "raise --timeout" in failure.hint
@@ -308,7 +308,7 @@ def test_check_finds_the_one_that_is_not_well(fault: str, dead: str, mute: str) 
 @pytest.mark.real_clock
 def test_within_keeps_the_order_and_the_deadline() -> None:
     released = threading.Event()
-    first, late, last = within(1.0, [lambda: 1, lambda: int(released.wait()), lambda: 3])
+    first, late, last = run_in_parallel(1.0, [lambda: 1, lambda: int(released.wait()), lambda: 3])
     assert (first, last) == (1, 3) and isinstance(late, OperationTimeoutError)
     released.set()
 

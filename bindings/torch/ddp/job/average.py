@@ -1,4 +1,4 @@
-"""`JobAverage`: averages a model's gradients over all processes of a `Job`, at the end of backward.
+"""`JobAverage`: averages a model's gradients over all processes of a `MachineInJob`, at the end of backward.
 
 Each machine has its own DDP wrapper, or none. The buckets, their order and the record of unused parameters differ
 between machines. So the gradients are taken from the parameters, in the model's order, once DDP has finished with them.
@@ -18,9 +18,9 @@ import numpy as np
 
 import torch
 from kvstore.bindings.torch.communication.differing_tensors import equalize
-from kvstore.bindings.torch.ddp.buckets import Names
+from kvstore.bindings.torch.ddp.buckets import ParameterNames
 from kvstore.bindings.torch.ddp.connect import connect_within
-from kvstore.bindings.torch.ddp.job.job import Job, JobChannel
+from kvstore.bindings.torch.ddp.job.job import JobChannel, MachineInJob
 from kvstore.bindings.torch.ddp.reduce.channel import finish
 from kvstore.bindings.torch.ddp.reduce.machine import Machine
 from kvstore.bindings.torch.ddp.reduce.reducer import Reducer
@@ -46,7 +46,7 @@ _SAME_CHECKPOINT = 1e-4
 """The largest relative distance between weights of the same checkpoint. Devices may round differently."""
 _DRIFT = 0.05
 """The largest distance between machines' weights that rounding explains, relative to how far they have trained."""
-_LONGEST_INTERVAL = 1024
+_MAX_DRIFT_CHECK_STEPS = 1024
 """The maximum number of steps between two checks for drift."""
 
 
@@ -57,12 +57,12 @@ class JobAverage:
     pass.
     """
 
-    def __init__(self, job: Job, model: nn.Module, policy: CompressionPolicy, names: Names) -> None:
+    def __init__(self, job: MachineInJob, model: nn.Module, policy: CompressionPolicy, names: ParameterNames) -> None:
         """Join the job, and open the channels. `model` is a DDP wrapper, or the bare module in a lone process.
 
         Raises:
             NotSupportedError: The job uses periodic checkpoints, resumes, or has a store that averages. The errors of
-                `Job.join` also apply.
+                `MachineInJob.join` also apply.
         """
         ignored: set[str] = set()
         if isinstance(model, nn.parallel.DistributedDataParallel):
@@ -79,7 +79,7 @@ class JobAverage:
         buffers = [buffer for name, buffer in model.named_buffers() if name not in ignored]
         self._buffers = {f"buffer {number}": buffer for number, buffer in enumerate(buffers)}
 
-        rail = job.rail()
+        rail = job.new_leader_channel()
         self._everyone = JobChannel(job, rail)
         self._device = next(iter(self._parameters.values())).device
         machine = Machine(job.layout, *connect_within(job.local.size, self._device), rail)
@@ -179,10 +179,10 @@ class JobAverage:
         """Compare a sample of the weights across processes if a check is due, and warn once if they differ.
 
         Equal gradients keep the weights equal only if all optimizers take the same steps. Checks are collectives, and
-        are due at steps 2, 4, 8, ... and at every `_LONGEST_INTERVAL` steps.
+        are due at steps 2, 4, 8, ... and at every `_MAX_DRIFT_CHECK_STEPS` steps.
         """
         is_power_of_two = self._steps & (self._steps - 1) == 0
-        is_due = self._steps > 1 and (is_power_of_two or self._steps % _LONGEST_INTERVAL == 0)
+        is_due = self._steps > 1 and (is_power_of_two or self._steps % _MAX_DRIFT_CHECK_STEPS == 0)
         if not is_due or self._initial_sample is None:
             return
 
@@ -237,7 +237,7 @@ def check_same_step(everyone: JobChannel, step: int) -> None:
         raise _different_checkpoints(f"they would continue with {found}")
 
 
-def _check_store(job: Job) -> None:
+def _check_store(job: MachineInJob) -> None:
     """Raise NotSupportedError if the job's store writes periodic checkpoints, resumes, or averages."""
     if job.store is None:
         return

@@ -1,11 +1,11 @@
-"""`shard_loader`: divides a data loader's samples among all processes of a `Job`, which take equally many steps."""
+"""`shard_loader`: divides a data loader's samples among all processes of a job, which take equally many steps."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sized
 from typing import Any
 
-from kvstore.bindings.torch.ddp.job.job import Job, JobChannel
+from kvstore.bindings.torch.ddp.job.job import JobChannel, MachineInJob
 from kvstore.bindings.torch.description.data import summarize_samples
 from kvstore.bindings.torch.local_steps.data.shared_loader import LOADER_OPTIONS
 from kvstore.errors import ConfigError
@@ -23,7 +23,7 @@ from torch.utils.data import (
 _OWN_SHARDS = "or leave share_data out, and shard the data by kvstore.bindings.torch.rank_in_job()"
 
 
-def shard_loader(job: Job, loader: Any, seed: int, shuffle: bool = False) -> Any:
+def shard_loader(job: MachineInJob, loader: Any, seed: int, shuffle: bool = False) -> Any:
     """Return a new loader for this process's share of the dataset. Every process of the job must call this.
 
     Args:
@@ -34,7 +34,8 @@ def shard_loader(job: Job, loader: Any, seed: int, shuffle: bool = False) -> Any
 
     Raises:
         ConfigError: The loader has a sampler whose order cannot be divided.
-        MismatchError: The processes differ in their data or their batch size. The errors of `Job.join` also apply.
+        MismatchError: The processes differ in their data or their batch size. The errors of `MachineInJob.join` also
+            apply.
     """
     job.join()
     if not isinstance(loader, DataLoader):
@@ -54,7 +55,7 @@ def shard_loader(job: Job, loader: Any, seed: int, shuffle: bool = False) -> Any
         # Each loader worker has its own part of a stream.
         "num_workers": max(loader.num_workers, 1) if is_stream else None,
     }
-    everyone = JobChannel(job, job.rail())
+    everyone = JobChannel(job, job.new_leader_channel())
     everyone.check_settings("share_data", settings)
     if not is_stream:
         compare_in(everyone, Subject.DATA, Part(samples=summarize_samples(loader), accepts=accepts_mismatch()))

@@ -21,19 +21,19 @@ from kvstore.bindings.torch.communication.launched import worker_name
 from kvstore.bindings.torch.communication.store import open_store
 from kvstore.bindings.torch.ddp.connect import lone_channel
 from kvstore.bindings.torch.ddp.job.store_channel import KEY_PREFIX, StoreChannel
-from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, Channel, Steps, finish
-from kvstore.bindings.torch.ddp.reduce.layout import Layout
+from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, CollectiveChannel, Steps, finish
+from kvstore.bindings.torch.ddp.reduce.layout import RailLayout
 from kvstore.config import ENVIRONMENT, read_config
 from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.factory import STORES
 from kvstore.launchers.place import start_timeout
-from kvstore.launchers.process_group import Rendezvous, leader_timeout, new_subgroups, rank_and_size
+from kvstore.launchers.process_group import StoreExchange, leader_timeout, new_subgroups, rank_and_size
 from kvstore.store import KVStore
 from torch import Tensor
 
 log = logging.getLogger("kvstore")
 
-_JOBS: WeakKeyDictionary[Any, Job | None] = WeakKeyDictionary()
+_JOBS: WeakKeyDictionary[Any, MachineInJob | None] = WeakKeyDictionary()
 """The result of `find_job`, by default process group."""
 
 
@@ -87,7 +87,7 @@ def has_other_workers() -> bool:
     return is_launched and workers not in ("", "1")
 
 
-def find_job() -> Job | None:
+def find_job() -> MachineInJob | None:
     """Return the `gradkv launch` job in which this process group, or this lone process, is one of several workers.
 
     Returns None if there is no such job. Every process of the group calls it, and the result is cached. It does not
@@ -107,14 +107,14 @@ def find_job() -> Job | None:
 
         # A rank may be busy, as before any collective.
         timeout = max(start_timeout(config), config.peer_timeout or 0.0)
-        names = Rendezvous("codec_hook", worker_name(), timeout).values(range(size), timeout)
+        names = StoreExchange("codec_hook", worker_name(), timeout).values(range(size), timeout)
         _JOBS[world] = None
         if len(set(names)) == 1:
-            _JOBS[world] = Job(Channel(new_subgroups([range(size)], leader_timeout(), "gloo")))
+            _JOBS[world] = MachineInJob(CollectiveChannel(new_subgroups([range(size)], leader_timeout(), "gloo")))
     return _JOBS[world]
 
 
-def job_to_average_over() -> Job | None:
+def job_to_average_over() -> MachineInJob | None:
     """Return the job over whose machines the hook has to average gradients, or None.
 
     That is the result of `find_job`, unless the script synchronizes the machines itself, through a store. The leader
@@ -134,9 +134,9 @@ def job_to_average_over() -> Job | None:
 
 
 @cache
-def _job_of_one_process() -> Job:
-    """Return the one `Job` of a process that is a whole machine, without a process group."""
-    return Job(lone_channel())
+def _job_of_one_process() -> MachineInJob:
+    """Return the one `MachineInJob` of a process that is a whole machine, without a process group."""
+    return MachineInJob(lone_channel())
 
 
 def refuse_sharding_under_launch() -> None:
@@ -148,7 +148,7 @@ def refuse_sharding_under_launch() -> None:
         )
 
 
-class Job:
+class MachineInJob:
     """This machine's part in a `gradkv launch` job. All of the machine's processes make the same calls.
 
     Attributes:
@@ -158,10 +158,10 @@ class Job:
         store: The job's store in the leader after `join`, and otherwise None.
     """
 
-    layout: Layout
+    layout: RailLayout
     rank: int
 
-    def __init__(self, local: Channel) -> None:
+    def __init__(self, local: CollectiveChannel) -> None:
         self.local = local
         self.store: KVStore | None = None
         self._has_joined = False
@@ -181,11 +181,11 @@ class Job:
         machine, sizes = self.local.run_on_all_ranks(self._join_as_leader)[0]
         ends = list(itertools.accumulate(sizes))
         machines = tuple(tuple(range(end - size, end)) for end, size in zip(ends, sizes, strict=True))
-        self.layout = Layout(machines, leaders_only=True)
+        self.layout = RailLayout(machines, leaders_only=True)
         self.rank = machines[machine][self.local.rank]
         self._has_joined = True
 
-    def rail(self) -> StoreChannel | None:
+    def new_leader_channel(self) -> StoreChannel | None:
         """Return a new channel among the machines' leaders, or None if this process is not a leader that has joined."""
         if self.store is None:
             return None
@@ -229,7 +229,7 @@ class JobChannel(BaseChannel):
 
     ordered = True
 
-    def __init__(self, job: Job, rail: StoreChannel | None) -> None:
+    def __init__(self, job: MachineInJob, rail: StoreChannel | None) -> None:
         super().__init__(job.rank, job.layout.world_size)
         self._local = job.local
         self._rail = rail

@@ -45,7 +45,7 @@ _BUSY_LANES: WeakKeyDictionary[KVStore, list[bool]] = WeakKeyDictionary()
 """For each lane of a store, whether an exchange is using it. All channels of the store share the lanes."""
 
 
-class _Table:
+class _ByteTable:
     """A row-sparse key that carries bytes. Each worker has its own range of rows, with `capacity` bytes."""
 
     def __init__(self, key: str, workers: int, least_bytes: int) -> None:
@@ -131,7 +131,9 @@ class StoreChannel(BaseChannel):
             received[sender] = torch.from_numpy(data[start : start + length]).to(own.device)
         return received
 
-    def _outgoing(self, messages: Sequence[Tensor], common: _Table, personal: list[_Table]) -> dict[_Table, NDArray]:
+    def _outgoing(
+        self, messages: Sequence[Tensor], common: _ByteTable, personal: list[_ByteTable]
+    ) -> dict[_ByteTable, NDArray]:
         """Return the bytes that this worker pushes to each key of a lane.
 
         The common key gets the header, followed by the message if all peers get the same one. Otherwise, each peer's
@@ -148,8 +150,8 @@ class StoreChannel(BaseChannel):
         return outgoing | {common: header} | {personal[peer]: messages[peer].cpu().numpy() for peer in self._peers}
 
     def _start_round(
-        self, outgoing: dict[_Table, NDArray], turn: int, common: _Table, personal: list[_Table]
-    ) -> Callable[[], dict[_Table, RowSparse]]:
+        self, outgoing: dict[_ByteTable, NDArray], turn: int, common: _ByteTable, personal: list[_ByteTable]
+    ) -> Callable[[], dict[_ByteTable, RowSparse]]:
         """Push round `turn` of the outgoing bytes to all keys of a lane.
 
         Return a function that waits for the rows of the keys that this worker reads: the common key and its own.
@@ -163,7 +165,7 @@ class StoreChannel(BaseChannel):
             self._store.push([*unread], [*unread.values()])
         handle = self._store.pushpull_async([table.key for table in read], [rows[table] for table in read])
 
-        def wait() -> dict[_Table, RowSparse]:
+        def wait() -> dict[_ByteTable, RowSparse]:
             """Wait for the pulled rows, and return them by table. Add advice to the error if a peer has left."""
             try:
                 return dict(zip(read, handle.wait(), strict=True))
@@ -191,11 +193,13 @@ class StoreChannel(BaseChannel):
         self._busy[lane] = True
         return lane
 
-    def _tables(self, lane: int) -> tuple[_Table, list[_Table]]:
+    def _tables(self, lane: int) -> tuple[_ByteTable, list[_ByteTable]]:
         """Return a lane's common key, and the key of each receiver.
 
         With two workers there are no receivers' keys, because every message has only one receiver.
         """
-        common = _Table(f"{KEY_PREFIX}{lane}", self.size, ROUND_BYTES)
+        common = _ByteTable(f"{KEY_PREFIX}{lane}", self.size, ROUND_BYTES)
         receivers = range(self.size if self.size > 2 else 0)
-        return common, [_Table(f"{common.key}/to {rank}", self.size, ROUND_BYTES // self.size) for rank in receivers]
+        return common, [
+            _ByteTable(f"{common.key}/to {rank}", self.size, ROUND_BYTES // self.size) for rank in receivers
+        ]

@@ -22,14 +22,14 @@ from typing import NamedTuple, Protocol, TypeAlias
 
 from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, Steps
 from kvstore.bindings.torch.ddp.reduce.machine import Machine
-from kvstore.bindings.torch.ddp.reduce.plan import EVERY_RANK, Piece
+from kvstore.bindings.torch.ddp.reduce.plan import EVERY_RANK, TensorPiece
 from torch import Tensor
 
-Pieces: TypeAlias = Sequence[Piece]
+Pieces: TypeAlias = Sequence[TensorPiece]
 
-_MOST_BYTES_PER_ELEMENT = 8
+_MAX_BYTES_PER_ELEMENT = 8
 """An upper bound on the encoded size of one element, used to reject oversized messages."""
-_MOST_HEADER_BYTES = 4096
+_MAX_HEADER_BYTES = 4096
 """An upper bound on the overhead of one message, and of each piece in it."""
 
 
@@ -40,7 +40,7 @@ class Received(NamedTuple):
     messages: Sequence[Tensor]
 
 
-class Coder(Protocol):
+class PieceCoder(Protocol):
     """Converts between pieces of one flat tensor and messages, which are 1-d byte tensors in host memory."""
 
     def has_fixed_size(self, pieces: Pieces) -> bool:
@@ -63,7 +63,7 @@ class Coder(Protocol):
 
 
 def all_reduce(
-    segments: Sequence[Pieces], coder: Coder, channel: BaseChannel | None, machine: Machine | None
+    segments: Sequence[Pieces], coder: PieceCoder, channel: BaseChannel | None, machine: Machine | None
 ) -> Steps[None]:
     """Replace the segments' elements by their mean over the ranks of `channel`, as a generator of `Steps`.
 
@@ -129,7 +129,7 @@ def _run_overlapped(segments: Sequence[Steps[None]]) -> Steps[None]:
             running.append((steps, next(steps)))
 
 
-def _exchange(pieces: Pieces, coder: Coder, channel: BaseChannel | None) -> Steps[list[Tensor]]:
+def _exchange(pieces: Pieces, coder: PieceCoder, channel: BaseChannel | None) -> Steps[list[Tensor]]:
     """Encode and exchange the pieces, and return each rank's final message, from which `_write` gets the mean.
 
     Pieces without an owner take one all-gather, and the others two stages. Return [] without pieces or a channel.
@@ -139,7 +139,7 @@ def _exchange(pieces: Pieces, coder: Coder, channel: BaseChannel | None) -> Step
     return (yield from (_gather if pieces[0].owner == EVERY_RANK else _two_stages)(pieces, coder, channel))
 
 
-def _write(rails: Sequence[Received], coder: Coder) -> None:
+def _write(rails: Sequence[Received], coder: PieceCoder) -> None:
     """Decode the final messages of a segment's rails, and write the means into the flat tensor.
 
     All rails are decoded in one call, because on a device the number of launches does not depend on a call's size.
@@ -151,14 +151,14 @@ def _write(rails: Sequence[Received], coder: Coder) -> None:
         coder.write(rails)
 
 
-def _two_stages(pieces: Pieces, coder: Coder, channel: BaseChannel) -> Steps[list[Tensor]]:
+def _two_stages(pieces: Pieces, coder: PieceCoder, channel: BaseChannel) -> Steps[list[Tensor]]:
     """Send each piece to its owner, average the owned pieces, and return every owner's encoded mean."""
     rank = channel.rank
     ranks = channel.size
     first = channel.tag()
     second = channel.tag()
 
-    most = _most_bytes(pieces)
+    most = _max_message_bytes(pieces)
     groups = by_owner(pieces, ranks)
     messages = coder.encode(groups)
     sizes = [message.numel() for message in messages] if coder.has_fixed_size(pieces) else None
@@ -169,11 +169,11 @@ def _two_stages(pieces: Pieces, coder: Coder, channel: BaseChannel) -> Steps[lis
     return (yield from channel.exchange(second, [mean] * ranks, sizes, most))
 
 
-def _gather(pieces: Pieces, coder: Coder, channel: BaseChannel) -> Steps[list[Tensor]]:
+def _gather(pieces: Pieces, coder: PieceCoder, channel: BaseChannel) -> Steps[list[Tensor]]:
     """Encode all pieces as one message, all-gather it, and return every rank's message."""
     messages = coder.encode([pieces]) * channel.size
     sizes = [message.numel() for message in messages] if coder.has_fixed_size(pieces) else None
-    return (yield from channel.exchange(channel.tag(), messages, sizes, _most_bytes(pieces)))
+    return (yield from channel.exchange(channel.tag(), messages, sizes, _max_message_bytes(pieces)))
 
 
 def _of_rail(pieces: Pieces, rail: int) -> Pieces:
@@ -185,6 +185,6 @@ def by_owner(pieces: Pieces, ranks: int) -> list[Pieces]:
     return [[piece for piece in pieces if piece.owner == owner] for owner in range(ranks)]
 
 
-def _most_bytes(pieces: Pieces) -> int:
+def _max_message_bytes(pieces: Pieces) -> int:
     """Return the largest valid size of a message with these pieces, in bytes."""
-    return _MOST_HEADER_BYTES + sum(_MOST_BYTES_PER_ELEMENT * piece.n + _MOST_HEADER_BYTES for piece in pieces)
+    return _MAX_HEADER_BYTES + sum(_MAX_BYTES_PER_ELEMENT * piece.n + _MAX_HEADER_BYTES for piece in pieces)

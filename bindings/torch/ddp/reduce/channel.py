@@ -36,9 +36,9 @@ _PROBES = 3
 _LENGTH = struct.Struct("<I")
 _SHORT_TEXT_BYTES = 256
 """A text of up to this many bytes is all-gathered in a single round trip."""
-_MOST_TEXT_BYTES = 2**26
+_MAX_TEXT_BYTES = 2**26
 """The largest text that `all_gather_json` accepts from a rank."""
-_LEAST_SEGMENT = 2**19
+_MIN_SEGMENT_ELEMENTS = 2**19
 """The minimum size of a segment, in elements."""
 _SEGMENT_PER_SECOND = 2e8
 """The elements of a segment for each second of round-trip time.
@@ -65,7 +65,7 @@ class BaseChannel(Group):
     It defaults to the channel's own numbers.
     """
 
-    longest_text = _MOST_TEXT_BYTES // 8
+    longest_text = _MAX_TEXT_BYTES // 8
 
     ordered: ClassVar[bool]
     """Whether all ranks have to take the steps of their exchanges in the same order."""
@@ -127,8 +127,8 @@ class BaseChannel(Group):
         texts = [message[_LENGTH.size :] for message in messages]
 
         longest = max(lengths)
-        if longest > _MOST_TEXT_BYTES:
-            raise too_large(self.ranks[lengths.index(longest)], longest, _MOST_TEXT_BYTES)
+        if longest > _MAX_TEXT_BYTES:
+            raise too_large(self.ranks[lengths.index(longest)], longest, _MAX_TEXT_BYTES)
         if longest > _SHORT_TEXT_BYTES:
             for rank, message in enumerate(self._all_gather_padded(rest, longest - _SHORT_TEXT_BYTES)):
                 texts[rank] += message
@@ -186,7 +186,7 @@ class BaseChannel(Group):
         """Release the connections, so that ranks that still wait for this one fail too. A process group stays open."""
 
 
-class Channel(BaseChannel):
+class CollectiveChannel(BaseChannel):
     """A channel that exchanges messages through the collectives of a c10d backend or a process group.
 
     Messages are sent from `device`, which defaults to the CPU.
@@ -221,13 +221,13 @@ class Channel(BaseChannel):
         """
         received = torch.empty(sum(receiving), dtype=torch.uint8, device=self.device)
         self.bytes_sent += sent.numel() - sending[self.rank]
-        with reporting(self.name):
+        with translating_errors(self.name):
             work = self.backend.alltoall_base(
                 received, sent.to(self.device), receiving, sending, dist.AllToAllOptions()
             )
 
         def wait() -> Tensor:
-            with reporting(self.name):
+            with translating_errors(self.name):
                 work.wait()
             return received
 
@@ -250,7 +250,7 @@ class Channel(BaseChannel):
 
     def segment_elements(self) -> float:
         """Return a segment size in proportion to the round-trip time. The first call measures it, as a collective."""
-        return max(_SEGMENT_PER_SECOND * (self._round_trip or self.round_trip()), _LEAST_SEGMENT)
+        return max(_SEGMENT_PER_SECOND * (self._round_trip or self.round_trip()), _MIN_SEGMENT_ELEMENTS)
 
     def close(self) -> None:
         """Drop the backend. If it is a bare backend on a device, such as NCCL's, abort it."""
@@ -302,7 +302,7 @@ def too_large(rank: int, size: int, most: int) -> PayloadError:
 
 
 @contextmanager
-def reporting(rank: int) -> Iterator[None]:
+def translating_errors(rank: int) -> Iterator[None]:
     """Convert a collective's RuntimeError in the block to OperationTimeoutError or PeerLostError."""
     try:
         yield

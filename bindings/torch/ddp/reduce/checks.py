@@ -11,7 +11,7 @@ import numpy as np
 
 import torch
 from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel
-from kvstore.bindings.torch.ddp.reduce.plan import Entry, Gradient
+from kvstore.bindings.torch.ddp.reduce.plan import GradientSpec, ParameterCuts
 from kvstore.compression.codec import Params
 from kvstore.compression.registry import params_to_strings
 from kvstore.group.fingerprints import BLOCKS, as_fingerprint, block_sums
@@ -23,12 +23,12 @@ log = logging.getLogger("kvstore")
 Settings: TypeAlias = dict[str, dict[str, str]]
 """The settings that must be the same on every rank: kind -> name -> value."""
 
-_MOST_EXCHANGES = 16
+_MAX_FINGERPRINT_EXCHANGES = 16
 """The maximum number of all-gathers that the check for identical batches makes."""
 
 
 def settings_of(
-    params: Params, exempt: Collection[str], gradients: Sequence[Gradient], entries: Mapping[str, Entry]
+    params: Params, exempt: Collection[str], gradients: Sequence[GradientSpec], entries: Mapping[str, ParameterCuts]
 ) -> Settings:
     """Return the hook's settings that all ranks must agree on, as strings.
 
@@ -63,7 +63,7 @@ class FingerprintExchange:
         self._remedy = remedy
         self._exchanges_left = 0
         if world_size > 1:
-            self._exchanges_left = _MOST_EXCHANGES
+            self._exchanges_left = _MAX_FINGERPRINT_EXCHANGES
         self._fingerprints: dict[int, Fingerprints] = {}
         self._watched: str | None = None
         """A parameter of the bucket to compare again in the next step. It is a name, since DDP may rebuild buckets."""
@@ -72,13 +72,13 @@ class FingerprintExchange:
     def is_done(self) -> bool:
         return not self._exchanges_left
 
-    def wants(self, gradients: Sequence[Gradient]) -> bool:
+    def wants(self, gradients: Sequence[GradientSpec]) -> bool:
         """Return whether the bucket with these gradients should be passed to `compare`."""
         if self.is_done:
             return False
         return self._watched is None or any(gradient.name == self._watched for gradient in gradients)
 
-    def compare(self, channel: BaseChannel, flat: Tensor, gradients: Sequence[Gradient]) -> None:
+    def compare(self, channel: BaseChannel, flat: Tensor, gradients: Sequence[GradientSpec]) -> None:
         """All-gather the fingerprints of a bucket before it is summed, and warn on rank 0 of identical batches.
 
         The check ends once the result is clear. This blocks, and raises the errors of `exchange`.

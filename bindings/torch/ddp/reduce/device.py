@@ -13,10 +13,10 @@ from itertools import accumulate, chain, pairwise
 
 import torch
 from kvstore.bindings.torch.ddp.reduce.all_reduce import Pieces, Received, by_owner
-from kvstore.bindings.torch.ddp.reduce.plan import Piece
-from kvstore.bindings.torch.ddp.reduce.state import Memory, mean_key
+from kvstore.bindings.torch.ddp.reduce.plan import TensorPiece
+from kvstore.bindings.torch.ddp.reduce.state import PieceMemory, mean_key
 from kvstore.compression.batched import batch as batching
-from kvstore.compression.batched.batch import Batch, Encoded, all_finite
+from kvstore.compression.batched.batch import Batch, EncodedSlots, all_finite
 from kvstore.compression.batched.coders import assuming_live_rows
 from kvstore.compression.batched.transfers import to_host
 from kvstore.compression.registry import make_codec
@@ -25,7 +25,7 @@ from torch import Tensor
 _NUMBER_BYTES = 4
 
 
-class Batches:
+class BatchCache:
     """A cache of one `Batch` for each layout of pieces. Unused layouts, such as DDP's first one, are evicted."""
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ class Batches:
 class DeviceCoder:
     """The `Coder` of a flat tensor on a device. Only encoded bytes cross between the device and the host."""
 
-    def __init__(self, flat: Tensor, memory: Memory, batches: Batches, rank: int, world_size: int) -> None:
+    def __init__(self, flat: Tensor, memory: PieceMemory, batches: BatchCache, rank: int, world_size: int) -> None:
         self._flat = flat
         self._memory = memory
         self._batches = batches
@@ -110,7 +110,7 @@ class DeviceCoder:
             for group, own, (first, end) in zip(groups, slots, bounds, strict=True)
         ]
 
-    def _encode_to_host(self, pieces: Pieces, values: Tensor, rank: int) -> Encoded:
+    def _encode_to_host(self, pieces: Pieces, values: Tensor, rank: int) -> EncodedSlots:
         """Encode the pieces on the device, update their residuals, and return the slots in host memory.
 
         The first attempt assumes that the values are finite and that no row is all zeros, so it usually waits for the
@@ -140,7 +140,7 @@ class DeviceCoder:
 
         if residual is not None:
             self._memory.residuals.update(zip(keys, residual.split([piece.n for piece in pieces]), strict=True))
-        return Encoded(data, sizes)
+        return EncodedSlots(data, sizes)
 
     def _residual(self, pieces: Pieces, keys: Sequence[str]) -> Tensor:
         """Return a copy of the pieces' residuals in one tensor, with zeros for pieces that have none yet."""
@@ -251,5 +251,5 @@ def _numbers(numbers: Sequence[int]) -> Tensor:
     return torch.tensor(numbers, dtype=torch.int32).view(torch.uint8)
 
 
-def _uncompressed_size(piece: Piece) -> int:
+def _uncompressed_size(piece: TensorPiece) -> int:
     return piece.n * piece.gradient.dtype.itemsize

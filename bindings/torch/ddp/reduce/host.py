@@ -16,8 +16,8 @@ import numpy as np
 
 import torch
 from kvstore.bindings.torch.ddp.reduce.all_reduce import Pieces, Received, by_owner
-from kvstore.bindings.torch.ddp.reduce.plan import Piece
-from kvstore.bindings.torch.ddp.reduce.state import Memory, mean_key
+from kvstore.bindings.torch.ddp.reduce.plan import TensorPiece
+from kvstore.bindings.torch.ddp.reduce.state import PieceMemory, mean_key
 from kvstore.compression.codec import FIXED_META_BYTES, Array, Codec, Opened, Params, Payload
 from kvstore.compression.conversions import saturated
 from kvstore.compression.encoder import KeyEncoder
@@ -56,7 +56,7 @@ _HEADER = msgspec.msgpack.Decoder(list[_Label])
 class HostCoder:
     """The `Coder` of a flat tensor in host memory."""
 
-    def __init__(self, flat: Tensor, memory: Memory, watch: SentWatch, rank: int, world_size: int) -> None:
+    def __init__(self, flat: Tensor, memory: PieceMemory, watch: SentWatch, rank: int, world_size: int) -> None:
         self._flat = flat
         self._in_place: Array | None = flat.numpy() if flat.dtype in (torch.float32, torch.float64) else None
         """The tensor as a NumPy array, which is faster to slice. None if means cannot be summed in its dtype."""
@@ -83,7 +83,7 @@ class HostCoder:
     def encode_mean(self, pieces: Pieces, messages: Sequence[Tensor]) -> Tensor:
         return _pack(pieces, in_parallel([partial(self._encode_mean, *pair) for pair in _by_piece(pieces, messages)]))
 
-    def _encode_mean(self, piece: Piece, received: Sequence[_Part]) -> _Part:
+    def _encode_mean(self, piece: TensorPiece, received: Sequence[_Part]) -> _Part:
         """Average the ranks' parts of one piece, and encode the mean. A label of NaN or Inf is passed on."""
         mean = _scratch(piece)
         nonfinite = _average(piece, received, mean)
@@ -108,7 +108,7 @@ class HostCoder:
         """Return the lowest rank that was reported to have NaN or Inf, or None."""
         return min(self._nonfinite, default=None)
 
-    def _encode(self, piece: Piece, values: Array, second: bool = False) -> _Part:
+    def _encode(self, piece: TensorPiece, values: Array, second: bool = False) -> _Part:
         """Encode one piece of this rank's gradient, or with `second` its mean, and return the label and payload.
 
         A mean is encoded as if it came from rank `world_size`, whichever rank owns it. A piece with NaN or Inf gets a
@@ -118,7 +118,7 @@ class HostCoder:
         encoder = self._memory.encoder(key, lambda: _encoder(piece, rank))
         prepared = encoder.prepare(values, _for_encoder(piece.params, second), piece.round)
         if not second:
-            self._watch.look([prepared])
+            self._watch.check([prepared])
 
         chunk = encoder.encode_single(prepared)
         data = chunk.payload.data
@@ -135,7 +135,7 @@ class HostCoder:
 
         return _Label(data.nbytes, chunk.codec != "none", nonfinite, dict(chunk.payload.meta)), data
 
-    def _write(self, piece: Piece, parts: Sequence[_Part], first_rank: int) -> None:
+    def _write(self, piece: TensorPiece, parts: Sequence[_Part], first_rank: int) -> None:
         """Average the parts of one piece, which come from consecutive ranks from `first_rank`, into the flat tensor.
 
         If a part is labelled as NaN or Inf, the piece becomes NaN, and the rank is recorded for `finish`.
@@ -153,7 +153,7 @@ def _has_fixed_size(pieces: Pieces) -> bool:
     return all(make_codec(piece.params).fixed_payload_size for piece in pieces)
 
 
-def _check_fixed_size(piece: Piece, payload: Payload) -> None:
+def _check_fixed_size(piece: TensorPiece, payload: Payload) -> None:
     """Raise ConfigError if a codec claims `fixed_payload_size`, but has produced a payload of another size.
 
     The other ranks would expect the fixed size.
@@ -171,7 +171,7 @@ def _check_fixed_size(piece: Piece, payload: Payload) -> None:
         )
 
 
-def _encoder(piece: Piece, rank: int) -> KeyEncoder:
+def _encoder(piece: TensorPiece, rank: int) -> KeyEncoder:
     """Return an encoder that treats the piece as one chunk. It takes the row length from the gradient's shape."""
     encoder = KeyEncoder(piece.key, piece.n, piece.gradient.dtype, rank=rank, shape=piece.gradient.shape)
     encoder.chunk_elements = piece.n
@@ -188,12 +188,12 @@ def _for_encoder(params: Params, second: bool) -> Params:
     return msgspec.structs.replace(params, on_nonfinite="propagate", momentum=0.0 if second else params.momentum)
 
 
-def _scratch(piece: Piece) -> Array:
+def _scratch(piece: TensorPiece) -> Array:
     """Return an uninitialized array for a piece's mean: float64 for float64 gradients, and otherwise float32."""
     return np.empty(piece.n, np.float64 if piece.gradient.dtype == np.float64 else np.float32)
 
 
-def _converted(mean: Array, piece: Piece) -> Array:
+def _converted(mean: Array, piece: TensorPiece) -> Array:
     """Return the mean in the gradient's dtype. For float16, saturate it so that codec noise cannot overflow."""
     dtype = piece.gradient.dtype
     if dtype == np.float16:
@@ -201,7 +201,7 @@ def _converted(mean: Array, piece: Piece) -> Array:
     return mean if mean.dtype == dtype else host_view(torch.from_numpy(mean).bfloat16(), piece.key)
 
 
-def _average(piece: Piece, parts: Sequence[_Part], out: Array, first_rank: int = 0) -> int:
+def _average(piece: TensorPiece, parts: Sequence[_Part], out: Array, first_rank: int = 0) -> int:
     """Decode the parts, which come from consecutive ranks from `first_rank`, and write their mean to `out`.
 
     Return -1. If a part is labelled as NaN or Inf, fill `out` with NaN instead, and return the rank in that label.
@@ -288,7 +288,7 @@ def _unpack(message: Tensor, count: int, rank: int) -> list[_Part]:
     return parts
 
 
-def _by_piece(pieces: Pieces, messages: Sequence[Tensor]) -> Iterator[tuple[Piece, tuple[_Part, ...]]]:
+def _by_piece(pieces: Pieces, messages: Sequence[Tensor]) -> Iterator[tuple[TensorPiece, tuple[_Part, ...]]]:
     """Return an iterator over each piece, paired with its part from every rank's message."""
     unpacked = [_unpack(message, len(pieces), rank) for rank, message in enumerate(messages)]
     return zip(pieces, zip(*unpacked, strict=True), strict=True)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 
-class Layout(NamedTuple):
+class RailLayout(NamedTuple):
     """The ranks of each machine. The k-th ranks of all machines form the k-th *rail*, which encodes its share.
 
     There are as many rails as the smallest machine has ranks. In a *flat* layout each rank counts as a machine.
@@ -17,12 +17,12 @@ class Layout(NamedTuple):
     leaders_only: bool = False
 
     @classmethod
-    def flat(cls, world_size: int) -> Layout:
+    def flat(cls, world_size: int) -> RailLayout:
         """Return the layout in which each rank counts as a machine of its own."""
         return cls(tuple((rank,) for rank in range(world_size)))
 
     @classmethod
-    def of(cls, machines: Sequence[Sequence[int]]) -> Layout:
+    def of(cls, machines: Sequence[Sequence[int]]) -> RailLayout:
         """Return the layout of these machines. A single machine gets the flat one, so it can try compression."""
         return cls(tuple(map(tuple, machines))) if len(machines) > 1 else cls.flat(sum(map(len, machines)))
 

@@ -13,9 +13,9 @@ from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 
 import torch
-from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, Channel, Steps, finish, lost_connection
-from kvstore.bindings.torch.ddp.reduce.layout import Layout
-from kvstore.bindings.torch.ddp.reduce.plan import Piece, segments
+from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, CollectiveChannel, Steps, finish, lost_connection
+from kvstore.bindings.torch.ddp.reduce.layout import RailLayout
+from kvstore.bindings.torch.ddp.reduce.plan import TensorPiece, segments
 from kvstore.bindings.torch.sparse.all_gather import mean_of_rows
 from kvstore.bindings.torch.sparse.gradients import coalesced
 from kvstore.compression.batched import batch
@@ -23,7 +23,7 @@ from kvstore.torch_internals import for_each
 from torch import Tensor
 
 _Gathered = list[list[Tensor]]
-_MOST_BYTES = 2**31 - 1
+_MAX_ALL_GATHER_BYTES = 2**31 - 1
 """The largest valid message of the all-gather within a machine. Sizes are sent as int32."""
 
 
@@ -37,7 +37,9 @@ class Machine:
         rail: The channel to the other machines, or None if this rank is on no rail.
     """
 
-    def __init__(self, layout: Layout, sums: Channel, messages: Channel, rail: BaseChannel | None) -> None:
+    def __init__(
+        self, layout: RailLayout, sums: CollectiveChannel, messages: CollectiveChannel, rail: BaseChannel | None
+    ) -> None:
         self.layout = layout
         self.local_rank = sums.rank
         self.rail = rail
@@ -48,7 +50,7 @@ class Machine:
         self._tags = itertools.count()
         self._next_tag = 0
 
-    def reduce_scatter(self, flat: Tensor, pieces: Sequence[Piece]) -> None:
+    def reduce_scatter(self, flat: Tensor, pieces: Sequence[TensorPiece]) -> None:
         """Replace the pieces of this rank's rail in `flat` by the machine's weighted sum, on the current stream.
 
         All ranks of the machine must call this. The sum is in rank order, so its bits do not depend on the bucket, as
@@ -146,5 +148,5 @@ class Machine:
         sizes = [header[1 : 1 + header[0]] for header in headers]
 
         own = torch.cat([*messages, torch.empty(0, dtype=torch.uint8)])
-        received = finish(channel.exchange(0, [own] * channel.size, [*map(sum, sizes)], _MOST_BYTES))
+        received = finish(channel.exchange(0, [own] * channel.size, [*map(sum, sizes)], _MAX_ALL_GATHER_BYTES))
         return [[*data.split(lengths)] if lengths else [] for data, lengths in zip(received, sizes, strict=True)]

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 import torch
-from kvstore.bindings.torch.ddp.reduce.channel import Channel, reporting
+from kvstore.bindings.torch.ddp.reduce.channel import CollectiveChannel, translating_errors
 from torch import Tensor
 
-_LEAST_SEGMENT = 2**21
+_MIN_PAIR_SEGMENT_ELEMENTS = 2**21
 """The minimum size of a segment between two ranks, in elements.
 
 Segments are large, because each one wakes threads and interrupts backward. More ranks need smaller segments, to keep a
@@ -18,8 +18,8 @@ _TAG = 0
 """The only gloo tag in use. Gloo matches a tag's messages in order, and both ranks exchange in the same order."""
 
 
-class PairChannel(Channel):
-    """A `Channel` of two ranks that posts its receive before its send, in place of gloo's all-to-all.
+class PairChannel(CollectiveChannel):
+    """A `CollectiveChannel` of two ranks that posts its receive before its send, in place of gloo's all-to-all.
 
     Gloo sends a message only once its receiver has announced that it is ready. If a rank sends first, its announcement
     waits behind its own message, and the two directions of the link take turns. A collective also passes through a
@@ -29,7 +29,7 @@ class PairChannel(Channel):
     """
 
     def segment_elements(self) -> float:
-        return max(super().segment_elements(), _LEAST_SEGMENT)
+        return max(super().segment_elements(), _MIN_PAIR_SEGMENT_ELEMENTS)
 
     def _start(self, messages: Sequence[Tensor], sizes: Sequence[int]) -> Callable[[], list[Tensor]]:
         """Post the receive and then the send.
@@ -42,12 +42,12 @@ class PairChannel(Channel):
         received = torch.empty(sizes[peer], dtype=torch.uint8, device="cpu")
         self.bytes_sent += sent.numel()
 
-        with reporting(self.name):
+        with translating_errors(self.name):
             receiving = self.backend.recv([received], peer, _TAG)
             sending = self.backend.send([sent], peer, _TAG)
 
         def wait() -> list[Tensor]:
-            with reporting(self.name):
+            with translating_errors(self.name):
                 receiving.wait()
                 sending.wait()
             return [own if rank == self.rank else received.to(own.device) for rank in range(2)]

@@ -27,17 +27,17 @@ from kvstore.errors import CheckpointError
 EVERY_RANK = -1
 """The owner of a piece that is all-gathered, and then summed by every rank."""
 
-_LEAST_ELEMENTS = 8 * BLOCK
+_MIN_PIECE_ELEMENTS = 8 * BLOCK
 """The preferred minimum size of a piece. Below it, padding and column scales take over about 6 % of the bytes."""
-_LEAST_ROWS = 64
+_MIN_PIECE_ROWS = 64
 """The preferred minimum number of rows in a piece, for the same reason."""
-_MOST_ELEMENTS = 8 * CHUNK_ELEMENTS
+_MAX_PIECE_ELEMENTS = 8 * CHUNK_ELEMENTS
 """The limit on a piece's target size in elements, however long the gradient's rows are."""
 _PIECES_PER_RANK = 8
 """Small models are cut below the preferred minimum size, so that each rank gets about this many pieces."""
 
 
-class Gradient(NamedTuple):
+class GradientSpec(NamedTuple):
     """Describes one parameter's part of a flat tensor.
 
     `shape` lists the dimensions in memory order, and an `exempt` gradient is sent uncompressed.
@@ -62,7 +62,7 @@ class Cut(NamedTuple):
 
 
 @dataclass
-class Entry:
+class ParameterCuts:
     """The plan's record of one parameter, the same on all ranks: its shape, its number of rounds, and its cuts.
 
     `cuts` is empty if the parameter has yet to be cut for this layout.
@@ -73,7 +73,7 @@ class Entry:
     cuts: list[Cut] = field(default_factory=list)
 
 
-class Piece(NamedTuple):
+class TensorPiece(NamedTuple):
     """The elements `start .. start + n` of the flat tensor, which are encoded as one chunk in one round.
 
     Attributes:
@@ -85,7 +85,7 @@ class Piece(NamedTuple):
         round: The gradient's round number, from 1.
     """
 
-    gradient: Gradient
+    gradient: GradientSpec
     place: int
     start: int
     n: int
@@ -105,10 +105,12 @@ class Piece(NamedTuple):
         return Context(self.key, self.n, rank=rank, round=self.round, seed=self.params.seed, dtype=dtype, shape=shape)
 
 
-class Plan:
+class PiecePlan:
     """Records how each parameter seen so far is cut into pieces, and how many rounds it has had."""
 
-    def __init__(self, params: Params, machines: int, entries: dict[str, Entry] | None = None, rails: int = 1) -> None:
+    def __init__(
+        self, params: Params, machines: int, entries: dict[str, ParameterCuts] | None = None, rails: int = 1
+    ) -> None:
         self.params = params
         self.machines = machines
         self.entries = entries or {}
@@ -119,11 +121,11 @@ class Plan:
         self._gathered = [0.0] * rails
         """The bytes of the all-gathered pieces that each rail carries."""
 
-    def is_uncut(self, gradient: Gradient) -> bool:
+    def is_uncut(self, gradient: GradientSpec) -> bool:
         """Return whether a gradient has loaded state from another layout, and has no cuts for this one yet."""
         return gradient.n > 0 and gradient.name in self.entries and not self.entries[gradient.name].cuts
 
-    def next_round(self, gradients: Sequence[Gradient]) -> list[Piece]:
+    def next_round(self, gradients: Sequence[GradientSpec]) -> list[TensorPiece]:
         """Count a round for these consecutive gradients of a flat tensor, and return their pieces in order.
 
         New gradients are cut first. During the warm-up rounds, the pieces are uncompressed.
@@ -143,7 +145,7 @@ class Plan:
         start = 0
         total = 0.0
         for gradient in gradients:
-            entry = self.entries.setdefault(gradient.name, Entry(gradient.shape))
+            entry = self.entries.setdefault(gradient.name, ParameterCuts(gradient.shape))
             if gradient.n and not entry.cuts:
                 total = total or sum(map(self._bytes, gradients))
                 entry.cuts = self._cut(gradient, total)
@@ -151,22 +153,22 @@ class Plan:
             entry.round += 1
             params = self._uncompressed if entry.round <= self.params.warmup_rounds else self._params_for(gradient)
             for place, (n, owner, rail) in enumerate(entry.cuts):
-                pieces.append(Piece(gradient, place, start, n, owner, rail, params, entry.round))
+                pieces.append(TensorPiece(gradient, place, start, n, owner, rail, params, entry.round))
                 start += n
         return pieces
 
-    def _params_for(self, gradient: Gradient) -> Params:
+    def _params_for(self, gradient: GradientSpec) -> Params:
         """Return the codec parameters for a gradient: uncompressed if it is exempt, small, or unfit for the codec."""
         small = gradient.n < self.params.min_elements or not make_codec(self.params).compresses(gradient.shape)
         return self._uncompressed if gradient.exempt or small else self.params
 
-    def _bytes(self, gradient: Gradient) -> int:
+    def _bytes(self, gradient: GradientSpec) -> int:
         """Return the encoded size of a gradient, which is at least 1 unless the gradient is empty."""
         if not gradient.n:
             return 0
         return max(make_codec(self._params_for(gradient)).key_bytes(gradient.shape, gradient.dtype), 1)
 
-    def _cut(self, gradient: Gradient, total: float) -> list[Cut]:
+    def _cut(self, gradient: GradientSpec, total: float) -> list[Cut]:
         """Cut a gradient into pieces, and assign each to the least loaded rank or rail.
 
         `total` is the encoded size of the whole bucket, in bytes. Pieces have no owner with up to two machines, or if
@@ -181,7 +183,7 @@ class Plan:
             return [Cut(n, EVERY_RANK, _assign(self._gathered, size))]
 
         columns = columns_of(gradient.shape) if isinstance(codec, Balanced) else 1
-        most = min(max(CHUNK_ELEMENTS, 2 * _LEAST_ROWS * columns), _MOST_ELEMENTS)
+        most = min(max(CHUNK_ELEMENTS, 2 * _MIN_PIECE_ROWS * columns), _MAX_PIECE_ELEMENTS)
 
         # With two ranks, an all-gather sends as much as the two stages do, and quantizes only once.
         if ranks <= 2 or not encodes_twice(codec):
@@ -189,7 +191,7 @@ class Plan:
             return [Cut(length, EVERY_RANK, _assign(self._gathered, size * length / n)) for length in lengths]
 
         # Choose the number of pieces. If there are enough for all ranks, make it a multiple of their number.
-        worthwhile = n // max(_LEAST_ELEMENTS, _LEAST_ROWS * columns)
+        worthwhile = n // max(_MIN_PIECE_ELEMENTS, _MIN_PIECE_ROWS * columns)
         count = max(worthwhile, math.ceil(_PIECES_PER_RANK * ranks * size / total), math.ceil(n / most))
         if count >= ranks:
             count = ranks * math.ceil(n / (ranks * most))
@@ -214,7 +216,7 @@ def _lengths(n: int, count: int, columns: int, bucket: int) -> list[int]:
     Runs consist of whole rows if there are enough rows, and otherwise of blocks. No run ends inside one of the codec's
     buckets of `bucket` elements.
     """
-    unit = BLOCK if n >= count * _LEAST_ELEMENTS else 64
+    unit = BLOCK if n >= count * _MIN_PIECE_ELEMENTS else 64
     if columns > 1 and n >= 8 * count * columns:
         unit = math.lcm(columns, 64) if columns < 64 else columns
         bucket = math.lcm(bucket, columns)
@@ -224,13 +226,13 @@ def _lengths(n: int, count: int, columns: int, bucket: int) -> list[int]:
     return [end - start for start, end in pairwise([*sorted(bound for bound in bounds if bound < n), n])]
 
 
-def segments(pieces: Sequence[Piece], machines: int, least: float) -> list[list[Piece]]:
+def segments(pieces: Sequence[TensorPiece], machines: int, least: float) -> list[list[TensorPiece]]:
     """Group pieces into segments of about `least` elements or more, which pass through the all-reduce in turn.
 
     Pieces with an owner come first, and never share a segment with all-gathered ones. A segment does not end within a
     run of pieces that is divided among all machines.
     """
-    found: list[list[Piece]] = []
+    found: list[list[TensorPiece]] = []
     for gathered in (False, True):
         # NaN means that no segment of this kind has been started.
         size = math.nan

@@ -12,15 +12,15 @@ from typing import Any, NamedTuple, TypeVar
 
 import torch
 from kvstore.bindings.torch.communication.store import Compression, propagating
-from kvstore.bindings.torch.ddp.reduce.all_reduce import Coder, all_reduce
+from kvstore.bindings.torch.ddp.reduce.all_reduce import PieceCoder, all_reduce
 from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, Steps
 from kvstore.bindings.torch.ddp.reduce.checks import FingerprintExchange, Settings, settings_of
-from kvstore.bindings.torch.ddp.reduce.device import Batches, DeviceCoder, least_segment
+from kvstore.bindings.torch.ddp.reduce.device import BatchCache, DeviceCoder, least_segment
 from kvstore.bindings.torch.ddp.reduce.host import HostCoder
-from kvstore.bindings.torch.ddp.reduce.layout import Layout
+from kvstore.bindings.torch.ddp.reduce.layout import RailLayout
 from kvstore.bindings.torch.ddp.reduce.machine import Machine
-from kvstore.bindings.torch.ddp.reduce.plan import Gradient, Piece, Plan, segments
-from kvstore.bindings.torch.ddp.reduce.state import UNSENT, Memory, Saved
+from kvstore.bindings.torch.ddp.reduce.plan import GradientSpec, PiecePlan, TensorPiece, segments
+from kvstore.bindings.torch.ddp.reduce.state import UNSENT, PieceMemory, SavedReducerState
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.bindings.torch.sparse.all_gather import mean_of_rows
 from kvstore.compression.batched.slots import supports
@@ -35,7 +35,7 @@ from torch import Tensor
 T = TypeVar("T")
 
 
-class _Job(NamedTuple):
+class _ReduceTask(NamedTuple):
     """One task of the background thread, such as the all-reduce of a tensor on `device`.
 
     Its `steps` may run once the device event `ready` has passed, and `future` gets their result.
@@ -92,19 +92,19 @@ class Reducer:
         self._rank = rank
         self._machine = machine
 
-        self._layout = Layout.flat(world_size)
+        self._layout = RailLayout.flat(world_size)
         if machine is not None:
             self._layout = machine.layout
         self._sender, self._rail = self._layout.place(rank)
-        self._plan = Plan(self._params, len(self._layout.machines), rails=self._layout.rails)
-        self._memory = Memory()
+        self._plan = PiecePlan(self._params, len(self._layout.machines), rails=self._layout.rails)
+        self._memory = PieceMemory()
 
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="gradkv-all-reduce")
         self._connect: Callable[[], BaseChannel] | None = None
         self._channel: BaseChannel | None = None
         self._streams: dict[torch.device, Any] = {}
 
-        self._batches = Batches()
+        self._batches = BatchCache()
         self._fingerprints = FingerprintExchange(world_size, remedy)
 
         self._segment = 0
@@ -145,7 +145,7 @@ class Reducer:
         """Set the function that the background thread calls, on first use, to open its channel among all ranks."""
         self._connect = connect
 
-    def submit(self, flat: Tensor, gradients: Sequence[Gradient]) -> Future[None]:
+    def submit(self, flat: Tensor, gradients: Sequence[GradientSpec]) -> Future[None]:
         """Start replacing `flat` by its mean over all ranks, after the work queued on the current stream.
 
         In a flat layout, this returns at once. Otherwise it issues the reduce-scatter within the machine, and waits for
@@ -169,18 +169,20 @@ class Reducer:
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the state, which `torch.load` can read with its defaults. Call this between steps."""
-        return Saved.of(self._params.type, self._rank, self._layout, self._plan.entries, self._memory).as_dict()
+        return SavedReducerState.of(
+            self._params.type, self._rank, self._layout, self._plan.entries, self._memory
+        ).as_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Replace the plan and the residuals by a saved state. Every rank must call this.
 
         Raises CheckpointError, and changes nothing, if the state does not fit.
         """
-        entries, self._memory = Saved.parse(state, self._params.type).restore(self._rank, self._layout)
-        self._plan = Plan(self._params, self._plan.machines, entries, self._layout.rails)
+        entries, self._memory = SavedReducerState.parse(state, self._params.type).restore(self._rank, self._layout)
+        self._plan = PiecePlan(self._params, self._plan.machines, entries, self._layout.rails)
         self._settings_checked = False
 
-    def _begin(self, flat: Tensor, gradients: Sequence[Gradient]) -> Steps[None]:
+    def _begin(self, flat: Tensor, gradients: Sequence[GradientSpec]) -> Steps[None]:
         """Run the calling thread's part of `submit`, and return the steps for the background thread.
 
         This plans the round, starts any pending comparisons, and reduce-scatters within the machine.
@@ -218,7 +220,9 @@ class Reducer:
             self._share_bytes += sum(part.nbytes for part in indices_and_values(gradient))
         return self._average_rows(name, gradient)
 
-    def _inherit(self, gradients: Sequence[Gradient], pieces: Sequence[Piece], own: Sequence[Piece]) -> None:
+    def _inherit(
+        self, gradients: Sequence[GradientSpec], pieces: Sequence[TensorPiece], own: Sequence[TensorPiece]
+    ) -> None:
         """Move the residuals and momentum that were loaded from another layout into this rank's `own` pieces.
 
         They are summed within the machine, just as gradients are.
@@ -247,11 +251,11 @@ class Reducer:
 
     def _start(self, steps: Steps[T], device: torch.device) -> Future[T]:
         """Queue `steps` on the background thread, after the device's current work, and return their future."""
-        job = _Job(steps, device, _queued_work(device), Future())
+        job = _ReduceTask(steps, device, _queued_work(device), Future())
         self._thread.submit(self._advance, job)
         return job.future
 
-    def _advance(self, job: _Job) -> None:
+    def _advance(self, job: _ReduceTask) -> None:
         """Run a job in the background thread until it ends or has to wait. The awaited future then requeues it.
 
         When the job ends, its own future gets the result or the error. An error other than NonFiniteError fails the
@@ -276,7 +280,7 @@ class Reducer:
         else:
             arrival.add_done_callback(lambda _: self._resume(job))
 
-    def _resume(self, job: _Job) -> None:
+    def _resume(self, job: _ReduceTask) -> None:
         """Queue a job again after its messages have arrived, or fail it if the background thread has shut down."""
         try:
             self._thread.submit(self._advance, job)
@@ -297,7 +301,7 @@ class Reducer:
         if self._machine is not None:
             self._machine.close(abort=True)
 
-    def _compare(self, flat: Tensor, gradients: Sequence[Gradient], settings: Settings | None) -> Steps[None]:
+    def _compare(self, flat: Tensor, gradients: Sequence[GradientSpec], settings: Settings | None) -> Steps[None]:
         """Compare the `settings`, if given, and the gradients' fingerprints with the other ranks.
 
         Along with the settings, the ranks agree on the segment size, and on whether to encode on their devices.
@@ -325,12 +329,12 @@ class Reducer:
             return (yield from self._machine.mean_of_rows(name, gradient))
         return (yield from mean_of_rows(name, gradient, self._open()))
 
-    def _average(self, flat: Tensor, gradients: Sequence[Gradient], pieces: Sequence[Piece]) -> Steps[None]:
+    def _average(self, flat: Tensor, gradients: Sequence[GradientSpec], pieces: Sequence[TensorPiece]) -> Steps[None]:
         """Run the compressed all-reduce of `flat`, in place, with the device coder if possible or else on the host.
 
         Raises NonFiniteError if a rank had NaN or Inf and `on_nonfinite` is 'refuse'.
         """
-        coder: Coder
+        coder: PieceCoder
         machines = self._plan.machines
         if self._all_on_devices and not flat.is_cpu and supports(self._params, gradients[0].dtype):
             values = flat

@@ -24,8 +24,8 @@ import msgspec
 import numpy as np
 
 import torch
-from kvstore.bindings.torch.ddp.reduce.layout import Layout
-from kvstore.bindings.torch.ddp.reduce.plan import EVERY_RANK, Cut, Entry, Gradient, Piece
+from kvstore.bindings.torch.ddp.reduce.layout import RailLayout
+from kvstore.bindings.torch.ddp.reduce.plan import EVERY_RANK, Cut, GradientSpec, ParameterCuts, TensorPiece
 from kvstore.compression.codec import Array
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.errors import CheckpointError
@@ -40,12 +40,12 @@ _WHOLE = "/whole"
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
-def mean_key(piece: Piece) -> str:
+def mean_key(piece: TensorPiece) -> str:
     """Return the key under which a piece's owner keeps the state for encoding the piece's mean."""
     return piece.key + _MEAN
 
 
-class Memory:
+class PieceMemory:
     """This rank's residuals, momentum and codec state, by piece.
 
     A piece's state is in a host encoder, in `residuals` on a device, or, until its first use, in the loaded arrays.
@@ -69,7 +69,7 @@ class Memory:
             self.residuals[key] = torch.from_numpy(loaded["residual"]).to(device)
         return self.residuals.get(key)
 
-    def take_whole(self, part: str, gradients: Sequence[Gradient]) -> Tensor | None:
+    def take_whole(self, part: str, gradients: Sequence[GradientSpec]) -> Tensor | None:
         """Remove the residuals or momentum (`part`) left by another layout, and return them as one flat tensor.
 
         Gradients without any get zeros. Return None if none of the gradients has this part.
@@ -80,7 +80,7 @@ class Memory:
         pairs = zip(gradients, found, strict=True)
         return torch.cat([torch.zeros(each.n) if array is None else torch.from_numpy(array) for each, array in pairs])
 
-    def put(self, part: str, flat: Tensor, pieces: Sequence[Piece]) -> None:
+    def put(self, part: str, flat: Tensor, pieces: Sequence[TensorPiece]) -> None:
         """Store these pieces' slices of `flat` as their residual or momentum (`part`), skipping all-zero slices.
 
         The pieces must not have been encoded yet.
@@ -101,14 +101,14 @@ class Memory:
 
 
 class _Parameter(msgspec.Struct):
-    """The saved form of a plan's `Entry`."""
+    """The saved form of a plan's `ParameterCuts`."""
 
     shape: list[_Count]
     round: _Count
     cuts: list[Cut]
 
 
-class Saved(msgspec.Struct):
+class SavedReducerState(msgspec.Struct):
     """A validated state of the hook. `world_size` is 0 if it was saved before the first step."""
 
     codec: str
@@ -119,19 +119,21 @@ class Saved(msgspec.Struct):
     memory: dict[str, dict[str, Any]] = {}
 
     @classmethod
-    def of(cls, codec: str, rank: int, layout: Layout, entries: Mapping[str, Entry], memory: Memory) -> Saved:
+    def of(
+        cls, codec: str, rank: int, layout: RailLayout, entries: Mapping[str, ParameterCuts], memory: PieceMemory
+    ) -> SavedReducerState:
         """Return a copy of a reducer's plan entries and memory."""
         parameters = {name: _Parameter([*entry.shape], entry.round, [*entry.cuts]) for name, entry in entries.items()}
         machines = [] if layout.is_flat else [[*ranks] for ranks in layout.machines]
         return cls(codec, rank, layout.world_size, machines, parameters, memory.saved())
 
     @property
-    def layout(self) -> Layout:
+    def layout(self) -> RailLayout:
         """The layout in which the state was saved."""
-        return Layout.of(self.machines or [range(self.world_size)])
+        return RailLayout.of(self.machines or [range(self.world_size)])
 
     @classmethod
-    def parse(cls, state: object, codec: str) -> Saved:
+    def parse(cls, state: object, codec: str) -> SavedReducerState:
         """Validate and copy a result of `as_dict`, for a hook with this codec.
 
         Raises CheckpointError if the state is damaged, has an unknown version, or belongs to another codec.
@@ -177,7 +179,7 @@ class Saved(msgspec.Struct):
                 rank=rank,
             )
 
-    def restore(self, rank: int, layout: Layout) -> tuple[dict[str, Entry], Memory]:
+    def restore(self, rank: int, layout: RailLayout) -> tuple[dict[str, ParameterCuts], PieceMemory]:
         """Return the plan's entries and the memory for this rank in `layout`. Raises the error of `check_owner`.
 
         If the state comes from another layout, its cuts are dropped, and its memory is joined into whole parameters.
@@ -187,11 +189,11 @@ class Saved(msgspec.Struct):
         same = layout.machines == self.layout.machines and all(cut.rail < layout.rails for cut in cuts)
 
         entries = {
-            name: Entry(tuple(found.shape), found.round, [*found.cuts] if same else [])
+            name: ParameterCuts(tuple(found.shape), found.round, [*found.cuts] if same else [])
             for name, found in self.parameters.items()
         }
         arrays = {key: {name: part.numpy() for name, part in parts.items()} for key, parts in self.memory.items()}
-        return entries, Memory(arrays if same or not arrays else self._whole(arrays))
+        return entries, PieceMemory(arrays if same or not arrays else self._whole(arrays))
 
     def _whole(self, arrays: dict[str, dict[str, Array]]) -> dict[str, dict[str, Array]]:
         """Join the residuals and momentum of each parameter's pieces into arrays under 'name/whole'.

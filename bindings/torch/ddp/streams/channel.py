@@ -31,7 +31,7 @@ _READ_BYTES = 2**20
 """The size of the buffer for one read from a socket."""
 _DRAIN_SECONDS = 2.0
 """How long the thread keeps writing queued bytes after `stop`."""
-_LONGEST_WAIT = 3600.0
+_MAX_SELECT_SECONDS = 3600.0
 """The maximum timeout of one `select`, in seconds. Selectors refuse very long timeouts."""
 
 
@@ -211,7 +211,7 @@ class _Pump:
             self._selector.modify(stream, selectors.EVENT_READ | writing, peer)
 
         seconds = min(self._mailbox.deadline, self._stop_by) - time.monotonic()
-        for key, _ in self._selector.select(min(seconds, _LONGEST_WAIT)):
+        for key, _ in self._selector.select(min(seconds, _MAX_SELECT_SECONDS)):
             if key.data is None:
                 self._take_requests()
             else:

@@ -18,13 +18,13 @@ from datetime import timedelta
 
 import msgspec
 
-from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, Channel
+from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, CollectiveChannel
 from kvstore.bindings.torch.ddp.streams.channel import StreamChannel
 from kvstore.config import ENVIRONMENT, Config, read_config
 from kvstore.errors import AddressError, KVStoreError
 from kvstore.network.addresses import advertised_host, host_fingerprint, join_tcp, parse_ports
 from kvstore.network.nccl_interface import nccl_interface
-from kvstore.network.tunnel import FAR, LinkStatus, Tunnel
+from kvstore.network.tunnel import FAR_ROUND_TRIP_SECONDS, LinkStatus, Tunnel
 from kvstore.timings import timings_in_environment
 
 log = logging.getLogger("kvstore")
@@ -41,7 +41,7 @@ The data has already arrived by then.
 """
 
 
-class _Offer(msgspec.Struct):
+class _GatewayOffer(msgspec.Struct):
     """The address of a rank's gateway, or the reason why it has none."""
 
     gateway: tuple[str, int] | None = None
@@ -55,20 +55,22 @@ class _Progress(msgspec.Struct):
     expired: bool
 
 
-def fastest(channel: Channel, timeout: timedelta) -> BaseChannel:
+def fastest_channel(channel: CollectiveChannel, timeout: timedelta) -> BaseChannel:
     """Return a `StreamChannel` if some ranks are far apart and all can be connected, and otherwise `channel`.
 
     Every rank must call this. `timeout` is the process group's. Raises the errors of `exchange`, and ParameterError for
     an invalid environment variable.
     """
-    round_trip = _counted(channel.round_trip())
-    if round_trip < FAR:
+    round_trip = _effective_round_trip(channel.round_trip())
+    if round_trip < FAR_ROUND_TRIP_SECONDS:
         return channel
 
     # On one machine, or if another measurement is fast, the ranks were merely busy.
     machines = channel.find_hosts(host_fingerprint())
     rechecks = range(int(_DOUBTFUL_ROUND_TRIP / round_trip))
-    if len(machines) == 1 or any(_counted(channel.round_trip()) < FAR for _ in rechecks):
+    if len(machines) == 1 or any(
+        _effective_round_trip(channel.round_trip()) < FAR_ROUND_TRIP_SECONDS for _ in rechecks
+    ):
         return channel
 
     config = _settings()
@@ -90,7 +92,7 @@ def fastest(channel: Channel, timeout: timedelta) -> BaseChannel:
     return StreamChannel(channel.rank, streams, timeout.total_seconds(), config.dead_after, release, channel.ranks)
 
 
-def _counted(round_trip: float) -> float:
+def _effective_round_trip(round_trip: float) -> float:
     """Return the round trip on which to base decisions, after any timings set in the environment are applied."""
     return timings_in_environment().round_trip_of(round_trip)
 
@@ -103,24 +105,24 @@ def _settings() -> Config:
     return config
 
 
-def _start_gateway(secret: str, config: Config) -> tuple[Tunnel | None, _Offer]:
+def _start_gateway(secret: str, config: Config) -> tuple[Tunnel | None, _GatewayOffer]:
     """Start this rank's tunnel and gateway. Return the tunnel, or None on failure, and the offer for the peers.
 
     A rank that cannot listen still gets a tunnel, so it can dial the others.
     """
     if not hasattr(socket, "send_fds"):
-        return None, _Offer(problem="its operating system has no Unix sockets")
+        return None, _GatewayOffer(problem="its operating system has no Unix sockets")
     try:
         tunnel = Tunnel(secret, config.dead_after)
     except KVStoreError as error:
-        return None, _Offer(problem=str(error))
+        return None, _GatewayOffer(problem=str(error))
 
     try:
         with _listen(own_host(secret), config.gateway_port or "0") as listener:
             tunnel.serve(listener)
-            return tunnel, _Offer(listener.getsockname()[:2])
+            return tunnel, _GatewayOffer(listener.getsockname()[:2])
     except AddressError as error:
-        return tunnel, _Offer(problem=str(error))
+        return tunnel, _GatewayOffer(problem=str(error))
 
 
 def chosen_interface() -> str:
@@ -157,7 +159,7 @@ def _listen(host: str, ports: str) -> socket.socket:
 
 
 def _connect(
-    channel: Channel, tunnel: Tunnel | None, offer: _Offer, cleanup: contextlib.ExitStack
+    channel: CollectiveChannel, tunnel: Tunnel | None, offer: _GatewayOffer, cleanup: contextlib.ExitStack
 ) -> dict[int, socket.socket] | None:
     """Connect a stream between each pair of ranks, and return this rank's sockets by peer. This is a collective.
 
@@ -165,7 +167,7 @@ def _connect(
     short. The sockets are registered with `cleanup`.
     """
     rank = channel.rank
-    offers = list(channel.all_gather(offer, "the gateways of the streams", _Offer).values())
+    offers = list(channel.all_gather(offer, "the gateways of the streams", _GatewayOffer).values())
     peers = [peer for peer in range(channel.size) if peer != rank]
     gateways = {peer: gateway for peer in peers if (gateway := offers[peer].gateway)}
 
@@ -196,7 +198,10 @@ def _connect(
         time.sleep(_POLL_SECONDS)
 
     directions = [direction for direction in chosen.values() if direction is not None]
-    if all(_counted(links[dialer][dialed].round_trip) < FAR for dialer, dialed in directions):
+    if all(
+        _effective_round_trip(links[dialer][dialed].round_trip) < FAR_ROUND_TRIP_SECONDS
+        for dialer, dialed in directions
+    ):
         return None  # The ranks were merely busy.
 
     streams = {sum(direction) - rank: ends.pop(direction) for direction in directions if rank in direction}
@@ -213,7 +218,7 @@ def _quickest(pair: tuple[int, int], links: Sequence[dict[int, LinkStatus]]) -> 
 
 
 def _warn(
-    pair: tuple[int, int], offers: Sequence[_Offer], links: Sequence[dict[int, LinkStatus]], ranks: Sequence[int]
+    pair: tuple[int, int], offers: Sequence[_GatewayOffer], links: Sequence[dict[int, LinkStatus]], ranks: Sequence[int]
 ) -> None:
     """Warn that a pair of ranks could not connect, with the cause for each direction and the settings to fix it."""
     causes = []

@@ -22,7 +22,7 @@ from kvstore.store import KVStore
 
 log = logging.getLogger("kvstore")
 
-EXIT_DEADLINE = 10.0
+EXIT_TIMEOUT_SECONDS = 10.0
 """The seconds for which an exiting process waits for the others, if no round has followed its last checkpoint."""
 
 
@@ -41,7 +41,7 @@ class _Position(NamedTuple):
 _COLUMNS = Fact.HAS_SAVED, Fact.CHECKPOINT_ROUND, Fact.CHECKPOINT_STEP, Fact.FAILED_SAVES
 
 
-class _Saved(NamedTuple):
+class _UncheckedSave(NamedTuple):
     """A checkpoint that this worker has saved, and whose completeness is not known yet."""
 
     directory: Path
@@ -66,7 +66,7 @@ class CheckpointCheck:
         self._failures = 0
         self._failure: _Position | None = None
         """The position that is sent instead of `_latest` after a failed save."""
-        self._unchecked: dict[_Position, _Saved] = {}
+        self._unchecked: dict[_Position, _UncheckedSave] = {}
         """The checkpoints whose completeness is not known yet, in the order of saving."""
         self._at_exit: AtExit | None = None
 
@@ -91,7 +91,7 @@ class CheckpointCheck:
         # Include the workers of the last round, since one of them may have been lost while it saved.
         workers = self._present.union(self._store.workers)
         earlier = self._unchecked[self._latest].when_known if self._latest in self._unchecked else []
-        self._unchecked[self._latest] = _Saved(directory, workers, [*earlier, when_known])
+        self._unchecked[self._latest] = _UncheckedSave(directory, workers, [*earlier, when_known])
 
         if self._at_exit is None:
             self._at_exit = AtExit(self._check_at_exit)
@@ -129,7 +129,7 @@ class CheckpointCheck:
             self._facts.set(fact, value)
 
     def _check_at_exit(self, failed: bool) -> None:
-        """Check the last checkpoint at process exit, waiting up to `EXIT_DEADLINE`, unless the process has `failed`.
+        """Check the last checkpoint at exit, within `EXIT_TIMEOUT_SECONDS`, unless the process has `failed`.
 
         Only workers with an unchecked checkpoint get here. The others close their stores, which ends the wait and
         counts as not having saved. A worker that misses the deadline may have saved and still be busy. It makes the
@@ -139,7 +139,7 @@ class CheckpointCheck:
             return
 
         try:
-            self.check_now(self._store.group_at_round(deadline=EXIT_DEADLINE))
+            self.check_now(self._store.group_at_round(deadline=EXIT_TIMEOUT_SECONDS))
         except PeerLeftError as error:
             if error.rank is not None:
                 self._check({self._store.rank: self._latest, error.rank: _Position()})
@@ -174,7 +174,7 @@ class CheckpointCheck:
         if has_failed:
             self._forget_up_to(None)
 
-    def _forget_up_to(self, last: _Position | None) -> list[_Saved]:
+    def _forget_up_to(self, last: _Position | None) -> list[_UncheckedSave]:
         """Remove and return the unchecked checkpoints up to and including `last`, or all of them if it is None.
 
         The check at exit is cancelled if none remains.

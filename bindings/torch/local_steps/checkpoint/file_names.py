@@ -52,7 +52,7 @@ class Metadata(msgspec.Struct, omit_defaults=True):
     trained_names: list[str] = msgspec.field(name="trained", default_factory=list)
 
 
-class Saved(NamedTuple):
+class SavedVersion(NamedTuple):
     """One version of a process's checkpoint file.
 
     Attributes:
@@ -79,7 +79,7 @@ def metadata_of(checkpoint: Checkpoint, file: Path) -> Metadata:
     raise CheckpointError(f"{file} is not version {VERSION} of a checkpoint of LocalSteps", path=str(file))
 
 
-def saved_by(directory: Path, replica: int, position: int) -> list[Saved]:
+def saved_versions(directory: Path, replica: int, position: int) -> list[SavedVersion]:
     """Return the readable versions of one process's file in `directory`, the latest first.
 
     In replica 0, each version is paired with the outer file whose digest it records.
@@ -95,7 +95,7 @@ def saved_by(directory: Path, replica: int, position: int) -> list[Saved]:
             header = read_header(file)
             metadata = metadata_of(header, file)
             outer = outer_by_digest.get(metadata.outer_summary.get("digest", ""))
-            found.append(Saved(file, header.save, metadata, outer))
+            found.append(SavedVersion(file, header.save, metadata, outer))
     return found
 
 
@@ -114,7 +114,7 @@ def remove_previous(directory: Path, replica: int, kept: Collection[str]) -> Non
     previous = [file for owner in owners for file in previous_in(directory, PATTERN.replace("*", f"{owner}.*"))]
     needed: set[Path | None] = set()
     for position in {file.name.split(".")[2] for file in previous}:
-        for saved in saved_by(directory, replica, int(position)):
+        for saved in saved_versions(directory, replica, int(position)):
             if saved.save in kept:
                 needed |= {saved.path, saved.outer}
     discard(file for file in previous if file not in needed)

@@ -1,4 +1,4 @@
-"""`FinalModel`: at the end of `finish`, one replica uploads the model to the first machine, for `gradkv export`."""
+"""`FinalModelUploader`: after `finish`, one replica uploads the model to the first machine, for `gradkv export`."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from kvstore.bindings.torch.local_steps.checkpoint.watched_weights import Watche
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica.layout import Layout
 from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
-from kvstore.bindings.torch.local_steps.worker.worker import Worker
+from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
 from kvstore.bindings.torch.model.parameters import Parameters, refused
 from kvstore.checkpoint.final import TRAINED, Manifest
-from kvstore.checkpoint.final_files import FileChangedError, Files, as_they_are_now, files_on_disk, stamps_in
+from kvstore.checkpoint.final_files import FileChangedError, Files, files_on_disk, stamps_in, with_current_spans
 from kvstore.distributed.checkpoint.final_upload import FinalUpload
 from kvstore.errors import KVStoreError
 
@@ -63,7 +63,7 @@ class _Offer(Enum):
     SENT = 2
 
 
-class FinalModel:
+class FinalModelUploader:
     """Uploads the trained model to the first machine for `gradkv export`: first the floor, then the final files.
 
     The *floor* is the weights and configuration, sent from memory; see `kvstore.checkpoint.final`. Every process must
@@ -150,7 +150,7 @@ class FinalModel:
         self.registered = self.framework_save = self._last_sent = None
 
     def _upload_in_turn(
-        self, upload: Callable[[Worker | None], bool], is_needed: bool, needs_whole_group: bool
+        self, upload: Callable[[LocalStepsWorker | None], bool], is_needed: bool, needs_whole_group: bool
     ) -> None:
         """Elect one replica at a time to run `upload`, until one has succeeded or none is left.
 
@@ -175,7 +175,7 @@ class FinalModel:
             if is_sender or needs_whole_group:
                 offer = _Offer.SENT if upload(worker if is_sender else None) else _Offer.NONE
 
-    def _send_floor(self, sender: Worker | None) -> bool:
+    def _send_floor(self, sender: LocalStepsWorker | None) -> bool:
         """Upload the floor through `sender` in up to two passes, and return whether it is complete.
 
         The first pass leaves out frozen parameters. It takes one request, so a model exists while the second pass
@@ -213,7 +213,7 @@ class FinalModel:
         except Exception:  # The second pass reports the error.
             return {TRAINED: dict(self._parameters.tensors)}
 
-    def _upload_floor(self, sender: Worker | None, contents: Contents) -> None:
+    def _upload_floor(self, sender: LocalStepsWorker | None, contents: Contents) -> None:
         """Upload `contents` as the floor, with the trained tensors from the global weights, if `sender` is a worker."""
         if sender is None:
             return
@@ -256,7 +256,7 @@ class FinalModel:
         module = self._parameters.module
         self.weights.watch(changing_tensors(self._parameters), owner=self if module is None else module)
 
-    def _send_final_files(self, sender: Worker | None) -> bool:
+    def _send_final_files(self, sender: LocalStepsWorker | None) -> bool:
         """Save the model under TMPDIR, unless the script has saved it, and upload the files through `sender`.
 
         Returns:
@@ -284,7 +284,7 @@ class FinalModel:
                 return True
         return False
 
-    def _upload_final_files(self, sender: Worker, files: Files, source: str) -> None:
+    def _upload_final_files(self, sender: LocalStepsWorker, files: Files, source: str) -> None:
         """Upload `files` as the final model, and check at exit whether the script has changed the weights since.
 
         `source` describes the files for `gradkv export`.
@@ -317,7 +317,7 @@ class FinalModel:
 
 
 @contextmanager
-def _logging_failure(sender: Worker | None = None) -> Iterator[None]:
+def _logging_failure(sender: LocalStepsWorker | None = None) -> Iterator[None]:
     """Suppress an exception and log it as a warning. With a `sender`, also report it for `gradkv export`."""
     try:
         yield
@@ -336,8 +336,8 @@ def _send_as_they_are(files: Files, send: Callable[[Files], None]) -> None:
     """
     for _ in range(_MAX_RETRIES):
         with suppress(FileChangedError, ValueError):  # A file that is being written may lack its header.
-            return send(as_they_are_now(files))
-    return send(as_they_are_now(files))
+            return send(with_current_spans(files))
+    return send(with_current_spans(files))
 
 
 def _send_late(files: Files, upload: FinalUpload) -> None:
@@ -359,7 +359,7 @@ def _report_change(weights: WatchedWeights, upload: FinalUpload) -> None:
             )
 
 
-def _next_sender(worker: Worker, offer: _Offer) -> int | None:
+def _next_sender(worker: LocalStepsWorker, offer: _Offer) -> int | None:
     """Gather the workers' offers, and return the lowest rank that is ready to upload.
 
     The result is None if a worker has already succeeded, if none is ready, or if the collective fails, which is logged.

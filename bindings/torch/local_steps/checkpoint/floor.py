@@ -90,7 +90,7 @@ def as_files(contents: Contents, parameters: Parameters, values: Mapping[Key, ND
             continue
 
         arrays = {name: values.get(parameters.names.get(id(tensor), ""), tensor) for name, tensor in content.items()}
-        forms = {name: _form(array, name) for name, array in arrays.items()}
+        forms = {name: _shape_placeholder(array, name) for name, array in arrays.items()}
         header, ordered = safetensors_layout(forms, {"format": "pt"})
         files[path] = [span_of(header), *(_bytes_of(arrays[name]) for name, _ in ordered)]
     return files
@@ -136,7 +136,7 @@ def _adapter_contents(model: Any, state: Mapping[str, Tensor], with_frozen: bool
     return contents
 
 
-def _form(array: NDArray | Tensor, name: str) -> NDArray:
+def _shape_placeholder(array: NDArray | Tensor, name: str) -> NDArray:
     """Return a NumPy array with the shape and dtype of `array`, without allocating its elements."""
     type_name = str(array.dtype).removeprefix("torch.")
     dtype = np.dtype(type_name) if type_name in UNTRAINED_TYPES else describe(array, name).dtype

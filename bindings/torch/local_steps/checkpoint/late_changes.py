@@ -42,7 +42,7 @@ class LateChanges(StepObserver):
         """Record the state of the schedulers and teachers, and hook the optimizers to compare it at their next step."""
         self._has_compared = self._are_teachers_late = False
         self._copied_schedulers = self._schedulers()
-        self._copied_teachers = self._teachers()
+        self._copied_teachers = self._teacher_checksums()
         self.is_watching = True
 
         if self._copied_schedulers or self._copied_teachers:
@@ -76,7 +76,7 @@ class LateChanges(StepObserver):
             return
 
         self._has_compared = True
-        self._are_teachers_late = self._teachers() != self._copied_teachers
+        self._are_teachers_late = self._teacher_checksums() != self._copied_teachers
         if self._copied_schedulers and self._schedulers() != self._copied_schedulers:
             # The optimizers hold the learning rate.
             changed = [one for one in self._state.objects if is_scheduler(one) or isinstance(one, Optimizer)]
@@ -90,7 +90,7 @@ class LateChanges(StepObserver):
         if self.is_watching:
             self._copy_late_teachers()
             self._state.copy_again([self._frozen])
-            self._copied_teachers = self._teachers()
+            self._copied_teachers = self._teacher_checksums()
 
     def close(self) -> None:
         """Stop watching: remove the hooks, and copy any teachers that have changed late into the checkpoint."""
@@ -119,7 +119,7 @@ class LateChanges(StepObserver):
         except KVStoreError:  # The checkpoint has failed on it too, and has logged that.
             return []
 
-    def _teachers(self) -> list[int]:
+    def _teacher_checksums(self) -> list[int]:
         """Return checksums of the modified frozen parameters, and of the parameters of untrained registered modules."""
         modules = map(represented, self._state.untrained_modules().values())
         parameters = [tensor for module in modules for tensor in module.parameters()]

@@ -30,7 +30,7 @@ from kvstore.values.dtypes import NDArray
 if TYPE_CHECKING:
     from kvstore.bindings.torch.local_steps.link import WorkerLink
     from kvstore.bindings.torch.local_steps.replica.group import Replica
-    from kvstore.bindings.torch.local_steps.replica.requests import Requests
+    from kvstore.bindings.torch.local_steps.replica.requests import LeaderRequests
 
 log = logging.getLogger("kvstore")
 
@@ -76,7 +76,7 @@ class PerProcess:
     proxy, and the leader calls its methods within a `WorkerLink.call`.
     """
 
-    def __init__(self, stateful: Any, name: str, replica: Replica, requests: Requests, sharded: bool) -> None:
+    def __init__(self, stateful: Any, name: str, replica: Replica, requests: LeaderRequests, sharded: bool) -> None:
         """Register the requests that collect and distribute the state of `stateful`.
 
         `name` must be equal in all processes. `sharded` says that the model is sharded, so that a saved state fits only

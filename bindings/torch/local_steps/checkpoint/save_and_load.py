@@ -28,12 +28,12 @@ from kvstore.bindings.torch.local_steps.checkpoint.file_names import (
     VERSION,
     Metadata,
     Retention,
-    Saved,
+    SavedVersion,
     file_of,
     metadata_of,
     remove_previous,
     replicas_in,
-    saved_by,
+    saved_versions,
 )
 from kvstore.bindings.torch.local_steps.checkpoint.per_process import (
     ExcludedState,
@@ -44,7 +44,7 @@ from kvstore.bindings.torch.local_steps.checkpoint.per_process import (
 from kvstore.bindings.torch.local_steps.checkpoint.worker import PROGRESS
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica.layout import Layout
-from kvstore.bindings.torch.local_steps.worker.worker import Worker
+from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.checkpoint.format import Checkpoint, new_save, read_checkpoint, read_header, write_checkpoint
 from kvstore.checkpoint.layouts import OuterFile, staged
@@ -109,7 +109,7 @@ class _Participant:
         """Return whether the leader's file has every process's state of `stateful`, as it has for gathered shards."""
         return self._layout.gathers_shards and holds_shards(stateful)
 
-    def _of_all_processes(self, name: str) -> contextlib.closing[PerProcess]:
+    def _per_process_proxy(self, name: str) -> contextlib.closing[PerProcess]:
         """Return a context manager with a temporary `PerProcess` proxy for the sharded object called `name`.
 
         All processes must call this, for an object that `_is_in_leader`.
@@ -187,7 +187,7 @@ class CheckpointWriter(_Participant):
         """
         index = self._layout.index
         if directory not in self._retentions:
-            found = saved_by(directory, index, self._replica.position)
+            found = saved_versions(directory, index, self._replica.position)
             self._retentions[directory] = Retention([saved.save for saved in found])
 
         retention = self._retentions[directory]
@@ -230,13 +230,13 @@ class CheckpointWriter(_Participant):
         # The leader saves every process's state of the objects that hold shards.
         for name, stateful in self._objects.items():
             if self._is_in_leader(stateful):
-                with self._of_all_processes(name) as states, self._link.call() as worker:
+                with self._per_process_proxy(name) as states, self._link.call() as worker:
                     if worker is not None:
                         self._own.registered[name] = serialize(states)
 
         self._replica.run_on_all_ranks(partial(self._write_own_file, own, outer, checkpoint_id))
 
-    def _save_worker_state(self, worker: Worker, outer: Path) -> str:
+    def _save_worker_state(self, worker: LocalStepsWorker, outer: Path) -> str:
         """Write the outer file in replica 0, add the worker's state to `_own`, and return the checkpoint's id."""
         progress = worker.checkpoints.progress()
         self._own = worker.kvstore.checkpoints.save_servers(outer)
@@ -373,7 +373,7 @@ class CheckpointReader(_Participant):
         if index == 0 and not strict:
             index = self._replica.leader_value(min(replicas_in(directory, self._replica.position), default=0))
 
-        found = saved_by(directory, index, self._replica.position)
+        found = saved_versions(directory, index, self._replica.position)
         if worker is not None and index == 0:
             found = [saved for saved in found if saved.outer is not None]
         whole = self._whole_in_replica(found)
@@ -399,7 +399,7 @@ class CheckpointReader(_Participant):
             self._own_file = chosen.path
             self._outer_file = chosen.outer or self._outer_file
 
-    def _whole_in_replica(self, found: Sequence[Saved]) -> dict[str, str]:
+    def _whole_in_replica(self, found: Sequence[SavedVersion]) -> dict[str, str]:
         """Return the ids of the saves for which no process of this replica lacks its file, the latest first.
 
         They are keyed by their checkpoint ids, which all replicas share. All processes of the replica must call this.
@@ -482,15 +482,15 @@ class CheckpointReader(_Participant):
             if self._metadata.outer_summary:
                 OuterFile.verify(self._outer_file, self._metadata.outer_summary)
         elif not self._fallback_reason:
-            self._own = self._read_other_replica()
+            self._own = self._read_file_with_advice()
             self._validate(self._worker)
 
     def _read_as_follower(self, saved_size: int | None) -> None:
         """Read a follower's own file, unless there is a fallback or the replica's size differs from `saved_size`."""
         if self._worker is None and not self._fallback_reason and saved_size == self._replica.size:
-            self._own = self._read_other_replica()
+            self._own = self._read_file_with_advice()
 
-    def _read_other_replica(self) -> Checkpoint:
+    def _read_file_with_advice(self) -> Checkpoint:
         """Read and return this process's own file.
 
         An error gets advice to save in every process, or pass strict=False.
@@ -508,7 +508,7 @@ class CheckpointReader(_Participant):
             raise CheckpointError(f"{file} belongs to another checkpoint than the file of replica 0", path=str(file))
         return checkpoint
 
-    def _validate(self, worker: Worker) -> None:
+    def _validate(self, worker: LocalStepsWorker) -> None:
         """Raise `CheckpointError` if the checkpoint has other trained parameters, or another number of objects."""
         file = self._own_file
         if name := worker.checkpoints.find_mismatch(self._metadata.trained_names):
@@ -537,7 +537,7 @@ class CheckpointReader(_Participant):
             return
 
         self._own.arrays = {}
-        for saved in saved_by(self._directory, 0, self._replica.position) if self._layout.index else ():
+        for saved in saved_versions(self._directory, 0, self._replica.position) if self._layout.index else ():
             if saved.metadata.outer_summary == self._metadata.outer_summary:
                 with contextlib.suppress(CheckpointError):
                     self._own.registered = self._read_file(saved.path).registered
@@ -566,7 +566,7 @@ class CheckpointReader(_Participant):
 
     def _restore_shards(self, name: str, state: NDArray | None, source: str) -> None:
         """Have the leader deserialize `state`, and send each process its part of the sharded object called `name`."""
-        with self._of_all_processes(name) as states, self._link.call() as worker:
+        with self._per_process_proxy(name) as states, self._link.call() as worker:
             if worker is not None:
                 assert state is not None, "`_validate` has counted the worker's entries"
                 deserialize_into(states, state, source)
@@ -585,7 +585,7 @@ class CheckpointReader(_Participant):
                 file,
             )
 
-    def _restore_worker(self, worker: Worker) -> None:
+    def _restore_worker(self, worker: LocalStepsWorker) -> None:
         """Load the servers' state from the outer file, and then the worker's weights and step count.
 
         Without an outer file, the job restarts from the saved weights instead.

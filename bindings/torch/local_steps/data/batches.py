@@ -1,4 +1,4 @@
-"""`Batches`: the batches of a sampler that does more than shuffle, which the job shares whole.
+"""`SharedBatches`: the batches of a sampler that does more than shuffle, which the job shares whole.
 
 Every process runs the sampler with the same seed, and so gets the same list for each epoch. The ledger then counts
 batches instead of samples.
@@ -30,7 +30,7 @@ _EPOCHS_KEPT = 3
 """The number of epochs whose batches are cached. Epochs overlap, and a lost worker may leave earlier batches."""
 
 
-class Batches:
+class SharedBatches:
     """The batches of a loader's sampler, listed reproducibly for each epoch so that the job can share them whole.
 
     Attributes:
@@ -122,7 +122,7 @@ class InOrder(BatchSampler):  # type: ignore[misc]  # torch is not read by mypy
     """Marks a framework's batch sampler whose order matters, but whose batch size may differ between machines."""
 
 
-class DivisibleBatches(Batches):
+class DivisibleBatches(SharedBatches):
     """The batches of an `InOrder` sampler at the job's batch size, which each process regroups to its own size."""
 
     def __init__(self, loader: DataLoader[Any], seed: int, job_size: int) -> None:

@@ -1,4 +1,4 @@
-"""`Passes`: adapts a `SharedLoader` to a user's own loop, which counts batches, steps and epochs itself."""
+"""`PassTracker`: adapts a `SharedLoader` to a user's own loop, which counts batches, steps and epochs itself."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ END_OF_PASS = f"this pass over the shared data has ended, which it may before le
 """The message of the `StopIteration`, which only a loop with a bare `next` sees."""
 
 
-class Passes:
+class PassTracker:
     """Implements `len` and iteration for a `SharedLoader`, and checks the script's loop against the job.
 
     A *pass* is one iteration over the loader. This class keeps a script's own counts from ending the job early, or from

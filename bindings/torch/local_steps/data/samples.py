@@ -18,8 +18,8 @@ from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.errors import ConfigError
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
-from kvstore.local_steps.sampling.progress import Plan
-from kvstore.local_steps.sampling.reader import Order, Reader
+from kvstore.local_steps.sampling.progress import ProgressPlan
+from kvstore.local_steps.sampling.reader import Order, SampleReader
 from kvstore.store import KVStore
 from kvstore.wording import remedy, setting
 
@@ -47,7 +47,7 @@ class Samples:
         before_count: Called in each step, before its samples are counted.
     """
 
-    _reader_type: type[Reader] = Reader
+    _reader_type: type[SampleReader] = SampleReader
 
     def __init__(
         self, replica: Replica, link: WorkerLink, ledger: LedgerPiggyback | None, per_step: int | Fraction
@@ -79,7 +79,7 @@ class Samples:
         return self._reader.ledger.epoch
 
     @property
-    def plan(self) -> Plan:
+    def plan(self) -> ProgressPlan:
         """The job's current plan. It exists only under `LocalSteps.share_data`."""
         assert self._reader.ledger.plan is not None
         return self._reader.ledger.plan
@@ -92,7 +92,7 @@ class Samples:
         """Stop dividing the script's gradient accumulation from the current step on. Every process must call this."""
         self.share = Fraction(1)
         if self._ledger is not None:
-            self._ledger.offer(1)
+            self._ledger.offer_accumulation(1)
 
     @property
     def fewest_steps_per_epoch(self) -> int:

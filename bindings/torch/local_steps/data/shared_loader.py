@@ -12,8 +12,8 @@ from typing import Annotated, Any
 from msgspec import UNSET, Meta
 
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
-from kvstore.bindings.torch.local_steps.data.batches import Batches, DivisibleBatches, InOrder
-from kvstore.bindings.torch.local_steps.data.passes import Passes
+from kvstore.bindings.torch.local_steps.data.batches import DivisibleBatches, InOrder, SharedBatches
+from kvstore.bindings.torch.local_steps.data.passes import PassTracker
 from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.data.stream import Stream, StreamSamples
 from kvstore.bindings.torch.local_steps.link import WorkerLink
@@ -34,7 +34,7 @@ _OWNER = "share_data"
 _DEFAULT_PREFETCH = 2
 """The default `prefetch_factor` of a `DataLoader`, in batches per loader worker."""
 _Positive = Annotated[int, Meta(ge=1)]
-Data = int | Batches | Stream
+Data = int | SharedBatches | Stream
 """The items that the job divides: a number of samples, whole batches, or the shards of a stream."""
 LOADER_OPTIONS = (
     "collate_fn",
@@ -137,13 +137,13 @@ class SharedLoader:
         self._settings = settings
         self._samples = samples
         self._link = link
-        self._passes = Passes(self, settings, samples, link)
+        self._passes = PassTracker(self, settings, samples, link)
         self.before_step: Callable[[], None] = lambda: None
         """A callback that runs before the first batch of each step is loaded, for the framework bindings."""
 
         if isinstance(samples, StreamSamples):
             self._loader = samples.loader_like(loader)
-        elif isinstance(data, Batches):
+        elif isinstance(data, SharedBatches):
             batches = _Sampler(lambda: data.read(samples.positions(), samples.begun))
             self._loader = loader_like(loader, batch_sampler=batches)
         else:
@@ -304,8 +304,8 @@ class SharedLoader:
         return self._passes.length()
 
 
-def passes_of(loader: SharedLoader) -> Passes:
-    """Return the loader's `Passes`, which a binding needs if the script iterates over the loader itself."""
+def passes_of(loader: SharedLoader) -> PassTracker:
+    """Return the loader's `PassTracker`, which a binding needs if the script iterates over the loader itself."""
     return loader._passes
 
 
@@ -357,7 +357,7 @@ def check_loader(
         own_size = loader.batch_sampler.batch_size
         job_size = job_batch_size(own_size)
         return DivisibleBatches(loader, settings.seed, job_size), Fraction(own_size, job_size)
-    return Batches(loader, settings.seed), 1
+    return SharedBatches(loader, settings.seed), 1
 
 
 def _only_shuffles(loader: DataLoader[Any]) -> bool:

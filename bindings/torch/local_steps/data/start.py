@@ -7,7 +7,7 @@ from fractions import Fraction
 from typing import Any
 
 from kvstore.bindings.torch.description.data import summarize_samples
-from kvstore.bindings.torch.local_steps.data.batches import Batches, DivisibleBatches
+from kvstore.bindings.torch.local_steps.data.batches import DivisibleBatches, SharedBatches
 from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.data.shared_loader import Data, DataSettings
 from kvstore.bindings.torch.local_steps.data.stream import Stream, StreamSamples
@@ -66,7 +66,7 @@ def compare_data(replica: Replica, link: WorkerLink, loader: DataLoader[Any], da
     else:
         part.settings = {DATASET_LENGTH: str(len(loader.dataset))}
         part.samples = summarize_samples(loader)
-    if isinstance(data, Batches):
+    if isinstance(data, SharedBatches):
         part.settings["len(loader)"] = str(data.size)
         part.settings["checksum of the batches (by batch size, drop_last and seed)"] = str(data.checksum)
     if isinstance(data, DivisibleBatches):

@@ -15,7 +15,7 @@ from typing import Any
 
 from kvstore.bindings.torch.local_steps.edits.process_edits import ProcessEdits
 from kvstore.bindings.torch.local_steps.replica.gathered import GatheredParameters
-from kvstore.bindings.torch.local_steps.worker.worker import Worker
+from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
 from kvstore.bindings.torch.model.parameters import Change, Parameters
 from kvstore.errors import ConfigError
 from kvstore.local_steps.rounds.facts import Fact
@@ -49,7 +49,7 @@ class EditObserver:
     """
 
     def __init__(
-        self, worker: Worker, parameters: Parameters, edits: ProcessEdits, gathered: GatheredParameters | None
+        self, worker: LocalStepsWorker, parameters: Parameters, edits: ProcessEdits, gathered: GatheredParameters | None
     ) -> None:
         """Observe the model of `worker`. `gathered` is None unless the worker acts for a sharded model."""
         self._worker = worker
@@ -109,7 +109,7 @@ class EditObserver:
         self._frozen.after_round()
 
     def equalize(self) -> None:
-        """Run `Worker.equalize` after a call that has written the weights. Neither counts as a script's edit."""
+        """Run `LocalStepsWorker.equalize` after a call that wrote the weights. Neither counts as an edit."""
         self.accept()
         self._worker.equalize()
         self._frozen.accept(list(self._parameters.frozen))
@@ -172,7 +172,11 @@ class _FrozenObserver:
     """
 
     def __init__(
-        self, worker: Worker, parameters: Parameters, edits: ProcessEdits, in_every_shard: Callable[..., list[Any]]
+        self,
+        worker: LocalStepsWorker,
+        parameters: Parameters,
+        edits: ProcessEdits,
+        in_every_shard: Callable[..., list[Any]],
     ) -> None:
         self._worker = worker
         self._frozen = parameters.frozen

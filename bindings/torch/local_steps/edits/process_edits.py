@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from kvstore.bindings.torch.edits import Edits, FrozenEdits
+from kvstore.bindings.torch.edits import EditDetector, FrozenEdits
 from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.wording import remedy, setting
@@ -43,13 +43,13 @@ class ProcessEdits:
         Args:
             report: Called with the names of trained parameters that were loaded, before an optimizer changes them.
             enabled: The setting `detect_edits`. If it is False, no weight is read.
-            resumed: Whether the job has resumed, which is passed to `Edits`.
+            resumed: Whether the job has resumed, which is passed to `EditDetector`.
             watches_frozen: Whether to detect edits of frozen parameters too.
         """
         self._parameters = parameters
         self._optimizers = optimizers
         self._report = report
-        self._edits = Edits(parameters, resumed=resumed, enabled=enabled)
+        self._edits = EditDetector(parameters, resumed=resumed, enabled=enabled)
         self._frozen_edits = FrozenEdits(parameters.frozen, enabled and watches_frozen, parameters)
         self._steps_since_optimizer = 0
         self._warned_of_untracked = False

@@ -86,7 +86,7 @@ class OptimizerSettings:
                     betas = [group.get("betas") for group in optimizer.param_groups]
                     self._optimizers[optimizer] = _Watched(optimizer.param_groups, betas, bool(optimizer.state))
 
-    def compared(self) -> list[float]:
+    def values_to_compare(self) -> list[float]:
         """Return the learning rate, beta1, beta2 and weight decay of the first `GROUPS` groups, as one flat list.
 
         `JobChecks` compares them. Momentum counts as beta1, and a missing or unreadable value is NaN.

@@ -6,12 +6,19 @@ from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.bindings.torch.weight_copies.copies import WeightCopies
-from kvstore.bindings.torch.weight_copies.undone import FEWEST_STEPS, SHORTEST_ROUND, Evidence, Sample, sample, weigh
+from kvstore.bindings.torch.weight_copies.undone import (
+    MIN_CHECKED_ROUND_STEPS,
+    MIN_STEPS_BEFORE_CHECK,
+    Evidence,
+    Sample,
+    sample,
+    weigh,
+)
 from kvstore.errors import ConfigError
 from kvstore.wording import remedy, setting
 
 
-def _undone(step: int) -> str:
+def _undone_round_message(step: int) -> str:
     """Return the error message that the optimizer's step has undone the round at `step`."""
     advice = remedy(
         script="Pass it to LocalSteps as optimizer=..., and name the copies with weight_copies='an entry of its state' "
@@ -44,7 +51,9 @@ class RoundCheck:
         self._link = link
         self._parameters = parameters
         self._copies = copies
-        self._tries = 0 if copies.named.denies_copies or sync_every < SHORTEST_ROUND else 2 * (fragments or 1) + 2
+        self._tries = (
+            0 if copies.named.denies_copies or sync_every < MIN_CHECKED_ROUND_STEPS else 2 * (fragments or 1) + 2
+        )
         """The number of rounds left to examine, or 0 once the check is over.
 
         It allows for a delay, with which the steps that begin rounds write nothing.
@@ -81,7 +90,7 @@ class RoundCheck:
         status = self._link.status
         if self._around_round:
             self._around_round.append(self._sample())
-        is_due = len(status.workers) > 1 and self._steps + 1 >= FEWEST_STEPS and status.syncs_next
+        is_due = len(status.workers) > 1 and self._steps + 1 >= MIN_STEPS_BEFORE_CHECK and status.syncs_next
         self._previous = self._sample() if is_due else None
 
     def reset(self) -> None:
@@ -109,7 +118,7 @@ class RoundCheck:
         if not self._tries:
             self.reset()  # This frees the samples.
         if evidence.is_undone:
-            raise ConfigError(_undone(self._link.steps), parameter="weight_copies")
+            raise ConfigError(_undone_round_message(self._link.steps), parameter="weight_copies")
 
     def _sample(self) -> Sample:
         """Return a sample of the trained weights, except those whose copies in the optimizer are already handled."""

@@ -13,7 +13,7 @@ MAX_SCHEDULERS = 8
 """The number of schedulers that a worker can report. The table is defined before the script registers them."""
 
 
-class Report(NamedTuple):
+class SchedulerReport(NamedTuple):
     """The position of one worker's scheduler during the `local.step()` that began the round at `step`."""
 
     step: int
@@ -26,17 +26,17 @@ class Report(NamedTuple):
 
 
 class ScheduleReports(Piggyback):
-    """A piggyback whose table has a `Report` for each worker and scheduler.
+    """A piggyback whose table has a `SchedulerReport` for each worker and scheduler.
 
     Rounds begin after step 0, so a row of zeros means that there is no report.
     """
 
     def __init__(self, store: KVStore) -> None:
-        super().__init__("schedules", (store.num_workers, MAX_SCHEDULERS, len(Report._fields)))
+        super().__init__("schedules", (store.num_workers, MAX_SCHEDULERS, len(SchedulerReport._fields)))
         self._rank = store.rank
         self._pushed_step = 0
 
-    def send(self, reports: Sequence[Report]) -> None:
+    def send(self, reports: Sequence[SchedulerReport]) -> None:
         """Send `reports` with the next rounds. They are in the order in which the schedulers were registered."""
         for index, report in enumerate(reports[:MAX_SCHEDULERS]):
             self.own[self._rank, index] = report
@@ -47,10 +47,10 @@ class ScheduleReports(Piggyback):
 
     def before_round(self) -> NDArray:
         """Remember the step of this worker's reports, so that `received` recognizes them, and return the table."""
-        self._pushed_step = Report(*self.own[self._rank, 0].tolist()).step
+        self._pushed_step = SchedulerReport(*self.own[self._rank, 0].tolist()).step
         return self.own
 
-    def received(self, index: int) -> tuple[Report | None, Report | None]:
+    def received(self, index: int) -> tuple[SchedulerReport | None, SchedulerReport | None]:
         """Return the job's report and this worker's report of scheduler number `index` in the last completed round.
 
         The job's report is that of the lowest rank that is not stale, or else the furthest one. Either may be None.
@@ -61,7 +61,7 @@ class ScheduleReports(Piggyback):
         reports = {}
         for rank, (step, position, is_stale, is_per_step, first_step) in enumerate(self.result[:, index].tolist()):
             if step:
-                reports[rank] = Report(step, position, bool(is_stale), bool(is_per_step), first_step)
+                reports[rank] = SchedulerReport(step, position, bool(is_stale), bool(is_per_step), first_step)
 
         of_job = next((report for report in reports.values() if not report.is_stale), None)
         if of_job is None:  # Skipped steps only ever leave a scheduler behind.

@@ -24,7 +24,7 @@ from kvstore.bindings.torch.checkpoint.optimizer_kind import optimizer_in
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.edits.hooks import StepHooks, StepObserver, unwrap
 from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.optim.schedule_reports import Report
+from kvstore.bindings.torch.local_steps.optim.schedule_reports import SchedulerReport
 from kvstore.bindings.torch.local_steps.optim.scheduler_chain import SchedulerChain
 from kvstore.bindings.torch.local_steps.replica.layout import Layout
 from kvstore.errors import ParameterError
@@ -73,11 +73,11 @@ class _Entry:
         self.chain.move_to({self.scheduler: position})
         self.last_position = self.scheduler.last_epoch
 
-    def report(self, step: int) -> Report:
-        """Return the scheduler's current position and flags as a `Report` for the round at `step`."""
-        return Report(step, self.scheduler.last_epoch, self.is_stale, self.is_per_step, self.first_step)
+    def report(self, step: int) -> SchedulerReport:
+        """Return the scheduler's current position and flags as a `SchedulerReport` for the round at `step`."""
+        return SchedulerReport(step, self.scheduler.last_epoch, self.is_stale, self.is_per_step, self.first_step)
 
-    def follow(self, of_job: Report, own: Report | None, last_jump: int) -> None:
+    def follow(self, of_job: SchedulerReport, own: SchedulerReport | None, last_jump: int) -> None:
         """Correct the scheduler by the job's report of a round. A report that was already followed is ignored.
 
         A scheduler that steps in every training step only takes over `first_step`. Any other moves to the reported
@@ -120,7 +120,7 @@ class Schedules(StepObserver):
         """Whether `local.step()` was called since the last optimizer step."""
 
         recorded = layout.replica.leader_value(layout.store and layout.store.checkpoints.library_state.schedulers)
-        self._recorded = msgspec.json.decode(recorded or "[]", type=list[Report])
+        self._recorded = msgspec.json.decode(recorded or "[]", type=list[SchedulerReport])
         """The reports in the checkpoint that the job has resumed from."""
 
     @contextmanager
@@ -310,7 +310,7 @@ class Schedules(StepObserver):
         worker = self._link.worker
         indices = range(len(self._entries))
         received = self._layout.replica.leader_value(worker and list(map(worker.schedule_reports.received, indices)))
-        pairs = msgspec.convert(received, list[tuple[Report | None, Report | None]])
+        pairs = msgspec.convert(received, list[tuple[SchedulerReport | None, SchedulerReport | None]])
 
         for entry, (of_job, own) in zip(self._entries.values(), pairs, strict=False):
             if not entry.is_stale or entry.position is not None:

@@ -16,7 +16,7 @@ import torch
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
 from kvstore.bindings.torch.local_steps.replica import shards
 from kvstore.bindings.torch.local_steps.replica.group import Replica
-from kvstore.bindings.torch.local_steps.replica.requests import Requests
+from kvstore.bindings.torch.local_steps.replica.requests import LeaderRequests
 from kvstore.bindings.torch.model.parameters import Parameters, has_elements, is_sharded
 from kvstore.values.buckets import copy_all
 from torch import Tensor, nn
@@ -33,7 +33,7 @@ class GatheredParameters:
         modified: Finds the modified frozen parameters, without sending any shard.
     """
 
-    def __init__(self, parameters: Parameters, replica: Replica, requests: Requests) -> None:
+    def __init__(self, parameters: Parameters, replica: Replica, requests: LeaderRequests) -> None:
         self.requests = requests
         self.may_gather = True
         self.next_step_reads = True

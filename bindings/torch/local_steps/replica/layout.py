@@ -27,7 +27,7 @@ import torch.distributed as dist
 from kvstore import joined, store_name
 from kvstore.bindings.torch.communication.launched import worker_name
 from kvstore.bindings.torch.communication.store import Store, open_store
-from kvstore.bindings.torch.internals import narrow
+from kvstore.bindings.torch.internals import set_ddp_process_group
 from kvstore.bindings.torch.local_steps.replica import wrappers
 from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.bindings.torch.model.parameters import Parameters, refused
@@ -40,8 +40,8 @@ from kvstore.group.group import SingleProcessGroup, ranks_by_host
 from kvstore.launchers.adapters import find_adapter
 from kvstore.launchers.place import start_timeout
 from kvstore.launchers.process_group import (
-    ProcessGroup,
-    Rendezvous,
+    ProcessGroupAdapter,
+    StoreExchange,
     group_timeout,
     introduce,
     new_subgroups,
@@ -50,7 +50,7 @@ from kvstore.launchers.process_group import (
 )
 from kvstore.launchers.startup import BESIDE_SEPARATE_JOBS, separate_job
 from kvstore.local_steps.resume.run_order import has_trained
-from kvstore.runtime.termination import Watch
+from kvstore.runtime.termination import SigtermWatch
 from kvstore.store import KVStore
 from kvstore.terminal import inform
 
@@ -65,7 +65,7 @@ _USED_CHECKPOINTS: set[str] = set()
 """The checkpoint paths of the separate jobs that have trained. The next job would resume from them."""
 
 
-def split(nodes: Sequence[str], replica_size: int | None) -> list[list[int]]:
+def split_into_replicas(nodes: Sequence[str], replica_size: int | None) -> list[list[int]]:
     """Divide the ranks into replicas, given the machine name of each rank, and return their lists of ranks.
 
     By default, each machine is a replica, or each process if there is only one machine. Otherwise replicas have
@@ -87,7 +87,7 @@ def has_job() -> bool:
     return bool(os.environ.get(ENVIRONMENT["root_uri"]) or rank_and_size() or find_adapter(os.environ))
 
 
-def saved_by_more(path: str | Path, workers: int) -> bool:
+def has_more_workers_than(path: str | Path, workers: int) -> bool:
     """Return whether the store's checkpoint at `path` has a file of a rank beyond the first `workers` ranks.
 
     A missing or unreadable checkpoint gives False.
@@ -124,7 +124,7 @@ class Layout:
         self.store: KVStore | None = None
         self.replica = Replica()
         self.nested = self.gathers_shards = self.job_per_shard = False
-        self.sigterm: Watch | None = None
+        self.sigterm: SigtermWatch | None = None
         """A follower's handler of SIGTERM, until `close`. Its leader may need one more step of the replica to save."""
         self._replica_size = replica_size
         self._replicas: list[list[int]] = []
@@ -247,7 +247,7 @@ class Layout:
                 f"{USE_LAUNCH}"
             )
 
-        rendezvous = Rendezvous("LocalSteps", [node_name(), worker_name()])
+        rendezvous = StoreExchange("LocalSteps", [node_name(), worker_name()])
         if rank == 0:  # It is a worker in any case, and the job should not wait for it.
             self.store = open_store(kvstore)
 
@@ -263,7 +263,7 @@ class Layout:
         if len(names) > 1 or None in names:
             self._join_as_worker(kvstore)
             if self.count == size:
-                self._replicas = split(
+                self._replicas = split_into_replicas(
                     [node for node, _ in rendezvous.values(range(size), _join_timeout())], self._replica_size
                 )
             return
@@ -310,12 +310,12 @@ class Layout:
         own = shards or ([rank] if widest is None else wrappers.ranks_of(widest))
         path = config.resume or config.snapshot_dir
         # A checkpoint in which every process of a subgroup is a worker needs such a job to continue.
-        per_process = bool(rank == 0 and path and 1 < len(own) < size and saved_by_more(path, size - 1))
-        rendezvous = Rendezvous("LocalSteps", [node_name(), own, per_process])
+        per_process = bool(rank == 0 and path and 1 < len(own) < size and has_more_workers_than(path, size - 1))
+        rendezvous = StoreExchange("LocalSteps", [node_name(), own, per_process])
         nodes, groups, per_process_by_rank = zip(*rendezvous.values(range(size), start_timeout(config)), strict=True)
 
         if len(own) == size:
-            replicas = split(nodes, self._replica_size)
+            replicas = split_into_replicas(nodes, self._replica_size)
         else:
             replicas = [list(ranks) for ranks in sorted(set(map(tuple, groups)))]
             if self._replica_size not in (None, len(own)):
@@ -325,7 +325,7 @@ class Layout:
         if self.job_per_shard:
             _check_sharded(replicas, config)
         elif len(replicas) == size or per_process_by_rank[0] or sum(map(len, replicas)) != size:
-            self._replicas = split(nodes, self._replica_size)
+            self._replicas = split_into_replicas(nodes, self._replica_size)
             self._join_as_worker(name)
             return
 
@@ -357,7 +357,9 @@ class Layout:
             )
 
         settings = {"root_port": config.root_port and config.root_port + position}
-        adapter = ProcessGroup(introduction, [ranks[position] for ranks in self._replicas], start_timeout(config))
+        adapter = ProcessGroupAdapter(
+            introduction, [ranks[position] for ranks in self._replicas], start_timeout(config)
+        )
         with separate_job(adapter, settings | ({"dashboard": "off"} if position else {})) as job:
             self.store = DistStore(store_name(name), job)
         _SEPARATE_STORES.append(self.store)
@@ -379,7 +381,7 @@ class Layout:
                 backend = None if ddp.process_group == dist.group.WORLD else dist.get_backend(ddp.process_group)
                 self._narrow_group = new_subgroups(self._replicas, group_timeout(ddp.process_group), backend)
                 self._log_narrowing(size)
-            narrow(ddp, self._narrow_group)
+            set_ddp_process_group(ddp, self._narrow_group)
             self._narrowed_wrappers.add(ddp)
         self._seen_wrappers.update(new)
 
@@ -421,7 +423,7 @@ def _is_one_worker(size: int) -> bool:
 
     All of them must call this.
     """
-    names = set(Rendezvous("LocalSteps", worker_name()).values(range(size), _join_timeout()))
+    names = set(StoreExchange("LocalSteps", worker_name()).values(range(size), _join_timeout()))
     return len(names) == 1 and None not in names
 
 
@@ -430,7 +432,7 @@ def _join_timeout() -> float:
     return start_timeout(read_config(os.environ, ()))
 
 
-def _all_arrived(rendezvous: Rendezvous, size: int) -> bool:
+def _all_arrived(rendezvous: StoreExchange, size: int) -> bool:
     """Wait up to the join timeout, and return whether all `size` processes have created `LocalSteps`.
 
     A script may create it in only one process per machine, and broadcast the weights itself. The first verdict is

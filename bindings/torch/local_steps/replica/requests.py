@@ -32,7 +32,7 @@ class _Message(msgspec.Struct):
     outcome: Any = None
 
 
-class Requests:
+class LeaderRequests:
     """A table of named functions that the leader can run in all processes of its replica during a call.
 
     Attributes:

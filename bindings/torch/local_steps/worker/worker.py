@@ -1,4 +1,4 @@
-"""`Worker`: the part of `LocalSteps` in a process that is a worker of a store."""
+"""`LocalStepsWorker`: the part of `LocalSteps` in a process that is a worker of a store."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from kvstore.bindings.torch.model.parameters import Change, Parameters, as_store
 from kvstore.errors import ConfigError, MismatchError
 from kvstore.local_steps.checks.piggyback import JobChecks
 from kvstore.local_steps.departure import Departure
-from kvstore.local_steps.loop_engine import LoopEngine, Status
+from kvstore.local_steps.loop_engine import EngineStatus, LoopEngine
 from kvstore.local_steps.resume.run_order import CurrentRun
 from kvstore.local_steps.rounds.facts import RoundFacts
 from kvstore.local_steps.settings import Settings
@@ -34,7 +34,7 @@ from torch.profiler import record_function
 log = logging.getLogger("kvstore")
 
 
-class Worker:
+class LocalStepsWorker:
     """The part of `LocalSteps` in a replica's leader, which runs a `LoopEngine` on the model's tensors.
 
     It records which tensors it writes, so that they can be broadcast to the replica's other processes. The caller keeps
@@ -105,7 +105,7 @@ class Worker:
     def trained_names(self) -> list[str]:
         return list(self._parameters.tensors)
 
-    def status(self) -> Status:
+    def status(self) -> EngineStatus:
         """Return the engine's status, with only those `times_left_out` from which this worker has recovered."""
         return msgspec.structs.replace(self.engine.status(), times_left_out=self._times_left_out)
 

@@ -26,7 +26,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from kvstore.bindings.torch import LocalSteps, average_shards
 from kvstore.bindings.torch.ddp.reduce import channel as channels
-from kvstore.bindings.torch.ddp.reduce.channel import Channel
+from kvstore.bindings.torch.ddp.reduce.channel import CollectiveChannel
 from kvstore.errors import ConfigError, NotSupportedError, ParameterError
 
 def model(seed):

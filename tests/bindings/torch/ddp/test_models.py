@@ -13,7 +13,7 @@ from kvstore.errors import ConfigError, NotSupportedError, ParameterError
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.torch import codec_hook, comm_hook  # noqa: E402
-from kvstore.bindings.torch.ddp.buckets import Names  # noqa: E402
+from kvstore.bindings.torch.ddp.buckets import ParameterNames  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
@@ -225,7 +225,7 @@ def test_a_pattern_has_to_match(make):
 
 
 def test_what_cannot_be_averaged_is_named():
-    names = Names(torch.nn.Linear(2, 2))
+    names = ParameterNames(torch.nn.Linear(2, 2))
     with pytest.raises(ConfigError, match=r"a parameter of shape \(7,\) that the hook's `model` did not have"):
         names.name(torch.ones(7))
     with pytest.raises(NotSupportedError, match=r"parameter 'w' of shape .* has a gradient of float8_e5m2"):

@@ -58,7 +58,9 @@ class Training:
 
 @pytest.fixture
 def training(make_job: Any, regression: Any, monkeypatch: pytest.MonkeyPatch) -> Training:
-    monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.FUSED", 1)  # each gradient leaves at once
+    monkeypatch.setattr(
+        "kvstore.bindings.torch.optimizer.exchange.MIN_FUSED_ELEMENTS", 1
+    )  # each gradient leaves at once
     monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.MAX_FUSED", 1)
     return Training(make_job(2, 1), regression)
 
@@ -176,7 +178,7 @@ def test_an_interrupted_pass_admits_no_new_group_and_is_completed_before_a_closu
 
 
 def test_zero_grad_reports_that_the_store_failed_in_an_interrupted_pass(monkeypatch):
-    monkeypatch.setattr(exchange, "FUSED", 1)
+    monkeypatch.setattr(exchange, "MIN_FUSED_ELEMENTS", 1)
     monkeypatch.setattr(exchange, "MAX_FUSED", 1)
     weights, optimizer = two_weights()
     monkeypatch.setattr(optimizer.kvstore, "pushpull_async", Mock(side_effect=KVStoreError("out of memory")))

@@ -20,7 +20,7 @@ from tests.kvstore.conftest import Job
 device, here, threads_on_gpu = torch.device("cuda"), threading.local(), watch_new_threads()
 kvstore.bindings.torch.communication.store.node_name = lambda: here.machine
 # As if matrices were large:
-kvstore.bindings.torch.optimizer.exchange.FUSED = kvstore.compression.batched.pushes.SLAB = 64 * 128
+kvstore.bindings.torch.optimizer.exchange.MIN_FUSED_ELEMENTS = kvstore.compression.batched.pushes.SLAB = 64 * 128
 
 
 def prepare(kv, machines, where, compression):

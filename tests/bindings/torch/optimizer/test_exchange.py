@@ -14,7 +14,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from kvstore.bindings.torch import DistributedOptimizer  # noqa: E402
-from kvstore.bindings.torch.optimizer.exchange import FUSED  # noqa: E402
+from kvstore.bindings.torch.optimizer.exchange import MIN_FUSED_ELEMENTS  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
@@ -66,7 +66,7 @@ def test_gradients_of_another_device_that_come_while_some_are_encoded(
     regression: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Autograd runs a thread per device; here the second one does all of its work while the first is in the store."""
-    first, second = (torch.nn.Parameter(torch.ones(size)) for size in (FUSED, 10))
+    first, second = (torch.nn.Parameter(torch.ones(size)) for size in (MIN_FUSED_ELEMENTS, 10))
     optimizer = DistributedOptimizer(torch.optim.SGD([first, second], 1.0), None, "device")
     exchange, calls = optimizer.kvstore.pushpull_async, []
 
@@ -99,9 +99,9 @@ def test_gradients_of_another_device_that_come_while_some_are_encoded(
 def test_batches_are_small_at_both_ends_of_each_backward_pass(
     limit: int, batches: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Sizes count gradients of `FUSED` elements. A batch waits for at most `limit`, or a quarter of the 64."""
-    monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.MAX_FUSED", limit * FUSED)
-    weights = [torch.nn.Parameter(torch.zeros(FUSED)) for _ in range(64)]
+    """Sizes count gradients of `MIN_FUSED_ELEMENTS`. A batch waits for at most `limit`, or a quarter of the 64."""
+    monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.MAX_FUSED", limit * MIN_FUSED_ELEMENTS)
+    weights = [torch.nn.Parameter(torch.zeros(MIN_FUSED_ELEMENTS)) for _ in range(64)]
     optimizer = DistributedOptimizer(torch.optim.SGD(weights, 1.0), None, "device")
     exchange, sizes = optimizer.kvstore.pushpull_async, []
 
@@ -132,7 +132,7 @@ def test_the_size_of_batches_changes_no_bit(codec: str, make_job: Any, monkeypat
         return torch.cat([weight.detach().flatten() for weight in weights])
 
     in_large_batches, _ = make_job(2, 2).parallel(train)
-    monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.MAX_FUSED", FUSED)
+    monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.MAX_FUSED", MIN_FUSED_ELEMENTS)
     in_small_batches, _ = make_job(2, 2).parallel(train)
 
     assert in_large_batches.any()

@@ -30,7 +30,7 @@ def on_machines(make_job, monkeypatch):
     """`on_machines("aab", train, ...)` returns what `train(store)` returns on each rank."""
     here = threading.local()
     monkeypatch.setattr("kvstore.bindings.torch.communication.store.node_name", lambda: here.machine)
-    monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.FUSED", 1)
+    monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.MIN_FUSED_ELEMENTS", 1)
     monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.MAX_FUSED", 1)
 
     def run(machines, train, **settings):

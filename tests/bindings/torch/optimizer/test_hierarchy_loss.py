@@ -12,10 +12,10 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.distributed.hierarchy import peers
-from kvstore.distributed.hierarchy.sum_within_machine import Hierarchy, find_peers
+from kvstore.distributed.hierarchy.sum_within_machine import MachineReducer, find_peers
 from kvstore.distributed.store import DistStore
 from kvstore.errors import KVStoreError, OperationTimeoutError
-from kvstore.launchers.ray import Services
+from kvstore.launchers.ray import RayJobServices
 from kvstore.values.machine_sum import MachineSum
 from tests.cases.conftest import _script
 from tests.kvstore.conftest import wait_for_snapshot
@@ -41,7 +41,7 @@ class Worker:
         store.mark_averaged(*self.keys)
         store.init([*self.keys], [np.zeros(SIZE, np.float32) for _ in self.keys])
         found = find_peers(store, machines[store.rank])
-        self.hierarchy = None if found is None else Hierarchy(store, found)
+        self.hierarchy = None if found is None else MachineReducer(store, found)
         if self.hierarchy is not None:
             self.hierarchy.assign(dict.fromkeys(self.keys, SIZE))
             self.peers = self.hierarchy._peers
@@ -304,7 +304,7 @@ def test_ray_restarts_the_job_for_each_worker_of_a_machine_and_keeps_the_sum(tmp
         monkeypatch.setenv(f"KVSTORE_{name}", str(value))
     script = tmp_path / "worker.py"
     script.write_text(_script(train_and_lose_workers, {"deaths": {"1": 4, "0": 7}}, [wait_for_snapshot]))
-    services = Services(3, 1, "127.0.0.1")
+    services = RayJobServices(3, 1, "127.0.0.1")
 
     def run(rank):
         for _ in range(6):
@@ -359,7 +359,7 @@ def test_a_failure_of_nccl_aborts_the_round_on_all_machines(workers_with_gpus):
 
 
 def test_an_interrupted_sum_between_gpus_aborts_the_round(workers_with_gpus, monkeypatch):
-    monkeypatch.setattr(reductions, "PATIENCE", 0)
+    monkeypatch.setattr(reductions, "MEETING_TIMEOUT_SECONDS", 0)
     *neighbors, remote = workers_with_gpus
     start_on_gpus(neighbors[0]).give_up()
     for handle in [start_on_gpus(neighbors[1]), remote.start()][::-1]:
@@ -368,7 +368,7 @@ def test_an_interrupted_sum_between_gpus_aborts_the_round(workers_with_gpus, mon
 
 
 def test_no_worker_calls_nccl_if_its_peer_exits_before_it_votes(workers_with_gpus, monkeypatch):
-    monkeypatch.setattr(reductions, "PATIENCE", PATIENCE)
+    monkeypatch.setattr(reductions, "MEETING_TIMEOUT_SECONDS", PATIENCE)
     survivor, lost, _ = workers_with_gpus
     lost.hierarchy._meetings.join()
     lost.hierarchy._send_notices()

@@ -25,7 +25,7 @@ def sgd(parameters):
 @pytest.fixture
 def compare(make_job, regression, monkeypatch):
     """`compare(loop, ...)` runs `loop(net, optimizer, rank)` on two workers, and alone with the rank None."""
-    monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.FUSED", 1)
+    monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.MIN_FUSED_ELEMENTS", 1)
     monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.MAX_FUSED", 1)
 
     def run(loop, make=sgd, average=False, tolerance=1e-5, **options):

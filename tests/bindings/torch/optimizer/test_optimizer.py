@@ -37,7 +37,7 @@ def test_gradients_of_several_passes_leave_once_together(
     make_job: Any, regression: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Four ranks' worth of passes on two ranks; a scheduler, a plain store that averages, and unnamed parameters."""
-    monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.FUSED", 1)
+    monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.MIN_FUSED_ELEMENTS", 1)
     monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.MAX_FUSED", 1)
 
     def schedule(optimizer: Any) -> Any:
@@ -138,7 +138,7 @@ def test_gradients_leave_during_backward_the_front_layers_with_priority(
 ) -> None:
     def sent(fused: int) -> list[tuple[list[str], int]]:
         """(keys, priority) of each call, and where the first layer's gradient came."""
-        monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.FUSED", fused)
+        monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.MIN_FUSED_ELEMENTS", fused)
         monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.MAX_FUSED", fused)
         net = regression.model()
         calls: list[tuple[list[str], int]] = []
@@ -166,7 +166,7 @@ def test_gradients_leave_during_backward_the_front_layers_with_priority(
 
 
 def test_an_error_is_raised_once_all_exchanges_have_ended(regression: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.FUSED", 1)
+    monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.MIN_FUSED_ELEMENTS", 1)
     monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.MAX_FUSED", 1)
     awaited: list[Handle] = []
 

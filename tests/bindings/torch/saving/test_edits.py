@@ -22,7 +22,7 @@ from kvstore.bindings.torch import (  # noqa: E402
     Module,
     Trainer,
 )
-from kvstore.bindings.torch.edits import Edits  # noqa: E402
+from kvstore.bindings.torch.edits import EditDetector  # noqa: E402
 from tests.bindings.torch.saving.edited import (  # noqa: E402
     EDITS,
     RATE,
@@ -86,8 +86,8 @@ def test_weights_loaded_late_are_neither_compressed_nor_accelerated(make_job, bi
 
 def test_an_optimizer_in_another_thread_does_not_take_the_edits(make_job, monkeypatch):
     """Without `optimizer`, every optimizer's step runs the hooks. Another thread could report an edit a step late."""
-    run, take, takers = Run("LocalSteps", make_job().stores[0]).train(1), Edits.take, set()
-    monkeypatch.setattr(Edits, "take", lambda edits: takers.add(threading.current_thread()) or take(edits))
+    run, take, takers = Run("LocalSteps", make_job().stores[0]).train(1), EditDetector.take, set()
+    monkeypatch.setattr(EditDetector, "take", lambda edits: takers.add(threading.current_thread()) or take(edits))
     other = threading.Thread(target=Run().train, args=[1])
     other.start()
     other.join()

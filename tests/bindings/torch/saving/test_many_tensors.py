@@ -10,7 +10,7 @@ from torch.utils._python_dispatch import TorchDispatchMode  # noqa: E402
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
 from kvstore.bindings.torch.checkpoint import serialize  # noqa: E402
-from kvstore.bindings.torch.edits import Edits  # noqa: E402
+from kvstore.bindings.torch.edits import EditDetector  # noqa: E402
 from kvstore.bindings.torch.model.parameters import Parameters  # noqa: E402
 
 pytestmark = pytest.mark.slow
@@ -45,7 +45,7 @@ def test_an_edit_of_one_element_is_found_in_its_tensor_alone(dtype):
     torch.manual_seed(0)
     shapes = [*ODD, (512, 512), (513, 513)]
     model = torch.nn.ParameterList(make(shape, dtype=dtype) for shape in shapes for make in (torch.randn, torch.ones))
-    edits = Edits(parameters := Parameters(model))
+    edits = EditDetector(parameters := Parameters(model))
     for name, tensor in parameters.tensors.items():
         with torch.autocast("cpu"):
             assert edits.detect([name]) == []  # in another bucket

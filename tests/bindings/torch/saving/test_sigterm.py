@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from kvstore.runtime.termination import Stop
+from kvstore.runtime.termination import SigtermState
 from tests.bindings.torch.saving.test_one_step import EVERY, SCHEDULES, Script, assert_counted_once, name, timings_for
 from tests.kvstore.conftest import wait_for_snapshot
 from tests.launched import GRADKV, Commands
@@ -23,7 +23,7 @@ SCRIPT = str(Path(__file__).with_name("stopped.py"))
 
 def save(store, has_program_ended=True):
     """Do what the signal's thread does."""
-    stop = Stop()
+    stop = SigtermState()
     stop.has_program_ended = has_program_ended
     store.checkpoints.on_stop.save(stop)
 

@@ -247,7 +247,7 @@ def test_a_scaler_is_undone_and_an_overflow_never_reaches_the_table(table, caplo
 
 
 def test_a_step_by_hand_with_another_rate_output_type_and_anchor(table, caplog, monkeypatch):
-    monkeypatch.setattr("kvstore.bindings.torch.sparse.embedding.SUSPICIOUS", 2)
+    monkeypatch.setattr("kvstore.bindings.torch.sparse.embedding.MAX_GRADIENTS_WITHOUT_STEP", 2)
     rows(table)
     table.load_state_dict({"anchor": torch.empty(0, dtype=torch.bfloat16)}, assign=True)
     table.set_learning_rate(0.25)

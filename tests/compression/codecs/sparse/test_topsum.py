@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.compression.codec import Context, Payload
-from kvstore.compression.codecs.qsgd import Topsum, most_held, select
+from kvstore.compression.codecs.qsgd import Topsum, max_selected, select
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.compression.registry import parse_params
 from kvstore.errors import ParameterError, PayloadError
@@ -36,7 +36,7 @@ def test_published_inequalities(n: int, kind: str, rng: np.random.Generator) -> 
     q, norm2 = sent(v), float(v.astype(np.float64) @ v.astype(np.float64))
     held = np.count_nonzero(q)
     assert q @ v >= norm2 * (1 - 1e-6)
-    assert held <= math.ceil(math.sqrt(n)) == most_held(n)
+    assert held <= math.ceil(math.sqrt(n)) == max_selected(n)
     assert q @ q == pytest.approx(held * norm2, rel=1e-6)
     places = np.flatnonzero(q)
     left_out = np.delete(np.abs(v), places)

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from kvstore.compression.kernels.reference import dense as reference
-from kvstore.compression.kernels.reference.dense import E4M3, Format, blocks_of, lane_sums
+from kvstore.compression.kernels.reference.dense import E4M3, FloatFormat, blocks_of, lane_sums
 from kvstore.errors import ArrayError
 
 KINDS = reference.TYPES
@@ -52,7 +52,7 @@ def test_largest_magnitude(twin_of: Load, rng: np.random.Generator) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_small_floats_are_those_of_other_libraries(kind: Format, rng: np.random.Generator) -> None:
+def test_small_floats_are_those_of_other_libraries(kind: FloatFormat, rng: np.random.Generator) -> None:
     every = np.arange(2 ** (8 * kind.nbytes)).astype(kind.dtype)
     finite = every[(every & kind.magnitude) <= kind.top]
     expected_values: Any = finite.view(KINDS[kind]).astype(np.float32)
@@ -77,7 +77,7 @@ def test_small_floats_are_those_of_other_libraries(kind: Format, rng: np.random.
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-def test_small_floats_of_twins(twin_of: Load, kind: Format, rng: np.random.Generator) -> None:
+def test_small_floats_of_twins(twin_of: Load, kind: FloatFormat, rng: np.random.Generator) -> None:
     twin = twin_of("dense")
     for n in LENGTHS:
         for block in (64, 256, max(n, 1)):

@@ -397,7 +397,7 @@ def to_servers(store: DistStore, checkpoint: Checkpoint) -> None:
 
 @pytest.mark.parametrize("wave", [1, 16])
 def test_out_and_back(make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, wave: int) -> None:
-    monkeypatch.setattr("kvstore.distributed.calls.WAVE", wave)
+    monkeypatch.setattr("kvstore.distributed.calls.REQUESTS_PER_WAVE", wave)
     store = make_job(1, 2, chunk_elements=64).stores[0]
     weights = np.arange(210, dtype=np.float32).reshape(70, 3)
     store.init({"w": weights, "h": np.ones(100, np.float16)})
@@ -459,7 +459,7 @@ def test_one_rank_sets_a_value_and_momentum_goes_on(make_job: MakeJob) -> None:
 
 def test_reading_many_keys_keeps_two_waves_in_flight(make_job: MakeJob, monkeypatch: pytest.MonkeyPatch) -> None:
     """Waiting for each key or wave would leave a long link idle for a round trip each time."""
-    monkeypatch.setattr("kvstore.distributed.calls.WAVE", 4)
+    monkeypatch.setattr("kvstore.distributed.calls.REQUESTS_PER_WAVE", 4)
     store = make_job(1, 1).stores[0]
     store.init({number: np.ones(4, np.float32) for number in range(12)})
     events, start, wait = [], store._calls.start, store._calls.wait

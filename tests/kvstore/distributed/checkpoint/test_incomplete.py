@@ -10,7 +10,7 @@ import pytest
 import kvstore
 from kvstore.checkpoint.format import read_checkpoint
 from kvstore.checkpoint.registry import Entry
-from kvstore.distributed.calls import Calls
+from kvstore.distributed.calls import OperationRunner
 from kvstore.errors import CheckpointError, OperationTimeoutError, PeerLeftError, PeerLostError
 from kvstore.values.machine_sum import MachineSum
 
@@ -115,7 +115,7 @@ def test_a_round_that_only_a_save_completes_still_fails_on_a_slower_worker(make_
 def test_a_save_fails_if_the_servers_stop_answering(make_job, tmp_path, monkeypatch, kind):
     (kv,) = make_job().stores
     train(kv)
-    monkeypatch.setattr(Calls, "in_waves", Mock(side_effect=kind("server 0 is silent")))
+    monkeypatch.setattr(OperationRunner, "in_waves", Mock(side_effect=kind("server 0 is silent")))
     with pytest.raises(kind, match="server 0 is silent"):
         kv.save(tmp_path / "saved")
     assert not files_in(tmp_path)

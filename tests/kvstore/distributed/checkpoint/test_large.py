@@ -13,7 +13,7 @@ from kvstore.checkpoint.memory import ReusedMemory
 from kvstore.checkpoint.periodic import latest_whole, worker_files_in
 from kvstore.checkpoint.registry import Entry
 from kvstore.distributed.checkpoint import copies, local_copy, own_files, periodic, stop
-from kvstore.runtime.termination import Stop
+from kvstore.runtime.termination import SigtermState
 from kvstore.values.dtypes import DTYPES
 from tests.kvstore.conftest import wait_for_snapshot
 
@@ -51,7 +51,7 @@ def start(make_job, tmp_path, monkeypatch):
     def start(every, large=1000):
         monkeypatch.setattr(copies, "LARGE_BYTES", large)
         for module in (stop, periodic):
-            monkeypatch.setattr(module, "PATIENCE", 0)
+            monkeypatch.setattr(module, "SIGTERM_GRACE_SECONDS", 0)
         return Training(make_job(1, checkpoint_dir=str(tmp_path), checkpoint_every=every).stores[0])
 
     return start
@@ -72,7 +72,7 @@ def test_one_buffer_serves_all_rounds_and_the_checkpoints_are_exact(start, tmp_p
 def test_only_a_round_in_flight_gives_a_large_reserve_a_newer_optimizer(
     start, tmp_path, caplog, large, step, optimizer
 ):
-    start(every=100, large=large).until(step).kv.checkpoints.on_stop.save(Stop())
+    start(every=100, large=large).until(step).kv.checkpoints.on_stop.save(SigtermState())
     assert latest_whole(tmp_path).round == 2 and saved(tmp_path) == {2: (optimizer, 10)}
     assert ("moments of the next round" in caplog.text) == (optimizer > 10)
 
@@ -82,7 +82,7 @@ def test_the_optimizer_of_a_round_with_nan_is_not_saved_with_the_previous_round(
     training.local.start["a"][0] = np.nan
     with pytest.raises(kvstore.NonFiniteError):
         training.until(14)
-    training.kv.checkpoints.on_stop.save(Stop())
+    training.kv.checkpoints.on_stop.save(SigtermState())
     assert latest_whole(tmp_path).round == 2 and not saved(tmp_path)
 
 

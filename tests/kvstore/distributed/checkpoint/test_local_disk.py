@@ -14,7 +14,7 @@ from msgspec import structs
 import kvstore
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.local_disk import LocalDisk, match_files, state_directory
-from kvstore.checkpoint.periodic import PeriodicCheckpoint, latest_whole, resume_text, short_name, worker_files_in
+from kvstore.checkpoint.periodic import PeriodicCheckpoint, job_hash, latest_whole, resume_text, worker_files_in
 from kvstore.config import Config, read_config
 from kvstore.distributed.checkpoint.own_files import OwnFiles
 from kvstore.distributed.store import DistStore
@@ -146,7 +146,7 @@ def test_a_directory_of_the_same_name_is_shared_only_if_the_servers_write_there(
     (saved := tmp_path / "saved").mkdir()
     files = OwnFiles(Config(snapshot_dir=str(saved), gateway=True), SimpleNamespace(rank=1, job="a", incarnation=0))
     for number in (1, 2, 3):
-        checkpoint = PeriodicCheckpoint(saved, number, short_name("a"), 1)
+        checkpoint = PeriodicCheckpoint(saved, number, job_hash("a"), 1)
         files.write(checkpoint, Checkpoint())
         if is_shared and number == 2:  # slow servers
             checkpoint.part(0).touch()

@@ -12,11 +12,11 @@ import kvstore
 from kvstore.checkpoint.format import in_a_hurry, write_checkpoint
 from kvstore.checkpoint.periodic import latest_whole, worker_files_in
 from kvstore.config import read_config
-from kvstore.distributed.checkpoint.taken import Taken
+from kvstore.distributed.checkpoint.taken import CheckpointWriteTask
 from kvstore.distributed.store import DistStore
 from kvstore.errors import CheckpointError, NonFiniteError
 from kvstore.local_steps.rounds.fragment import Fragment
-from kvstore.runtime.termination import Stop
+from kvstore.runtime.termination import SigtermState
 from tests.kvstore.conftest import Job, wait_for_snapshot
 
 pytestmark = pytest.mark.slow
@@ -72,8 +72,8 @@ def test_a_model_is_not_serialized_again_while_it_is_being_written(start, monkey
 @pytest.mark.parametrize("is_late", [False, True])
 def test_a_slow_writer_is_reported_only_beyond_its_pauses(make_job, tmp_path, monkeypatch, caplog, is_late):
     module, may_write = "kvstore.distributed.checkpoint.periodic", threading.Event()
-    for bound in ("SHORTEST", "USUAL", "LONGEST"):
-        monkeypatch.setattr(f"{module}.{bound}_INTERVAL", 0.0)
+    for bound in ("MIN", "USUAL", "MAX"):
+        monkeypatch.setattr(f"{module}.{bound}_INTERVAL_SECONDS", 0.0)
     monkeypatch.setattr(f"{module}.PAUSE_BUDGET", 0.0 if is_late else 600.0)
     monkeypatch.setattr(f"{module}.write_part", lambda *_: may_write.wait(30))
     (kv,) = make_job(1, checkpoint_dir=str(tmp_path)).stores
@@ -148,14 +148,14 @@ def test_a_full_disk_at_sigterm_is_reported(start, monkeypatch, caplog, has_stat
         kv.keep(NAME, lambda: STATE, replicated=False)
     train(local_steps(kv), 3)
     monkeypatch.setattr("kvstore.checkpoint.format._write", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
-    kv.checkpoints.on_stop.save(Stop())
+    kv.checkpoints.on_stop.save(SigtermState())
     (warning,) = [message for message in caplog.messages if "got SIGTERM" in message]
     assert "the checkpoint of round 1 is incomplete" in warning and text in warning
 
 
 def test_files_are_written_while_the_interpreter_shuts_down(monkeypatch):
     monkeypatch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("can't create new thread")))
-    taken = Taken(1, write := Mock())
+    taken = CheckpointWriteTask(1, write := Mock())
     taken.start()
     assert taken.join(0) and write.call_count == 1
 

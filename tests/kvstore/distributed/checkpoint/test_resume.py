@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from kvstore.checkpoint.format import Checkpoint, write_checkpoint
-from kvstore.checkpoint.periodic import HeldChunk, PeriodicCheckpoint, latest_whole, resume_text, write_part
+from kvstore.checkpoint.periodic import CapturedChunk, PeriodicCheckpoint, latest_whole, resume_text, write_part
 from kvstore.config import Config
 from kvstore.distributed.store import DistStore
 from kvstore.errors import ArrayError, CheckpointError, ConfigError
@@ -28,7 +28,7 @@ def saved(tmp_path: Path) -> str:
     optimizer = {"name": "sgd", "params": {"learning_rate": 0.5, "momentum": 0.5}}
     for server, value in enumerate(([1, 2], [3, 4])):
         arrays = {"value": np.array(value, np.float32), "state/momentum": np.ones(2, np.float32)}
-        write_part(snapshot, server, [HeldChunk("w", (4,), 2 * server, 40, arrays)], optimizer, {"epoch": 3})
+        write_part(snapshot, server, [CapturedChunk("w", (4,), 2 * server, 40, arrays)], optimizer, {"epoch": 3})
     return resume_text(snapshot)
 
 
@@ -144,7 +144,7 @@ def test_all_ranks_write_when_the_clock_of_rank_0_says_so(
     make_job: MakeJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "kvstore.distributed.checkpoint.periodic.SHORTEST_INTERVAL", 30.0
+        "kvstore.distributed.checkpoint.periodic.MIN_INTERVAL_SECONDS", 30.0
     )  # no other one, however slow this is
     job = make_job(3, 2, snapshot_dir=str(tmp_path))
     job.parallel(train("2bit", 2))

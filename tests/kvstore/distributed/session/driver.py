@@ -8,7 +8,7 @@ import numpy as np
 from msgspec import structs
 
 from kvstore.config import Config
-from kvstore.distributed.operation import Operation, Part, Pull, Push
+from kvstore.distributed.operation import Operation, Part, PullPart, PushPart
 from kvstore.distributed.session.session import Session
 from kvstore.errors import KVStoreError, PeerLostError
 from kvstore.network.messages import ChunkEntry, Failed, Message, PushEntry, ValueEntry, Values
@@ -90,12 +90,12 @@ def _named(entry: PushEntry | ChunkEntry) -> str:
     return "[" + " ".join(f"{key}@{number}" for key, number in members) + "]"
 
 
-def push(key: str, number: int, size: int = 8, server: int = 0, chunk: int = 0, priority: int = 0) -> Push:
-    return Push(server, PushEntry(key, chunk, number, "none"), bytes(size), priority)
+def push(key: str, number: int, size: int = 8, server: int = 0, chunk: int = 0, priority: int = 0) -> PushPart:
+    return PushPart(server, PushEntry(key, chunk, number, "none"), bytes(size), priority)
 
 
-def pull(key: str, number: int, size: int = 8, server: int = 0, chunk: int = 0, priority: int = 0) -> Pull:
-    return Pull(server, ChunkEntry(key, chunk, number, 1), np.zeros(size, np.uint8), priority)
+def pull(key: str, number: int, size: int = 8, server: int = 0, chunk: int = 0, priority: int = 0) -> PullPart:
+    return PullPart(server, ChunkEntry(key, chunk, number, 1), np.zeros(size, np.uint8), priority)
 
 
 def values(key: str, number: int, size: int = 8, chunk: int = 0) -> tuple[Values, list[Frame]]:

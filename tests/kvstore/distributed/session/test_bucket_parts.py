@@ -6,7 +6,7 @@ import pytest
 from kvstore.config import Config
 from kvstore.distributed.destination import BucketDestination
 from kvstore.distributed.key import DistKey
-from kvstore.distributed.operation import Operation, Push
+from kvstore.distributed.operation import Operation, PushPart
 from kvstore.distributed.plan import Bucket
 from kvstore.distributed.session.lane import MAX_CARRIED
 from kvstore.distributed.session.session import Session
@@ -25,7 +25,7 @@ def bucket_push(names, number):
     """Return the push of a bucket. All bytes of a key's payload are its position in the bucket."""
     bucket = PushBucket(list(names), [number] * len(names), [SIZE] * len(names), [])
     frame = np.arange(len(names)).astype(np.uint8).repeat(SIZE).tobytes()
-    return Push(0, PushEntry(names[0], 0, number, "none", bucket=bucket), frame, keys=len(names))
+    return PushPart(0, PushEntry(names[0], 0, number, "none", bucket=bucket), frame, keys=len(names))
 
 
 def bucket_pull(names, number):
@@ -151,7 +151,7 @@ def test_an_answer_without_a_version_splits_a_pull():
     assert harness.receive(SERVER, *values("a", 1)) == sent("push a#0@2")
     assert harness.error("pull") is None
     assert pulled(part) == [1, 1]
-    assert harness.session.covered == 2 * SIZE
+    assert harness.session.answered_bytes == 2 * SIZE
 
 
 def test_the_late_answer_to_an_abandoned_bucket_is_not_taken_for_another():

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from kvstore.config import Config
-from kvstore.distributed.operation import Operation, Pull, Push
+from kvstore.distributed.operation import Operation, PullPart, PushPart
 from kvstore.distributed.session.lane import Lane
 from kvstore.errors import PeerLostError
 from kvstore.network.messages import ChunkEntry, PushEntry
@@ -28,19 +28,19 @@ class Harness:
         self.lane = Lane(config, "server-0", 3, itertools.count(1))
         self.operation = Operation("test", 60.0, 10**6)
 
-    def push(self, key: str, size: int, priority: int = 0, operation: Operation | None = None) -> Push:
-        part = Push(0, PushEntry(key, 0, 1, "none"), bytes(size), priority)
+    def push(self, key: str, size: int, priority: int = 0, operation: Operation | None = None) -> PushPart:
+        part = PushPart(0, PushEntry(key, 0, 1, "none"), bytes(size), priority)
         part.operation = operation or self.operation
         self.lane.queue_push(part)
         return part
 
-    def pull(self, key: str, size: int, priority: int = 0, operation: Operation | None = None) -> Pull:
-        part = Pull(0, ChunkEntry(key, 0, 1, 1), np.zeros(size, np.uint8), priority)
+    def pull(self, key: str, size: int, priority: int = 0, operation: Operation | None = None) -> PullPart:
+        part = PullPart(0, ChunkEntry(key, 0, 1, 1), np.zeros(size, np.uint8), priority)
         part.operation = operation or self.operation
         self.lane.queue_pull(part)
         return part
 
-    def answer(self, entry: ChunkEntry) -> list[Pull]:
+    def answer(self, entry: ChunkEntry) -> list[PullPart]:
         pulls = self.lane.take_pulls(entry)
         for pull in pulls:
             self.lane.end_pull(pull)
@@ -236,7 +236,7 @@ def most_in_flight(config: Config, round_trip: float, bandwidth: float = 250e6) 
     """Push 1 GB in chunks of 1 MB over a link, and return the most bytes that were unacknowledged."""
     harness, frame = Harness(config), bytes(1_000_000)
     for number in range(1000):
-        part = Push(0, PushEntry(number, 0, 1, "none"), frame)
+        part = PushPart(0, PushEntry(number, 0, 1, "none"), frame)
         part.operation = harness.operation
         harness.lane.queue_push(part)
     now, link_free, most = 0.0, 0.0, 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from kvstore.distributed.operation import UNTIL_DEADLINE, Operation, Pull, Push, Request, part_address
+from kvstore.distributed.operation import UNTIL_DEADLINE, Operation, PullPart, PushPart, Request, part_address
 from kvstore.errors import KVStoreError, ServerError
 from kvstore.network.messages import AskStatus, Barrier, Beat, ChunkEntry, Message, PushEntry, ReadState
 from kvstore.runtime.state_machine import SCHEDULER
@@ -33,13 +33,13 @@ def test_it_ends_well_with_its_last_part() -> None:
 def test_abandoned_pushes_give_their_room_back() -> None:
     freed: list[int] = []
     operation = Operation("push", 10.0, 2, on_acknowledged=freed.append)
-    pull = Pull(0, ChunkEntry("w", 0, 1, 1), np.zeros(4, np.uint8))
-    operation.release(Push(0, PushEntry("w", 0, 1, "none"), b"12345"), pull)
+    pull = PullPart(0, ChunkEntry("w", 0, 1, 1), np.zeros(4, np.uint8))
+    operation.release(PushPart(0, PushEntry("w", 0, 1, "none"), b"12345"), pull)
     assert freed == [5]
 
 
 def test_addresses_of_parts() -> None:
-    assert part_address(Push(2, PushEntry("w", 0, 1, "none"), b"")) == "server-2"
+    assert part_address(PushPart(2, PushEntry("w", 0, 1, "none"), b"")) == "server-2"
     assert part_address(Request(SCHEDULER, Beat())) == SCHEDULER
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.distributed.operation import UNTIL_DEADLINE, Request
-from kvstore.distributed.session.lane import PAUSE
+from kvstore.distributed.session.lane import MIN_RECONNECT_SECONDS
 from kvstore.errors import KVStoreError, OperationTimeoutError, PeerLostError, ProtocolError
 from kvstore.network.messages import (
     Ack,
@@ -336,8 +336,8 @@ def test_a_peer_that_breaks_every_connection_does_not_get_all_the_time() -> None
     again = [("server-0", "reconnect"), ("server-0", "push a#0@1")]
     assert harness.unreachable("server-0") == again
     assert harness.unreachable("server-0") == harness.unreachable("server-0") == []
-    assert harness.tick(PAUSE) == again
-    assert harness.tick(2 * PAUSE) == []
+    assert harness.tick(MIN_RECONNECT_SECONDS) == again
+    assert harness.tick(2 * MIN_RECONNECT_SECONDS) == []
 
 
 def test_a_server_asks_for_what_came_too_early() -> None:

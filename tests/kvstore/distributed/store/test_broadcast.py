@@ -171,7 +171,7 @@ def test_more_keys_than_one_message_compares(make_job, uploaded):
 @pytest.mark.real_clock
 def test_calls_outlast_the_timeout_while_data_moves_and_show_it(make_job, monkeypatch, capfd, tmp_path):
     """Each transfer of 600 kB at 0.4 MB/s takes longer than the timeout and the caller's own limit."""
-    monkeypatch.setattr("kvstore.distributed.calls.GRACE", 0.2)
+    monkeypatch.setattr("kvstore.distributed.calls.DEADLINE_GRACE_SECONDS", 0.2)
     monkeypatch.setattr("kvstore.runtime.transfer.BAR_AFTER", 0.2)
     small = {"chunk_elements": 1024, "message_bytes": 8192, "queue_bytes": 65_536}
     job = make_job(2, 2, timeout=1.0, rate_limit=0.4, progress="bar", **small)

@@ -3,12 +3,14 @@
 import pytest
 
 from kvstore.network.zmq import ZmqTransport
-from kvstore.runtime.thread import FLUSH
+from kvstore.runtime.thread import FLUSH_TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize(("leaves", "flush"), [(True, 0.0), (False, FLUSH)], ids=["acknowledged", "failed"])
+@pytest.mark.parametrize(
+    ("leaves", "flush"), [(True, 0.0), (False, FLUSH_TIMEOUT_SECONDS)], ids=["acknowledged", "failed"]
+)
 def test_the_connection_is_flushed_only_without_an_acknowledgment(make_job, monkeypatch, leaves, flush):
     [store] = make_job(1).stores
     flushes, close = [], ZmqTransport.close

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.compression import registry
 from kvstore.compression.codec import Codec, Params, Payload
-from kvstore.distributed.lossless import STATE_EVERY
+from kvstore.distributed.lossless import STATE_FETCH_INTERVAL
 from kvstore.distributed.pull_costs import PROHIBITIVE, Prices, PullCosts
 
 pytestmark = pytest.mark.slow
@@ -80,11 +80,11 @@ def test_loaded_state_replaces_the_workers_copy(make_job, tmp_path, calls):
         kv.set_gradient_compression(TWO_BIT)
         steps(2)
         save(tmp_path / "saved")
-        steps(STATE_EVERY - 2)
+        steps(STATE_FETCH_INTERVAL - 2)
         load(tmp_path / "saved")
         steps(2)
 
-    assert sizes_of(make_job, program) == [3 * RAW, *[SHORT] * (STATE_EVERY - 1), 3 * RAW, SHORT]
+    assert sizes_of(make_job, program) == [3 * RAW, *[SHORT] * (STATE_FETCH_INTERVAL - 1), 3 * RAW, SHORT]
 
 
 def test_means(make_job):

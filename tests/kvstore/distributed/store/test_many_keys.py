@@ -8,7 +8,7 @@ import pytest
 
 from kvstore import RowSparse
 from kvstore.distributed import plan, prefetch
-from kvstore.distributed.exchange import Rounds
+from kvstore.distributed.exchange import RoundSubmitter
 from kvstore.errors import ArrayError, NonFiniteError, OperationTimeoutError, ParameterError
 
 pytestmark = pytest.mark.slow
@@ -43,7 +43,7 @@ def push_all_and_pull_one(store, factor):
 
 def test_later_pulls_of_a_loop_need_no_round_trip(job, monkeypatch):
     job.parallel(lambda store: push_all_and_pull_one(store, 3))
-    monkeypatch.delattr(Rounds, "pull")
+    monkeypatch.delattr(RoundSubmitter, "pull")
     assert [job.stores[0].pull(key)[0] for key in KEYS[1:]] == [6] * 19
     total = job.stores[0].stats()["total"]
     assert (total["pulls"], total["pulled_bytes"]) == (60, 60 * ONES.nbytes)
@@ -76,8 +76,8 @@ def with_a_large_key_between(store, step):
 )
 def test_these_loops_need_no_round_trip_for_each_key(job, monkeypatch, loop, trips):
     job.parallel(lambda store: (store.init("large", np.ones(300_000, np.float32)), loop(store, 0)))
-    started, pull = [], Rounds.pull
-    monkeypatch.setattr(Rounds, "pull", lambda *call: started.append(call[1][0].rank) or pull(*call))
+    started, pull = [], RoundSubmitter.pull
+    monkeypatch.setattr(RoundSubmitter, "pull", lambda *call: started.append(call[1][0].rank) or pull(*call))
     job.parallel(lambda store: [loop(store, step) for step in range(1, 4)])
     assert started.count(0) == 3 * trips
 
@@ -277,7 +277,7 @@ LOOPS = {
 
 @pytest.mark.parametrize("loop", LOOPS)
 def test_a_loop_that_waits_for_each_of_many_keys_is_told_the_faster_way_once(make_job, caplog, loop):
-    job, keys = make_job(2, 1), list(range(prefetch.MANY_KEYS))
+    job, keys = make_job(2, 1), list(range(prefetch.ROUND_TRIP_WARNING_KEYS))
     job.parallel(lambda store: (store.expect_identical_pushes(), store.init(keys, [ONES] * len(keys))))
     job.parallel(lambda store: [LOOPS[loop](store, keys) for _ in range(2)])
     assert caplog.text.count("push all keys before the first pull") == (

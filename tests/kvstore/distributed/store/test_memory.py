@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from kvstore.compression.encoder import KeyEncoder
-from kvstore.distributed.calls import Calls
+from kvstore.distributed.calls import OperationRunner
 from kvstore.errors import OperationTimeoutError
 from kvstore.runtime.handle import Handle
 
@@ -59,7 +59,7 @@ def test_after_ctrl_c_the_arrays_are_the_callers_again(job: Any, monkeypatch: py
 def test_ctrl_c_anywhere_in_a_call(job: Any, monkeypatch: pytest.MonkeyPatch, place: str) -> None:
     """Before anything was encoded it left this rank a round behind; after the hand-over nobody took the memory back."""
     first, second = job.stores
-    owner, name = {"prepared": (KeyEncoder, "prepare"), "handed over": (Calls, "leave_behind")}[place]
+    owner, name = {"prepared": (KeyEncoder, "prepare"), "handed over": (OperationRunner, "track_push")}[place]
     original, calls = getattr(owner, name), []
 
     def interrupted(*args: Any, **kwargs: Any) -> Any:

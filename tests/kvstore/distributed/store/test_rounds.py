@@ -11,8 +11,8 @@ import pytest
 
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.distributed import pushes
-from kvstore.distributed.calls import Budget
-from kvstore.distributed.pushes import refusals
+from kvstore.distributed.calls import PushQueueLimit
+from kvstore.distributed.pushes import abort_parts
 from kvstore.distributed.store import DistStore
 from kvstore.errors import KVStoreError, NonFiniteError
 from kvstore.shared_types import Failure
@@ -166,16 +166,16 @@ def test_ctrl_c_ends_a_wait_for_room_and_the_rest_is_pushed_nevertheless(
 ) -> None:
     job = make_job(2, 2, chunk_elements=64)
     job.parallel(begin)
-    wait, waits = Budget.wait_for_room, []
+    wait, waits = PushQueueLimit.wait_for_room, []
 
-    def wait_for_room(budget: Budget, *args: Any) -> None:
+    def wait_for_room(budget: PushQueueLimit, *args: Any) -> None:
         waits.append(args)
         if len(waits) == 2:  # the first is before anything is encoded
             ctrl_c()
         wait(budget, *args)
 
-    monkeypatch.setattr(Budget, "wait_for_room", wait_for_room)
-    monkeypatch.setattr(Budget, "try_take", lambda *_: False)
+    monkeypatch.setattr(PushQueueLimit, "wait_for_room", wait_for_room)
+    monkeypatch.setattr(PushQueueLimit, "try_take", lambda *_: False)
     ones = np.ones(100, np.float32)
     with pytest.raises(KeyboardInterrupt):
         job.stores[0].push(["w", "v"], [ones, ones])
@@ -272,7 +272,7 @@ def test_an_interrupt_after_a_failure_does_no_harm(make_job: MakeJob, monkeypatc
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr("kvstore.distributed.exchange.refusals", again)
+        patch.setattr("kvstore.distributed.exchange.abort_parts", again)
         job.stores[0].push(["w", "v"], [ones, ones])
     job.stores[0].push("v", ones)
     with pytest.raises(KVStoreError, match="rank 0 failed"):
@@ -291,7 +291,7 @@ def test_a_call_without_keys(make_job: MakeJob) -> None:
 def test_refusals_say_why_for_each_chunk(make_job: MakeJob) -> None:
     store = make_job(1, 2, chunk_elements=64).stores[0]
     begin(store)
-    found = refusals(store._keys.values(), 3, NonFiniteError("x" * 9000, key="v", rank=0, count=3))
+    found = abort_parts(store._keys.values(), 3, NonFiniteError("x" * 9000, key="v", rank=0, count=3))
     assert [(part.entry.key, part.entry.chunk, part.priority) for part in found] == [
         ("w", 0, 3), ("w", 1, 3), ("v", 0, 3), ("v", 1, 3),
     ]  # fmt: skip

@@ -86,8 +86,8 @@ def warm_up(job):
 def test_a_late_worker_is_awaited_and_nothing_is_sent_twice(make_job, monkeypatch):
     job = make_job(2, 1)
     warm_up(job)
-    received, push = Counter(), push_pull.PushPull.push
-    monkeypatch.setattr(push_pull.PushPull, "push", lambda *call: received.update(["push"]) or push(*call))
+    received, push = Counter(), push_pull.PushPullHandler.push
+    monkeypatch.setattr(push_pull.PushPullHandler, "push", lambda *call: received.update(["push"]) or push(*call))
     early, late = job.stores
 
     for number in range(1, 6):

@@ -15,11 +15,11 @@ from types import SimpleNamespace
 import numpy as np
 
 from kvstore.local_steps.auto_scale.diversity import Diversity
-from kvstore.local_steps.auto_scale.machine_count import AutoScale
+from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.outer.optimizer import AUTO_SCALED_DEFAULT
 from kvstore.local_steps.rounds.assignment import Split
 from kvstore.local_steps.settings import Settings
-from kvstore.local_steps.time_split import Flight
+from kvstore.local_steps.time_split import RoundTiming
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.optimizer.spec import create_optimizer
 from kvstore.values.contribution import PseudoGradient
@@ -73,7 +73,7 @@ class Job:
     def new_schedule(self, rank, machines, step):
         schedule = Schedule(self.settings, rank, SLOTS, self.now)
         diversity = Diversity(rank, SLOTS) if self.measures_diversity else None
-        schedule.scale_by(AutoScale(rank, SLOTS, machines, schedule.time), diversity)
+        schedule.scale_by(MachineCounter(rank, SLOTS, machines, schedule.time), diversity)
         schedule.auto.accumulation = self.accumulation
         schedule.auto.keeps_steps = self.keeps_steps
         schedule.auto.split = Split(5, 0.4)
@@ -154,7 +154,7 @@ class Job:
             if not (rank and may_miss and self.random.random() < 0.03):
                 self.receive(schedule, tables)
             flight = self.exchange_seconds * self.random.uniform(0.9, 1.2) / schedule.fragments
-            schedule.note_round(Flight(flight, 0.1 * flight, 0.5 * flight))
+            schedule.note_round(RoundTiming(flight, 0.1 * flight, 0.5 * flight))
         if first.adaptive and self.random.random() < 0.05:
             for schedule in self.schedules.values():
                 schedule.auto.keep_parts()

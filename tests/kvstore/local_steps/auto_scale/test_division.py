@@ -8,11 +8,11 @@ import pytest
 
 from kvstore.local_steps.auto_scale.diversity import Diversity
 from kvstore.local_steps.auto_scale.division import Division, batches_per_step, next_division
-from kvstore.local_steps.auto_scale.machine_count import AutoScale
+from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.auto_scale.rule import scaling_for
 from kvstore.local_steps.auto_scale.versions import rule_of_version
 from kvstore.local_steps.settings import Settings
-from kvstore.local_steps.time_split import Flight
+from kvstore.local_steps.time_split import RoundTiming
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.network.packing import Packer
 from kvstore.values.contribution import PseudoGradient
@@ -122,7 +122,7 @@ class Job:
     def join(self):
         rank = len(self.schedules)
         schedule = Schedule(AUTO, rank, SLOTS, self.now)
-        schedule.scale_by(AutoScale(rank, SLOTS, 1, schedule.time), Diversity(rank, SLOTS))
+        schedule.scale_by(MachineCounter(rank, SLOTS, 1, schedule.time), Diversity(rank, SLOTS))
         schedule.auto.accumulation = self.accumulation
         if self.schedules and self.schedules[0].steps:
             schedule.move_to(self.schedules[0].steps)
@@ -151,7 +151,7 @@ class Job:
         sent = [[piggyback.before_round() for piggyback in self.piggybacks(one)] for one in self.schedules]
         for schedule in self.schedules:
             self.receive(schedule, list(map(sum, zip(*sent, strict=True))))
-            schedule.note_round(Flight(EXCHANGE_SECONDS))
+            schedule.note_round(RoundTiming(EXCHANGE_SECONDS))
         return parts, length
 
     def run(self, rounds, agree):

@@ -5,7 +5,7 @@ import tracemalloc
 import numpy as np
 import pytest
 
-from kvstore.compression.kernels.choose import host_folder
+from kvstore.compression.kernels.choose import host_backend
 from kvstore.local_steps.outer import optional_spectral_merge as spectral
 
 
@@ -120,7 +120,7 @@ def test_scratch_memory_is_a_few_times_the_matrix(rng, shape):
     spectral.flatten_spectrum(matrix)
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
-    assert peak < (10 if host_folder() == "cpu" else 16) * matrix.nbytes
+    assert peak < (10 if host_backend() == "cpu" else 16) * matrix.nbytes
 
 
 def merged(matrix):

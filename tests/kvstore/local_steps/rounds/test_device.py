@@ -241,7 +241,7 @@ def train_and_hold_no_device_memory(trainer):
 @pytest.mark.parametrize("stage", ["upload", "decoding", "between rounds"])
 def test_one_wrong_bit_in_the_copy_never_reaches_the_model(stage, settings, monkeypatch, faults):
     places = {
-        "upload": (device_path, "_beside", 1, lambda copy, *_: flip_bit(copy)),
+        "upload": (device_path, "_on_device_of", 1, lambda copy, *_: flip_bit(copy)),
         "decoding": (pulls, "_apply", 2, lambda _, run: flip_bit(run[0].target)),
         "between rounds": (device_path.DeviceWeights, "apply", 2, lambda _, own, *__: flip_bit(own._copies["table"])),
     }
@@ -255,7 +255,7 @@ def test_one_wrong_bit_in_the_copy_never_reaches_the_model(stage, settings, monk
 @pytest.mark.parametrize(
     ("owner", "name", "call", "settings", "fault"),
     [
-        (device_path, "_beside", 2, {}, raising(RuntimeError, "CUDA error: out of memory")),
+        (device_path, "_on_device_of", 2, {}, raising(RuntimeError, "CUDA error: out of memory")),
         (torch.Tensor, "clone", 7, {"delay": 2}, raising(torch.OutOfMemoryError)),
         (device_path.DeviceWeights, "pseudo_gradients", 3, STAGGERED, raising(MemoryError, "as CuPy's")),
         (batch.Batch, "encode", 2, {}, raising(torch.OutOfMemoryError)),

@@ -142,7 +142,7 @@ def test_the_worker_reports_it(make_job):
         for step in range(4):
             weights["w"] += np.nan if store.rank == 2 and step in (0, 2) else 1
             local.step(weights)
-        return store._member.report._made(0.0).left_out
+        return store._member.report._build_report(0.0).left_out
 
     first, _, last = make_job(3, 1).parallel(run)
     assert first is None

@@ -10,8 +10,8 @@ import pytest
 import kvstore
 from kvstore.local_steps.sampling.ledger import MAX_WORKERS, Goal, Ledger
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
-from kvstore.local_steps.sampling.plan import Planner, Report
-from kvstore.local_steps.sampling.progress import Plan
+from kvstore.local_steps.sampling.plan import Planner, ThroughputReport
+from kvstore.local_steps.sampling.progress import ProgressPlan
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.values.tally import Tally
@@ -139,15 +139,15 @@ def test_a_number_of_steps_does_not_follow_the_workers():
 
 
 def test_a_resumed_job_keeps_its_plan_unless_its_workers_or_its_epochs_differ():
-    saved = Plan(start=50, start_samples=400, end=125, end_samples=1000, initial_steps=125, throughput=80)
+    saved = ProgressPlan(start=50, start_samples=400, end=125, end_samples=1000, initial_steps=125, throughput=80)
     ledger = msgspec.structs.replace(Ledger.new(1000, 0, 2), cursors=[2] * 200 + [0] * 56, plan=saved)
 
     def resume(epochs, throughput):
-        return Planner(epochs, None, EVERY).at_start(ledger, {0: Report(50, throughput, 0, 60)}).plan
+        return Planner(epochs, None, EVERY).at_start(ledger, {0: ThroughputReport(50, throughput, 0, 60)}).plan
 
     assert resume(1, 80) is saved
-    assert resume(1, 40) == Plan(50, 400, 200, 1000, 125, 40)
-    assert resume(2, 80) == Plan(50, 400, 250, 2000, 250, 80)
+    assert resume(1, 40) == ProgressPlan(50, 400, 200, 1000, 125, 40)
+    assert resume(2, 80) == ProgressPlan(50, 400, 250, 2000, 250, 80)
 
 
 def test_format_2_of_the_saved_state_is_read():
@@ -156,7 +156,7 @@ def test_format_2_of_the_saved_state_is_read():
     ledger = f'{{"size":4,"seed":0,"workers":1,"version":1,"cursors":[1,1,1,0],"owners":[0,0,0,0],"plan":{{{fields}}}}}'
     piggyback = LedgerPiggyback(kvstore.create("device"), 4, 0, Schedule(Settings(10), 0, 1, 0.0))
     piggyback.load_state(f'{{"format":2,"ledger":{ledger}}}')
-    assert piggyback.reader.ledger.plan == Plan(5, 3, 7, 8, 9, 6, Plan(0, 0, 9, 8, 9, 4))
+    assert piggyback.reader.ledger.plan == ProgressPlan(5, 3, 7, 8, 9, 6, ProgressPlan(0, 0, 9, 8, 9, 4))
     assert piggyback.state(False).startswith(f'{{"format":2,"ledger":{ledger}')
 
 
@@ -171,7 +171,7 @@ def test_format_4_of_the_saved_state_is_read():
 
 
 def test_progress_is_constant_outside_of_a_plan():
-    assert [Plan(4, 10, 6, 20, 6, 5).samples_at(step) for step in range(3, 8)] == [10, 10, 15, 20, 20]
+    assert [ProgressPlan(4, 10, 6, 20, 6, 5).samples_at(step) for step in range(3, 8)] == [10, 10, 15, 20, 20]
 
 
 def test_more_workers_than_the_ledger_has_shards_for_are_refused():
@@ -232,6 +232,6 @@ def test_steps_that_only_workers_on_standby_have_counted_are_missed():
     data = job.workers[0].data
     assert data.tally() == Tally("steps", 40, 40, 0, is_stopped=False)
     data.table[1] = 0
-    data.table[0, -len(Report._fields) :] = Report(step=50, throughput=0, delay=0, next_plan_at=60)
+    data.table[0, -len(ThroughputReport._fields) :] = ThroughputReport(step=50, throughput=0, delay=0, next_plan_at=60)
     data.after_round()
     assert data.tally() == Tally("steps", 40, 30, 10, is_stopped=False)

@@ -11,7 +11,7 @@ from kvstore.errors import CheckpointError
 from kvstore.local_steps.sampling.ledger import Ledger
 from kvstore.local_steps.sampling.order import shuffled
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
-from kvstore.local_steps.sampling.reader import Reader
+from kvstore.local_steps.sampling.reader import SampleReader
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.timing.schedule import Schedule
 
@@ -22,7 +22,7 @@ class Simulation:
     def __init__(self, size, workers, present, prefetch, seed=0):
         self.random, self.prefetch = random.Random(seed), prefetch
         self.ledger = Ledger.new(size, seed, workers)
-        self.readers = {rank: Reader.new(self.ledger, rank) for rank in present}
+        self.readers = {rank: SampleReader.new(self.ledger, rank) for rank in present}
         self.speeds = [self.random.choice([4, 8, 32]) for _ in range(workers)]
         self.uncounted = {rank: [] for rank in range(workers)}
         self.counted, self.table = Counter(), np.zeros(self.ledger.table_shape, np.int64)
@@ -37,7 +37,7 @@ class Simulation:
     def join(self, rank):
         """A joiner knows nothing but the last table."""
         empty = Ledger.new(self.ledger.size, self.ledger.seed, self.ledger.workers)
-        self.readers[rank], self.uncounted[rank] = Reader.new(empty.after(self.table), rank), []
+        self.readers[rank], self.uncounted[rank] = SampleReader.new(empty.after(self.table), rank), []
 
     def round(self, excluded=(), in_flight=0):
         self.table = np.zeros(self.ledger.table_shape, np.int64)

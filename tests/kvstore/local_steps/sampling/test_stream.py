@@ -9,7 +9,7 @@ import pytest
 import kvstore
 from kvstore.errors import ConfigError
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
-from kvstore.local_steps.sampling.plan import Plan, Planner, Report
+from kvstore.local_steps.sampling.plan import Planner, ProgressPlan, ThroughputReport
 from kvstore.local_steps.sampling.stream import EMPTY, LENGTH, ShardCount, StreamLedger, StreamReader
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.timing.schedule import Schedule
@@ -199,8 +199,10 @@ def test_a_stream_without_samples_is_an_error():
 
 
 def test_a_plan_with_more_steps_continues_from_the_samples_that_were_trained_on():
-    ledger = StreamLedger(2, 0, 1, 5, [3 * LENGTH, EMPTY], [0, 0], Plan(0, 0, 50, 200, 50, 40))
-    assert Planner(None, 80, 10).at_start(ledger, {0: Report(50, 40, 0, 60)}).plan == Plan(50, 200, 80, 320, 80, 40)
+    ledger = StreamLedger(2, 0, 1, 5, [3 * LENGTH, EMPTY], [0, 0], ProgressPlan(0, 0, 50, 200, 50, 40))
+    assert Planner(None, 80, 10).at_start(ledger, {0: ThroughputReport(50, 40, 0, 60)}).plan == ProgressPlan(
+        50, 200, 80, 320, 80, 40
+    )
 
 
 def test_format_3_of_the_saved_state_is_read():

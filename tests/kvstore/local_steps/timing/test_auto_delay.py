@@ -9,7 +9,7 @@ import pytest
 import kvstore
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.local_steps.settings import Settings
-from kvstore.local_steps.time_split import Flight, TimeSplit
+from kvstore.local_steps.time_split import RoundTiming, TimeSplit
 from kvstore.local_steps.timing.advice import Advisor, BlockingHint
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.local_steps.timing.source import Stopwatch
@@ -40,7 +40,7 @@ class PinnedJob:
             for schedule, steps in zip(self.schedules, durations, strict=True):
                 schedule.auto.table[:] = table
                 schedule.auto.after_round()
-                schedule.note_round(Flight(steps * step_seconds))
+                schedule.note_round(RoundTiming(steps * step_seconds))
             (delay,) = {schedule.delay_at(schedule.steps) for schedule in self.schedules}
             self.delays.append(delay)
             self.advice.append(advisor.after_round(workers))

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.local_steps.rounds.assignment import Split
 from kvstore.local_steps.settings import Settings
-from kvstore.local_steps.time_split import Flight
+from kvstore.local_steps.time_split import RoundTiming
 from kvstore.local_steps.timing.advice import Advisor
 from kvstore.local_steps.timing.schedule import Schedule
 
@@ -84,7 +84,9 @@ class Job:
             schedule.auto.table[:] = table
             schedule.auto.after_round()
             link = noise * (machine.up + machine.down)
-            schedule.note_round(Flight(seconds, seconds - link - machine.busy, noise * machine.up + machine.busy, link))
+            schedule.note_round(
+                RoundTiming(seconds, seconds - link - machine.busy, noise * machine.up + machine.busy, link)
+            )
             schedule.time.unblock(machine.now)
         return length
 
@@ -142,7 +144,7 @@ def advice_on_links(machines):
     for _ in range(30):
         job.round()
         for rank, advisor in enumerate(advisors):
-            if text := advisor.slow_link(rank, speaker=0):
+            if text := advisor.slow_link_warning(rank, speaker=0):
                 assert rank not in said
                 said[rank] = text
     return said, advisors[0].server_link_suffices()
@@ -160,7 +162,7 @@ def follow_advice(job, remedies):
     advisor, said = Advisor(job.machines[0].schedule, AUTO), []
     for _ in range(30):
         job.round()
-        said += filter(None, [advisor.slow_link(0, speaker=0)])
+        said += filter(None, [advisor.slow_link_warning(0, speaker=0)])
 
     assert job.round() >= 24
     for words, remedy in remedies.items():

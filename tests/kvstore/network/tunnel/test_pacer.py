@@ -5,9 +5,9 @@ from collections import deque
 import pytest
 
 from kvstore.network.tunnel.pacer import QUEUE, Pacer
-from kvstore.network.tunnel.protocol import Ack, FrameReader
-from kvstore.network.tunnel.segments import Sender
-from kvstore.network.tunnel.stream import Stream
+from kvstore.network.tunnel.protocol import FrameReader, StreamAck
+from kvstore.network.tunnel.segments import SegmentSender
+from kvstore.network.tunnel.stream import StreamEnd
 
 BANDWIDTH, ROUND_TRIP, SIZE = 12.5e6, 0.15, 10_000
 
@@ -58,7 +58,7 @@ def test_a_limit_needs_both_a_share_and_a_queue(share, queue, allowed):
 
 
 def test_only_the_gateway_gives_shares():
-    dialer, gateway = Stream(30.0, 0.0), Stream(30.0, 0.0)
+    dialer, gateway = StreamEnd(30.0, 0.0), StreamEnd(30.0, 0.0)
     gateway.is_gateway, gateway.peer_share, gateway.sender.pacer.share = True, 5, 7
     for source, target in ((gateway, dialer), (dialer, gateway)):
         target.receive(*FrameReader().feed(source.ack().encode()), 0.0)
@@ -67,9 +67,9 @@ def test_only_the_gateway_gives_shares():
 
 @pytest.mark.parametrize("share", [0, 1000])
 def test_a_paced_segment_that_was_overtaken_is_resent_early(share):
-    sender = Sender()
+    sender = SegmentSender()
     sender.pacer = congested(share)
     first, *_ = (sender.send(b"data", number, number / 100) for number in range(6))
-    sender.acknowledge(Ack(0, 1, (1,)), 1.0)
+    sender.acknowledge(StreamAck(0, 1, (1,)), 1.0)
     sender.find_overdue(1.5)
     assert [sender.resend(["other"], 1.5) for _ in range(2)] == [("other", first) if share else None, None]

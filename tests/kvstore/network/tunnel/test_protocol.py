@@ -5,7 +5,15 @@ import struct
 import pytest
 
 from kvstore.errors import ProtocolError
-from kvstore.network.tunnel.protocol import HELLO_BYTES, MAX_SEGMENT, Ack, FrameReader, Hello, Segment, Verdict
+from kvstore.network.tunnel.protocol import (
+    HELLO_BYTES,
+    MAX_SEGMENT,
+    FrameReader,
+    Hello,
+    HelloVerdict,
+    StreamAck,
+    StreamSegment,
+)
 
 HELLO = Hello(bytes(range(16)), 7, True, "server")
 
@@ -14,29 +22,35 @@ def test_a_hello_is_read_with_the_same_secret_only():
     data = HELLO.encode("one secret")
     assert len(data) == HELLO_BYTES
     assert Hello.decode(data, "one secret") == HELLO
-    assert Hello.decode(data, "another") is Verdict.WRONG_SECRET
+    assert Hello.decode(data, "another") is HelloVerdict.WRONG_SECRET
 
 
 def test_no_byte_of_a_hello_can_be_changed():
     data = HELLO.encode("secret")
     verdicts = [Hello.decode(data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :], "secret") for at in range(len(data))]
-    assert verdicts == [Verdict.WRONG_VERSION] * 7 + [Verdict.WRONG_SECRET] * (len(data) - 7)
+    assert verdicts == [HelloVerdict.WRONG_VERSION] * 7 + [HelloVerdict.WRONG_SECRET] * (len(data) - 7)
 
 
 def test_the_answer_of_another_program_is_no_verdict():
-    assert [Verdict.decode(verdict.encode()) for verdict in Verdict] == list(Verdict)
-    assert Verdict.decode(b"HTTP/1.") is None
+    assert [HelloVerdict.decode(verdict.encode()) for verdict in HelloVerdict] == list(HelloVerdict)
+    assert HelloVerdict.decode(b"HTTP/1.") is None
 
 
 @pytest.mark.parametrize("step", [1, 5, 13, 1000])
 def test_frames_are_found_however_the_bytes_arrive(step):
-    frames = [Segment(0, b"abc"), Ack(3, 8, (4, 6)), Segment(2**40, bytes(100)), Ack(0, 1), Segment(5, b"")]
+    frames = [
+        StreamSegment(0, b"abc"),
+        StreamAck(3, 8, (4, 6)),
+        StreamSegment(2**40, bytes(100)),
+        StreamAck(0, 1),
+        StreamSegment(5, b""),
+    ]
     data, reader = b"".join(frame.encode() for frame in frames), FrameReader()
     assert [frame for at in range(0, len(data), step) for frame in reader.feed(data[at : at + step])] == frames
 
 
 def test_the_reader_never_waits_for_more_than_the_frame_lacks():
-    data, reader = Segment(0, bytes(100)).encode(), FrameReader()
+    data, reader = StreamSegment(0, bytes(100)).encode(), FrameReader()
     missing = []
     for byte in data[:-1]:
         assert reader.feed(bytes([byte])) == []

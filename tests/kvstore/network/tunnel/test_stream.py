@@ -7,9 +7,9 @@ import random
 import pytest
 
 from kvstore.errors import ProtocolError
-from kvstore.network.tunnel.protocol import MAX_SEGMENT, Ack, Segment
-from kvstore.network.tunnel.segments import WINDOW, Receiver, Sender
-from kvstore.network.tunnel.stream import MAX_CONNECTIONS, Stream
+from kvstore.network.tunnel.protocol import MAX_SEGMENT, StreamAck, StreamSegment
+from kvstore.network.tunnel.segments import WINDOW, SegmentReceiver, SegmentSender
+from kvstore.network.tunnel.stream import MAX_CONNECTIONS, StreamEnd
 
 STEP = 0.005
 TIMEOUT = 30.0
@@ -21,7 +21,7 @@ class Transfer:
     def __init__(self, data, bandwidth, round_trip, window):
         self.data, self.bandwidth, self.round_trip, self.window = data, bandwidth, round_trip, window
         self.now = self.link_free = self.dialed_at = 0.0
-        self.ends = self.dialer, self.gateway = Stream(TIMEOUT, 0.0), Stream(TIMEOUT, 0.0)
+        self.ends = self.dialer, self.gateway = StreamEnd(TIMEOUT, 0.0), StreamEnd(TIMEOUT, 0.0)
         self.numbers, self.events, self.free_at, self.silent = itertools.count(), [], {}, set()
         self.read = self.sent = 0
         self.arrived = bytearray()
@@ -147,7 +147,7 @@ def test_a_stream_resumes_after_an_outage_as_long_as_its_timeout_and_drops_the_d
 
 
 def test_silence_expires_a_stream_unless_this_process_was_paused():
-    running, paused = Stream(TIMEOUT, 0.0), Stream(TIMEOUT, 0.0)
+    running, paused = StreamEnd(TIMEOUT, 0.0), StreamEnd(TIMEOUT, 0.0)
     for tenth in range(332):
         running.tick(tenth / 10)
     paused.tick(100.0)
@@ -155,21 +155,21 @@ def test_silence_expires_a_stream_unless_this_process_was_paused():
 
 
 def test_a_receiver_that_does_not_consume_stops_its_sender_at_the_window():
-    sender, receiver, data, count = Sender(), Receiver(), bytes(MAX_SEGMENT), 0
+    sender, receiver, data, count = SegmentSender(), SegmentReceiver(), bytes(MAX_SEGMENT), 0
     while sender.has_room:
         receiver.receive(sender.send(data, "connection", 0.0))
-        sender.acknowledge(Ack(receiver.consumed, 1, receiver.take_received()), 0.1)
+        sender.acknowledge(StreamAck(receiver.consumed, 1, receiver.take_received()), 0.1)
         count += 1
     assert count == WINDOW // MAX_SEGMENT
     with pytest.raises(ProtocolError, match="more than the window"):
-        receiver.receive(Segment(count, data))
+        receiver.receive(StreamSegment(count, data))
     assert receiver.consume() == data
-    sender.acknowledge(Ack(receiver.consumed, 1), 0.2)
+    sender.acknowledge(StreamAck(receiver.consumed, 1), 0.2)
     assert sender.has_room
 
 
 def test_an_overdue_segment_is_resent_once_on_another_connection():
-    sender = Sender()
+    sender = SegmentSender()
     segment = sender.send(b"data", "stalled", 0.0)
     sender.find_overdue(0.1)
     assert sender.resend(["stalled", "other"], 0.1) is None
@@ -181,4 +181,4 @@ def test_an_overdue_segment_is_resent_once_on_another_connection():
 
 def test_an_acknowledgement_of_what_was_never_sent_is_refused():
     with pytest.raises(ProtocolError, match="never sent"):
-        Sender().acknowledge(Ack(2**60, 1), 0.0)
+        SegmentSender().acknowledge(StreamAck(2**60, 1), 0.0)

@@ -17,7 +17,7 @@ import pytest
 from kvstore.errors import KVStoreError
 from kvstore.network.tunnel import Tunnel
 from kvstore.network.tunnel.gateway import MAX_HANDSHAKES, Gateway
-from kvstore.network.tunnel.protocol import VERDICT_BYTES, Hello, Verdict
+from kvstore.network.tunnel.protocol import VERDICT_BYTES, Hello, HelloVerdict
 from kvstore.network.tunnel.pump import Pump
 from tests.kvstore.network.proxy import Proxy
 
@@ -161,13 +161,13 @@ def test_a_hello_is_good_for_one_connection_and_resumes_only_a_known_stream(stac
     def verdict(hello):
         connection = patient(stack, socket.create_connection(address))
         connection.sendall(hello.encode(SECRET))
-        return Verdict.decode(read(connection, VERDICT_BYTES))
+        return HelloVerdict.decode(read(connection, VERDICT_BYTES))
 
     first = Hello(bytes(16), 0, False, "peer")
-    assert verdict(first._replace(resumes=True)) is Verdict.UNKNOWN_STREAM
-    assert verdict(first) is Verdict.ACCEPTED
-    assert verdict(first) is Verdict.UNKNOWN_STREAM
-    assert verdict(first._replace(connection=1, resumes=True)) is Verdict.ACCEPTED
+    assert verdict(first._replace(resumes=True)) is HelloVerdict.UNKNOWN_STREAM
+    assert verdict(first) is HelloVerdict.ACCEPTED
+    assert verdict(first) is HelloVerdict.UNKNOWN_STREAM
+    assert verdict(first._replace(connection=1, resumes=True)) is HelloVerdict.ACCEPTED
 
 
 def test_idle_connections_do_not_keep_a_worker_out(stack):

@@ -11,16 +11,16 @@ import pytest
 from kvstore import __version__
 from kvstore.errors import KVStoreError
 from kvstore.network.messages import JoinHeartbeat
-from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.plan import LaunchPlan
 from kvstore.server.launch.processes.exits import Exit
 from kvstore.server.launch.ssh import connections, remote, remote_join, workers
-from kvstore.server.launch.ssh.frames import ERR, EXIT, Frame
-from kvstore.server.launch.ssh.hosts import Slot
-from kvstore.server.launch.ssh.login import LOGGED_IN, READY, SSH_FAILED, Login
+from kvstore.server.launch.ssh.frames import ERR, EXIT, OutputFrame
+from kvstore.server.launch.ssh.hosts import HostSlot
+from kvstore.server.launch.ssh.login import LOGGED_IN, READY, SSH_FAILED, SshLogin
 from kvstore.server.launch.supervision import Say
 from tests.server.launch.jobs import W1, status, supervised
 
-LOGIN = Login(ssh=("false",), python="python", directory="/", silence_limit=30.0)
+LOGIN = SshLogin(ssh=("false",), python="python", directory="/", silence_limit=30.0)
 
 
 @pytest.fixture(autouse=True)
@@ -45,7 +45,7 @@ def no_guard_or_terminal(monkeypatch):
 )
 def test_a_host_is_given_up_with_the_cause(script, seconds, text):
     login, now = replace(LOGIN, ssh=("sh", "-c", script)), time.monotonic()
-    with closing(connections.Connections(login, 60.0, 60.0)) as hosts:
+    with closing(connections.SshConnections(login, 60.0, 60.0)) as hosts:
         hosts.connect({"a": mock.Mock()}, 1, now - 100.0)  # no time is left for another attempt
         while not (failures := hosts.poll(now + seconds)):
             assert time.monotonic() < now + 30.0
@@ -56,16 +56,16 @@ def test_a_host_is_given_up_with_the_cause(script, seconds, text):
 def test_a_process_that_cannot_start_is_reported_on_either_machine(monkeypatch, capfdbinary):
     error = OSError("no more processes")
     monkeypatch.setattr("subprocess.Popen", mock.Mock(side_effect=error))
-    with closing(connections.Connections(LOGIN, 60.0, 60.0)) as hosts:
+    with closing(connections.SshConnections(LOGIN, 60.0, 60.0)) as hosts:
         assert hosts.connect({"a": mock.Mock()}, 1, 0.0) == {"a": "no more processes"}
 
     connections.guard.Guard.side_effect = error
     with pytest.raises(KVStoreError, match="guard process: no more processes"):
-        connections.Connections(LOGIN, 60.0, 60.0)
+        connections.SshConnections(LOGIN, 60.0, 60.0)
 
     remote._run_join(mock.Mock(rank=3))
-    said = Frame(3, ERR, b"gradkv: cannot start a process: no more processes\n")
-    assert capfdbinary.readouterr().out == said.encode() + Frame(3, EXIT, b"1").encode()
+    said = OutputFrame(3, ERR, b"gradkv: cannot start a process: no more processes\n")
+    assert capfdbinary.readouterr().out == said.encode() + OutputFrame(3, EXIT, b"1").encode()
 
 
 def test_a_task_that_is_cut_off_counts_as_a_lost_connection(monkeypatch):
@@ -77,12 +77,12 @@ class Job:
     """Worker 0 is local, and the task of worker 1 has been started on host `a`."""
 
     def __init__(self, forwards=True, **fields):
-        self.supervision = supervised(Plan(command=("true",), workers=2, servers=1, remote_workers=1, **fields))
+        self.supervision = supervised(LaunchPlan(command=("true",), workers=2, servers=1, remote_workers=1, **fields))
         self.channels = []
         hosts = mock.Mock(**{"poll.return_value": {}, "connect.return_value": {}, "take_news.return_value": []})
         hosts.ready.return_value.run = self._run
-        with mock.patch.object(workers, "Connections", return_value=hosts):
-            self.ssh = workers.SshWorkers([Slot("a", 1, 0, 1)], replace(LOGIN, forwards=forwards), {}, 60.0, 60.0)
+        with mock.patch.object(workers, "SshConnections", return_value=hosts):
+            self.ssh = workers.SshWorkers([HostSlot("a", 1, 0, 1)], replace(LOGIN, forwards=forwards), {}, 60.0, 60.0)
         self.ssh.open(self.supervision, mock.Mock(), mock.Mock())
         self.ssh.poll(self.supervision, 0.0)
 

@@ -4,12 +4,12 @@ import select
 
 import pytest
 
-from kvstore.server.launch.ssh.frames import ERR, LONGEST, OUT, Frame, split_frame
+from kvstore.server.launch.ssh.frames import ERR, MAX_FRAME_DATA_BYTES, OUT, OutputFrame, split_frame
 
 
-@pytest.mark.parametrize("data", [b"a", b"ab", b"abc", bytes(range(256)), Frame(1, OUT, b"nested").encode()])
+@pytest.mark.parametrize("data", [b"a", b"ab", b"abc", bytes(range(256)), OutputFrame(1, OUT, b"nested").encode()])
 def test_any_data_arrives_unchanged_also_after_the_text_of_a_login_script(data):
-    frame = Frame(12, ERR, data)
+    frame = OutputFrame(12, ERR, data)
     line, rest = (b"no newline" + frame.encode()).split(b"\n")
     assert (split_frame(line), rest) == ((b"no newline", frame), b"")
 
@@ -20,4 +20,4 @@ def test_other_lines_and_broken_frames_are_text(line):
 
 
 def test_a_pipe_takes_the_longest_frame_in_one_piece():
-    assert len(Frame(4095, OUT, bytes(LONGEST)).encode()) <= max(select.PIPE_BUF, 4096)
+    assert len(OutputFrame(4095, OUT, bytes(MAX_FRAME_DATA_BYTES)).encode()) <= max(select.PIPE_BUF, 4096)

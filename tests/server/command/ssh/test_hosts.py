@@ -9,7 +9,15 @@ from click.testing import CliRunner
 
 from kvstore.errors import ConfigError
 from kvstore.server.cli import cli
-from kvstore.server.launch.ssh.hosts import Host, Placement, Slot, is_this_machine, parse_hosts, place, read_hostfile
+from kvstore.server.launch.ssh.hosts import (
+    Host,
+    HostPlacement,
+    HostSlot,
+    is_this_machine,
+    parse_hosts,
+    place,
+    read_hostfile,
+)
 
 
 @pytest.mark.parametrize(
@@ -70,8 +78,8 @@ def test_a_bad_hostfile_is_refused(tmp_path, text, error):
     ],
 )
 def test_ranks_follow_the_hosts_with_this_machine_first(hosts, workers, ranks, unused):
-    remote = [Slot(name, rank, ranks[:rank].count(name), ranks.count(name)) for rank, name in enumerate(ranks)]
-    expected = Placement(len(ranks), tuple(slot for slot in remote if slot.destination != "."), unused)
+    remote = [HostSlot(name, rank, ranks[:rank].count(name), ranks.count(name)) for rank, name in enumerate(ranks)]
+    expected = HostPlacement(len(ranks), tuple(slot for slot in remote if slot.destination != "."), unused)
     assert place(parse_hosts(hosts), workers) == expected
 
 

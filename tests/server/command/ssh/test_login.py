@@ -8,12 +8,12 @@ from dataclasses import replace
 import pytest
 
 from kvstore.network.messages import JoinHeartbeat
-from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.plan import LaunchPlan
 from kvstore.server.launch.remote.workers import RemoteWorkers
-from kvstore.server.launch.ssh.login import LOGGED_IN, Login
+from kvstore.server.launch.ssh.login import LOGGED_IN, SshLogin
 from kvstore.server.launch.ssh.options import tunnels
 
-LOGIN = Login(python=sys.executable, directory="/", silence_limit=37.0)
+LOGIN = SshLogin(python=sys.executable, directory="/", silence_limit=37.0)
 
 
 def effective(login, tmp_path, **arguments):
@@ -70,7 +70,7 @@ def test_traffic_goes_through_ssh_unless_the_hosts_connect_directly():
 
 def test_assigned_ranks_hold_in_any_order_of_arrival_and_are_free_once_given_up():
     remote = RemoteWorkers(dead_after=10.0)
-    remote.open(Plan(command=("true",), workers=3, servers=1, remote_workers=3))
+    remote.open(LaunchPlan(command=("true",), workers=3, servers=1, remote_workers=3))
     for node, rank, local_rank in (("c", 2, 1), ("b", 1, 0), ("again", 2, 1)):
         remote.receive(node, JoinHeartbeat(rank=rank, local_rank=local_rank), closed_ranks=())
     assert [(worker.rank, worker.local_rank) for worker in remote.by_node.values()] == [(2, 1), (1, 0), (None, 0)]

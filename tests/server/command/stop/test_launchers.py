@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import psutil
 import pytest
 
-from kvstore.launchers.ray import Services
+from kvstore.launchers.ray import RayJobServices
 from tests.launched import GRADKV, TOKEN, Commands, reserved_port
 from tests.server.command.stop.jobs import (
     PRELUDE,
@@ -129,7 +129,7 @@ def test_torchrun(commands, tmp_path):
 
 def test_ray_starts_no_new_job_while_a_worker_saves(commands, tmp_path):
     """The test plays Ray, which starts a worker again as soon as it has died."""
-    services = Services(2, 1, "127.0.0.1")
+    services = RayJobServices(2, 1, "127.0.0.1")
     commands.callback(services.end)
     first, _ = (commands.start(*python(WITH_HANDLER), **services.enter(rank)) for rank in range(2))
     stopped = services._supervised
@@ -151,7 +151,7 @@ def under_launch_and_join(commands):
 
 
 def under_ray(commands):
-    services = Services(2, 2, "127.0.0.1")
+    services = RayJobServices(2, 2, "127.0.0.1")
     commands.callback(services.end)
     return [commands.start(*python(WITHOUT_HANDLER), **services.enter(rank)) for rank in range(2)]
 

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from kvstore.config import Config
-from kvstore.gossip.model import Call
+from kvstore.gossip.model import GossipCall
 from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.worker import GossipWorker
 from kvstore.network.messages.gossip import ModelEntry
@@ -64,9 +64,9 @@ class Trainer:
         """It has nothing to do."""
         return self.handle is None and not self._pending and self._ended()
 
-    def call(self, what: str, begin: Callable[[GossipWorker, Call, float], Any], **details: Any) -> Handle:
+    def call(self, what: str, begin: Callable[[GossipWorker, GossipCall, float], Any], **details: Any) -> Handle:
         simulator = self.cluster.simulator
-        call = Call(Handle(what), simulator.now + self.cluster.config.timeout, **details)
+        call = GossipCall(Handle(what), simulator.now + self.cluster.config.timeout, **details)
         simulator.call(self.name, lambda machine: machine.call(begin, call, simulator.now))
         return call.handle
 

@@ -10,10 +10,10 @@ import pytest
 
 import kvstore
 from kvstore.errors import ConfigError
-from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.plan import LaunchPlan
 from kvstore.server.launch.processes import gpus
 from kvstore.server.launch.processes.gpus import CUDA, HIP, ROCR, find_gpus
-from kvstore.server.launch.processes.output import Process
+from kvstore.server.launch.processes.output import ProcessSlot
 from kvstore.shared_types import Role
 
 
@@ -65,28 +65,28 @@ def test_hidden_gpus_are_not_given_out(hidden):
 
 def test_by_default_workers_see_all_and_are_told_so():
     inherited = {CUDA: "0,1", "KVSTORE_LOCAL_RANK": "9"}
-    plan = Plan(command=("true",), workers=2, servers=1, gpus=find_gpus(inherited))
-    worker = plan.environment(Process(Role.WORKER, 1), 1, inherited)
+    plan = LaunchPlan(command=("true",), workers=2, servers=1, gpus=find_gpus(inherited))
+    worker = plan.environment(ProcessSlot(Role.WORKER, 1), 1, inherited)
     assert (worker[CUDA], worker["KVSTORE_LOCAL_RANK"], worker.get("LOCAL_RANK")) == ("0,1", "1", None)
     assert "--gpus-per-worker 1" in plan.gpus.remark(2)
     assert plan.gpus.remark(1) == find_gpus({CUDA: "0"}).remark(2) == find_gpus(inherited, 1).remark(2) == ""
 
 
 def test_servers_see_none_unless_they_are_given_one():
-    plan = Plan(command=("true",), workers=2, servers=1, gpus=find_gpus({CUDA: "0,1"}, 1), server_env={CUDA: "2"})
-    seen = [plan.environment(Process(role, 0), 1, {CUDA: "0,1"})[CUDA] for role in (Role.SCHEDULER, Role.SERVER)]
+    plan = LaunchPlan(command=("true",), workers=2, servers=1, gpus=find_gpus({CUDA: "0,1"}, 1), server_env={CUDA: "2"})
+    seen = [plan.environment(ProcessSlot(role, 0), 1, {CUDA: "0,1"})[CUDA] for role in (Role.SCHEDULER, Role.SERVER)]
     assert seen == ["-1", "2"]
 
 
 def test_a_launcher_without_workers_needs_no_gpu():
-    plan = Plan(command=("true",), workers=2, servers=1, remote_workers=2, gpus=gpus.Gpus(per_worker=1))
+    plan = LaunchPlan(command=("true",), workers=2, servers=1, remote_workers=2, gpus=gpus.Gpus(per_worker=1))
     assert "join --gpus-per-worker 1 gradkv3_" in plan.invitation({})
 
 
 def test_the_local_rank_of_a_worker_that_was_started_by_hand(monkeypatch):
     def local_rank(root, **variables):
         monkeypatch.setattr(os, "environ", variables)
-        store = kvstore.factory._placed(SimpleNamespace(rank=3, num_workers=4), kvstore.Config(root_uri=root))
+        store = kvstore.factory._with_local_rank(SimpleNamespace(rank=3, num_workers=4), kvstore.Config(root_uri=root))
         return kvstore.KVStore.local_rank.fget(store)
 
     assert kvstore.create("device").local_rank == 0

@@ -8,7 +8,14 @@ import threading
 
 import pytest
 
-from kvstore.server.launch.processes.output import LONGEST, REDRAW_IN_FILE, Lines, Process, Sink, prefix
+from kvstore.server.launch.processes.output import (
+    MAX_LINE_BYTES,
+    REDRAW_IN_FILE,
+    LinePrefixer,
+    ProcessSlot,
+    Sink,
+    prefix,
+)
 from kvstore.shared_types import Role
 
 
@@ -27,7 +34,7 @@ from kvstore.shared_types import Role
     ],
 )
 def test_lines(pieces: list[bytes], shown: bytes) -> None:
-    lines = Lines(b"> ")
+    lines = LinePrefixer(b"> ")
     assert b"".join([lines.feed(piece, 0.0) for piece in pieces]) + lines.flush() == shown
     assert lines.flush() == b""
 
@@ -37,7 +44,7 @@ def test_lines_do_not_depend_on_how_the_bytes_arrive() -> None:
     print("seed", seed)  # noqa: T201
     chance = random.Random(seed)
     text = bytes(chance.choice(b"ab\n") for _ in range(2000))
-    at_once, cut = Lines(b"> "), Lines(b"> ")
+    at_once, cut = LinePrefixer(b"> "), LinePrefixer(b"> ")
     expected = at_once.feed(text, 0.0) + at_once.flush()
     found, position = b"", 0
     while position < len(text):
@@ -49,26 +56,26 @@ def test_lines_do_not_depend_on_how_the_bytes_arrive() -> None:
 
 @pytest.mark.parametrize("newline", [b"\n", b""])
 def test_huge_line_is_shown_in_pieces(newline: bytes) -> None:
-    lines = Lines(b"> ")
+    lines = LinePrefixer(b"> ")
     shown, held = b"", 0
     for _ in range(40):
         shown += lines.feed(b"x" * 10_000, 0.0)
         held = max(held, len(lines._rest))
     shown += lines.feed(newline, 0.0) + lines.flush()
     pieces = shown.split(b"\n")[:-1]
-    assert held <= LONGEST
-    assert all(piece.startswith(b"> ") and len(piece) <= LONGEST + 2 for piece in pieces)
+    assert held <= MAX_LINE_BYTES
+    assert all(piece.startswith(b"> ") and len(piece) <= MAX_LINE_BYTES + 2 for piece in pieces)
     assert b"".join(piece[2:] for piece in pieces) == b"x" * 400_000
 
 
 def test_huge_line_in_one_piece() -> None:
-    lines = Lines(b"> ")
-    pieces = lines.feed(b"y" * (2 * LONGEST + 5) + b"\n", 0.0).split(b"\n")[:-1]
-    assert [len(piece) - 2 for piece in pieces] == [LONGEST, LONGEST, 5]
+    lines = LinePrefixer(b"> ")
+    pieces = lines.feed(b"y" * (2 * MAX_LINE_BYTES + 5) + b"\n", 0.0).split(b"\n")[:-1]
+    assert [len(piece) - 2 for piece in pieces] == [MAX_LINE_BYTES, MAX_LINE_BYTES, 5]
 
 
 def test_a_terminal_shows_the_latest_state_of_a_bar_also_after_a_message() -> None:
-    lines = Lines(b"> ", in_place=True)
+    lines = LinePrefixer(b"> ", in_place=True)
     assert b"> 0/9" in lines.feed(b"\r0/9", 0.0)
     assert b"> 1/9" in lines.feed(b"\r1/9", 60.0)
     message, bar = lines.feed(b"\r   \rheard\n\r1/9", 60.1).split(b"\n")
@@ -76,7 +83,7 @@ def test_a_terminal_shows_the_latest_state_of_a_bar_also_after_a_message() -> No
 
 
 def test_progress_bar_shows_now_and_then() -> None:
-    lines = Lines(b"> ")
+    lines = LinePrefixer(b"> ")
     assert lines.feed(b"\r10%", 0.0) == b""
     assert lines.feed(b"\r20%", 0.1) == b"> 10%\n"
     assert lines.feed(b"\r30%\r40%", 10.0) == b""
@@ -90,7 +97,7 @@ def test_a_nested_bar_leaves_no_lines(in_place: bool, size: int) -> None:
     """What tqdm writes for an evaluation, with a message in its middle."""
     outer, inner, erased = b"\r 40%|# | 4/10 [00:01]", b"\n\r 50%|# | 1/2 [00:00]\x1b[A", b"\r    \n\r    \r\x1b[A\r"
     text = outer + inner + inner + erased + b"heard\n\n" + outer + inner + b"\n\r   \x1b[A\r100%|##| 10/10 [00:02]\n"
-    lines = Lines(b"> ", in_place)
+    lines = LinePrefixer(b"> ", in_place)
     lines.feed(b"\rfirst\rsecond", 0.0)
     shown = b"".join(lines.feed(text[start : start + size], 0.0) for start in range(0, len(text), size))
     screen = [line.rpartition(b"\r")[2].removeprefix(b"\x1b[K") for line in shown.split(b"\n")]
@@ -111,7 +118,7 @@ def test_a_bar_that_is_closed_early_keeps_its_last_state(in_place, size, newline
         if then == "a message":
             text += b"saving\n"
             expected.append(b"> saving")
-    text, lines = text.replace(b"\n", newline), Lines(b"> ", in_place)
+    text, lines = text.replace(b"\n", newline), LinePrefixer(b"> ", in_place)
     lines.feed(b"\rfirst\rsecond", 0.0)
     shown = b"".join(lines.feed(text[start : start + size], 0.0) for start in range(0, len(text), size))
     assert shown.count(b"\n") == len(expected) - (then != "a message")
@@ -120,9 +127,11 @@ def test_a_bar_that_is_closed_early_keeps_its_last_state(in_place, size, newline
 
 
 def test_prefix() -> None:
-    assert prefix(Process(Role.WORKER, 3), colour=False) == b"worker 3 | "
-    assert prefix(Process(Role.SCHEDULER, 0), colour=False) == b"scheduler | "
-    coloured = {prefix(Process(role, rank), colour=True) for role in (Role.WORKER, Role.SERVER) for rank in range(4)}
+    assert prefix(ProcessSlot(Role.WORKER, 3), colour=False) == b"worker 3 | "
+    assert prefix(ProcessSlot(Role.SCHEDULER, 0), colour=False) == b"scheduler | "
+    coloured = {
+        prefix(ProcessSlot(role, rank), colour=True) for role in (Role.WORKER, Role.SERVER) for rank in range(4)
+    }
     assert len({text.partition(b"m")[0] for text in coloured}) == 8, "two processes share a colour"
     assert all(text.endswith(b"\x1b[0m") for text in coloured)
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from kvstore.checkpoint.periodic import HeldChunk, PeriodicCheckpoint, resume_text, resumed, write_part
+from kvstore.checkpoint.periodic import CapturedChunk, PeriodicCheckpoint, resume_text, resumed, write_part
 from kvstore.errors import CheckpointError
 from kvstore.server.launch.remote import checkpoint_files
-from kvstore.server.launch.remote.checkpoint_files import Download, are_here, files_to_resume, read_piece
+from kvstore.server.launch.remote.checkpoint_files import CheckpointDownload, are_here, files_to_resume, read_piece
 from kvstore.values.state import VALUE
 
 
@@ -22,13 +22,13 @@ def test_periodic_checkpoint_arrives_whole_although_pieces_are_lost_and_reordere
     value, checkpoint = rng.random(4000, np.float32), PeriodicCheckpoint(tmp_path / "saved", 7, "0123abcd", 2)
     checkpoint.folder.mkdir()
     for part, half in enumerate(np.split(value, 2)):
-        write_part(checkpoint, part, [HeldChunk("w", value.shape, part * 2000, 7, {VALUE: half})], {}, {"epoch": 3})
+        write_part(checkpoint, part, [CapturedChunk("w", value.shape, part * 2000, 7, {VALUE: half})], {}, {"epoch": 3})
     resume = resume_text(checkpoint)
     files = files_to_resume(resume)
     assert are_here(resume, files)
     with pytest.raises(IndexError):
         read_piece(files, 1000)
-    download = Download(resume, files, patience=2.0, now=0.0)
+    download = CheckpointDownload(resume, files, patience=2.0, now=0.0)
     for now in range(100):
         for piece in reversed(download.take_requests(now)):
             if rng.random() < 0.7:
@@ -43,7 +43,7 @@ def test_periodic_checkpoint_arrives_whole_although_pieces_are_lost_and_reordere
 
 def test_a_repeated_piece_is_ignored_and_one_that_cannot_be_stored_is_an_error(monkeypatch):
     monkeypatch.setattr(checkpoint_files, "PIECE", 2)
-    download = Download('["saved"]', [("saved", 4)], patience=2.0, now=0.0)
+    download = CheckpointDownload('["saved"]', [("saved", 4)], patience=2.0, now=0.0)
     download.take_requests(0.0)
     download.add(0, b"ab", 0.0)
     download.add(0, b"xx", 0.0)

@@ -6,10 +6,10 @@ import signal
 
 import pytest
 
-from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.plan import LaunchPlan
 from kvstore.server.launch.processes.exits import Exit
 from kvstore.server.launch.restart_policy import NO_STORE, TOO_FEW
-from kvstore.server.launch.supervision import Dismiss, Phase, Say
+from kvstore.server.launch.supervision import Dismiss, JobPhase, Say
 from kvstore.shared_types import MUST_RESTART
 from tests.server.launch.jobs import NOT_STARTED, S0, SCHED, W0, W1, W2, remote_exit, status, supervised
 
@@ -17,7 +17,7 @@ from tests.server.launch.jobs import NOT_STARTED, S0, SCHED, W0, W1, W2, remote_
 def job(min_workers=1, **fields):
     """Worker 0 is local, and workers 1 and 2 are remote."""
     return supervised(
-        Plan(command=("true",), workers=3, servers=1, remote_workers=2, min_workers=min_workers, **fields)
+        LaunchPlan(command=("true",), workers=3, servers=1, remote_workers=2, min_workers=min_workers, **fields)
     )
 
 
@@ -68,9 +68,9 @@ def test_the_launch_ends_when_all_workers_have_finished_even_if_the_scheduler_mi
     supervision.exited(Exit(W0, 0), 1.0)
     for worker, now in ((W1, 100.0), (W2, 200.0)):
         supervision.exited(remote_exit(worker, 0), now)
-        assert supervision.phase is Phase.DRAINING
+        assert supervision.phase is JobPhase.DRAINING
     supervision.tick(200.0 + supervision.plan.drain)
-    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 0)
+    assert (supervision.phase, supervision.exit_code) == (JobPhase.OVER, 0)
 
 
 def test_a_remote_worker_that_exits_before_the_start_has_not_finished():
@@ -113,7 +113,7 @@ def test_elastic_job_that_finishes_without_its_local_worker_exits_with_0():
     supervision.update_roster(status("lost", "left", "vacant", is_final=True))
     for process in (SCHED, S0):
         supervision.exited(Exit(process, 0), 2.0)
-    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 0)
+    assert (supervision.phase, supervision.exit_code) == (JobPhase.OVER, 0)
 
 
 def finished(state_of_worker_0):
@@ -130,7 +130,7 @@ def test_elastic_job_has_finished_even_if_a_local_worker_that_it_lost_fails_afte
     supervision = finished(state)
     said = supervision.exited(Exit(W0, 1), 30.0)
     assert said == [Say("worker 0 exited with code 1; the training has finished without it")]
-    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 0)
+    assert (supervision.phase, supervision.exit_code) == (JobPhase.OVER, 0)
 
 
 def test_a_lost_worker_is_not_replaced_while_the_scheduler_of_a_finished_elastic_job_exits():
@@ -144,14 +144,14 @@ def test_a_script_that_fails_after_it_has_finished_the_training_fails_the_launch
     supervision = finished("left")
     supervision.tick(1000.0)
     supervision.exited(Exit(W0, 5), 1000.0)
-    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 5)
+    assert (supervision.phase, supervision.exit_code) == (JobPhase.OVER, 5)
 
 
 def test_a_lost_local_worker_that_hangs_holds_a_finished_elastic_job_only_for_the_grace_period():
     supervision = finished("lost")
     assert supervision.tick(61.9) == []
     assert supervision.tick(62.0) == [Say("the training has finished; stopping the remaining processes: worker 0")]
-    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 0)
+    assert (supervision.phase, supervision.exit_code) == (JobPhase.OVER, 0)
 
 
 @pytest.mark.parametrize("restarts", [0, 1])
@@ -161,10 +161,10 @@ def test_a_server_or_scheduler_that_fails_after_an_elastic_training_lets_the_scr
     supervision.update_roster(status("left", "left", "vacant"))
     assert supervision.exited(Exit(process, -9), 1.0)[-1] == Say(f"{process} was killed by SIGKILL after the training")
     supervision.tick(1000.0)
-    assert supervision.phase is Phase.RUNNING
+    assert supervision.phase is JobPhase.RUNNING
     for other in list(supervision.alive):
         supervision.exited(Exit(other, 0), 1000.0)
-    assert (supervision.phase, supervision.exit_code, supervision.restarts_job) == (Phase.OVER, 0, False)
+    assert (supervision.phase, supervision.exit_code, supervision.restarts_job) == (JobPhase.OVER, 0, False)
 
 
 def test_a_worker_that_closed_its_store_for_lack_of_a_server_has_not_finished_the_training():
@@ -172,7 +172,7 @@ def test_a_worker_that_closed_its_store_for_lack_of_a_server_has_not_finished_th
     supervision.update_roster(status("lost", "left", "vacant", servers=["lost"], is_final=True))
     for process, code in ((SCHED, 0), (S0, 0), (W0, 1)):
         supervision.exited(Exit(process, code), 1.0)
-    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 1)
+    assert (supervision.phase, supervision.exit_code) == (JobPhase.OVER, 1)
 
 
 def test_elastic_job_that_nobody_joins_in_time_fails_without_a_restart():
@@ -217,26 +217,26 @@ def test_a_local_command_without_a_store_ends_the_wait_for_remote_workers():
     supervision.update_roster(NOT_STARTED)
     exit, text = remote_exit(W1, 0), f"worker 1 exited {NO_STORE}"
     assert supervision.exited(exit, 1.0) == [Say(text), Dismiss(exit, text)]
-    assert supervision.phase is Phase.RUNNING
+    assert supervision.phase is JobPhase.RUNNING
     supervision.exited(Exit(W0, 0), 2.0)
-    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 1)
+    assert (supervision.phase, supervision.exit_code) == (JobPhase.OVER, 1)
     assert supervision.closing_message == f"the job cannot start, because worker 0 exited {NO_STORE}"
 
 
 @pytest.mark.parametrize("over_ssh", [False, True])
 @pytest.mark.parametrize("other_waits", [False, True])
 def test_commands_without_a_store_succeed_unless_another_waits_for_them(over_ssh, other_waits):
-    supervision = supervised(Plan(command=("true",), workers=2, servers=1, remote_workers=int(over_ssh)))
+    supervision = supervised(LaunchPlan(command=("true",), workers=2, servers=1, remote_workers=int(over_ssh)))
     supervision.remote.over_ssh = over_ssh
     supervision.update_roster(NOT_STARTED)
     supervision.exited(Exit(W1, 0, "node", ssh_rank=1) if over_ssh else Exit(W1, 0), 1.0)
-    assert supervision.phase is Phase.RUNNING
+    assert supervision.phase is JobPhase.RUNNING
     if other_waits:
         supervision.update_roster(status("joining", servers=["joining"]))
         supervision.tick(2.0)
     else:
         supervision.exited(Exit(W0, 0), 2.0)
-    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, int(other_waits))
+    assert (supervision.phase, supervision.exit_code) == (JobPhase.OVER, int(other_waits))
     assert NO_STORE in supervision.closing_message
 
 
@@ -246,7 +246,7 @@ def test_a_replacement_scheduler_that_knows_nobody_does_not_prove_that_a_worker_
     supervision.started(SCHED, 1.0)
     supervision.update_roster(NOT_STARTED)
     supervision.exited(Exit(W0, 0), 2.0)
-    assert (supervision.phase, supervision.verdict) == (Phase.DRAINING, "")
+    assert (supervision.phase, supervision.verdict) == (JobPhase.DRAINING, "")
 
 
 @pytest.mark.parametrize(
@@ -267,7 +267,7 @@ def test_a_worker_that_refused_its_settings_does_not_restart_the_job(code, resta
     assert (supervision.is_stopped, supervision.restarts_job) == (True, restarts_job)
 
 
-@pytest.mark.parametrize(("expects_more", "phase"), [(True, Phase.DRAINING), (False, Phase.OVER)])
+@pytest.mark.parametrize(("expects_more", "phase"), [(True, JobPhase.DRAINING), (False, JobPhase.OVER)])
 def test_the_launch_does_not_wait_for_workers_that_nobody_will_start(expects_more, phase):
     supervision = job()
     supervision.remote.expects_more = expects_more

@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 
 from kvstore.network.messages import Exited, JoinAssignment, JoinHeartbeat
-from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.plan import LaunchPlan
 from kvstore.server.launch.processes.exits import Exit
 from kvstore.server.launch.remote.workers import AWAITS_RELAUNCH, NO_PLACE, RemoteWorkers
 from kvstore.server.launch.supervision import Dismiss, Supervision
 from kvstore.shared_types import Role
 from tests.server.launch.jobs import NOT_STARTED, S0, W0, W1, status, supervised
 
-PLAN = Plan(
+PLAN = LaunchPlan(
     command=("true",), workers=3, servers=1, remote_workers=2, restarts=1, env={"KVSTORE_CHECKPOINT_DIR": "saved"}
 )
 ELASTIC = replace(PLAN, initial=1)
@@ -26,7 +26,7 @@ def heartbeat(job: Supervision, node: str, **fields: Any) -> list[Exit]:
     return job.remote.take_exits()
 
 
-def arrived(nodes: str, plan: Plan = PLAN) -> Supervision:
+def arrived(nodes: str, plan: LaunchPlan = PLAN) -> Supervision:
     job = supervised(plan)
     for node in nodes:
         heartbeat(job, node, machine=node)

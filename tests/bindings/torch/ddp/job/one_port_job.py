@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import kvstore
 from kvstore.bindings.frameworks.compressor import Compressor
-from kvstore.bindings.frameworks.life_cycle import Training
+from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
 from kvstore.bindings.torch import LocalSteps, average_shards, codec_hook, rank_in_job
 from kvstore.bindings.torch.ddp.job import average as job_average
 from tests.bindings.torch.ddp.job.one_port import Report
@@ -132,7 +132,7 @@ def check_warnings():
 
 def resumed(net, folder):
     ddp, compressor = DistributedDataParallel(copy.deepcopy(net)), Compressor(TOPK)
-    assert compressor.start(Training(ddp, torch.device("cpu"), ""))
+    assert compressor.start(TrainingRunSpec(ddp, torch.device("cpu"), ""))
     if folder is not None:
         compressor.restore(folder, 0, strict=True)
     return ddp, compressor

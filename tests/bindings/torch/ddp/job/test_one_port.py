@@ -22,8 +22,8 @@ from kvstore.bindings.torch.ddp.job.average import check_ddp  # noqa: E402
 from kvstore.bindings.torch.ddp.job.data import shard_loader  # noqa: E402
 from kvstore.bindings.torch.ddp.job.store_channel import StoreChannel  # noqa: E402
 from kvstore.bindings.torch.ddp.reduce.channel import finish  # noqa: E402
-from kvstore.bindings.torch.ddp.reduce.layout import Layout  # noqa: E402
-from kvstore.bindings.torch.ddp.reduce.state import Saved  # noqa: E402
+from kvstore.bindings.torch.ddp.reduce.layout import RailLayout  # noqa: E402
+from kvstore.bindings.torch.ddp.reduce.state import SavedReducerState  # noqa: E402
 from tests.bindings.torch.ddp.job.one_port import run_machines  # noqa: E402
 
 pytestmark = pytest.mark.slow
@@ -95,7 +95,7 @@ def test_a_state_of_several_rails_is_cut_again_for_one():
     machines = [[0, 1], [2, 3]]
     parameters = {"w": {"shape": [8], "round": 3, "cuts": [[4, -1, 0], [4, -1, 1]]}}
     state = {"version": 2, "codec": "auto", "world_size": 4, "machines": machines, "parameters": parameters}
-    saved, layout = Saved.parse(state, "auto"), Layout.of(machines)
+    saved, layout = SavedReducerState.parse(state, "auto"), RailLayout.of(machines)
     assert len(saved.restore(0, layout)[0]["w"].cuts) == 2
     assert saved.restore(0, layout._replace(leaders_only=True))[0]["w"].cuts == []
 
@@ -109,7 +109,7 @@ def on_two_machines(make_job, monkeypatch):
     def run(work, **settings):
         def machine(store):
             here.store = store
-            return work(jobs.Job(lone_channel()))
+            return work(jobs.MachineInJob(lone_channel()))
 
         return make_job(2, **settings).parallel(machine)
 

@@ -32,8 +32,8 @@ from tests.cases.garbage import flat_memory
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
-from kvstore.bindings.torch.ddp.buckets import Names  # noqa: E402
-from kvstore.bindings.torch.ddp.reduce.channel import Channel, finish  # noqa: E402
+from kvstore.bindings.torch.ddp.buckets import ParameterNames  # noqa: E402
+from kvstore.bindings.torch.ddp.reduce.channel import CollectiveChannel, finish  # noqa: E402
 from kvstore.bindings.torch.ddp.reduce.reducer import Reducer, parse_policy  # noqa: E402
 from kvstore.bindings.torch.sparse.all_gather import mean_of_rows  # noqa: E402
 
@@ -69,14 +69,14 @@ class Ranks:
 
         def connect(rank, channels=self.channels):
             backend = torch.distributed.ProcessGroupGloo(store, rank, count, timedelta(seconds=60))
-            return channels.setdefault(rank, Channel(Counting(backend)))
+            return channels.setdefault(rank, CollectiveChannel(Counting(backend)))
 
         for rank, reducer in enumerate(self.reducers):
             reducer.connect_by(lambda rank=rank: connect(rank))
 
     def submit(self, rank, tensors, exempt=()):
         flat = torch.cat([tensor.flatten() for tensor in tensors.values()])
-        gradients = [Names().gradient(name, tensor.shape, flat) for name, tensor in tensors.items()]
+        gradients = [ParameterNames().gradient(name, tensor.shape, flat) for name, tensor in tensors.items()]
         gradients = [gradient._replace(exempt=gradient.name in exempt) for gradient in gradients]
         return flat, self.reducers[rank].submit(flat, gradients)
 
@@ -257,7 +257,7 @@ def test_nan_is_refused_on_all_ranks(count, name):
 def test_high_latency_means_fewer_collectives_for_the_same_bits(setting, monkeypatch):
     tensors, found = drawn(3, {"a": (600, 900), "b": (50,), "c": (600, 900), "d": (90, 90)}), []
     for seconds in (0.0, 0.05):
-        monkeypatch.setattr(Channel, "round_trip", lambda _, seconds=seconds: seconds)
+        monkeypatch.setattr(CollectiveChannel, "round_trip", lambda _, seconds=seconds: seconds)
         ranks = Ranks(3, setting)
         found.append((ranks.mean(tensors, exempt=["b"]), len(ranks.sent()[0])))
     (near, many), (far, few) = found
@@ -481,5 +481,5 @@ def test_a_wrong_number_in_a_header_is_refused(call, place, kind, text):
         return Mock()
 
     with pytest.raises(kind, match=text) as raised:
-        call(Channel(Mock(rank=lambda: 0, size=lambda: 2, alltoall_base=echo)))
+        call(CollectiveChannel(Mock(rank=lambda: 0, size=lambda: 2, alltoall_base=echo)))
     assert raised.value.rank == 1

@@ -6,14 +6,14 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
-from kvstore.bindings.torch.ddp.buckets import Names  # noqa: E402
+from kvstore.bindings.torch.ddp.buckets import ParameterNames  # noqa: E402
 from kvstore.bindings.torch.ddp.reduce import reducer  # noqa: E402
 from kvstore.bindings.torch.ddp.reduce.all_reduce import Received, by_owner  # noqa: E402
-from kvstore.bindings.torch.ddp.reduce.channel import Channel  # noqa: E402
-from kvstore.bindings.torch.ddp.reduce.device import Batches, DeviceCoder, least_segment  # noqa: E402
+from kvstore.bindings.torch.ddp.reduce.channel import CollectiveChannel  # noqa: E402
+from kvstore.bindings.torch.ddp.reduce.device import BatchCache, DeviceCoder, least_segment  # noqa: E402
 from kvstore.bindings.torch.ddp.reduce.host import HostCoder  # noqa: E402
-from kvstore.bindings.torch.ddp.reduce.plan import EVERY_RANK, Plan, segments  # noqa: E402
-from kvstore.bindings.torch.ddp.reduce.state import Memory  # noqa: E402
+from kvstore.bindings.torch.ddp.reduce.plan import EVERY_RANK, PiecePlan, segments  # noqa: E402
+from kvstore.bindings.torch.ddp.reduce.state import PieceMemory  # noqa: E402
 from kvstore.compression.batched import batch  # noqa: E402
 from tests.cuda.machines import need_gpus  # noqa: E402
 
@@ -23,17 +23,17 @@ AUTO = {"type": "auto"}
 
 
 def device_coder(flat, machine, machines):
-    return DeviceCoder(flat, Memory(), Batches(), machine, machines)
+    return DeviceCoder(flat, PieceMemory(), BatchCache(), machine, machines)
 
 
 def host_coder(flat, machine, machines):
-    return HostCoder(flat, Memory(), reducer.parse_policy(AUTO).watch, machine, machines)
+    return HostCoder(flat, PieceMemory(), reducer.parse_policy(AUTO).watch, machine, machines)
 
 
 def exchanged(make_coder, shapes, machines, rails, device="cpu", setting=AUTO):
     """Return a tensor of NaN, and a function that decodes the messages of all rails into it."""
-    gradients = [Names().gradient(str(place), shape, torch.ones(1)) for place, shape in enumerate(shapes)]
-    pieces = Plan(reducer.parse_policy(setting).default, machines, rails=rails).next_round(gradients)
+    gradients = [ParameterNames().gradient(str(place), shape, torch.ones(1)) for place, shape in enumerate(shapes)]
+    pieces = PiecePlan(reducer.parse_policy(setting).default, machines, rails=rails).next_round(gradients)
     sums = torch.randn(machines, sum(piece.n for piece in pieces), generator=torch.Generator().manual_seed(0))
     sums[0, : shapes[0][1]] = 0  # so the machines' messages differ in size
     coders = [make_coder(flat.to(device), machine, machines) for machine, flat in enumerate(sums)]
@@ -83,10 +83,10 @@ def test_the_scratch_memory_of_decoding_does_not_grow_with_the_rails(monkeypatch
 
 @pytest.mark.parametrize("shape", [(4080, 1020), (4096, 11008)])
 def test_the_segments_of_a_large_bucket_fit_one_slab_each(shape):
-    gradients = [Names().gradient(str(place), shape, torch.ones(1)) for place in range(5)]
-    pieces = Plan(reducer.parse_policy(AUTO).default, 2).next_round(gradients)
+    gradients = [ParameterNames().gradient(str(place), shape, torch.ones(1)) for place in range(5)]
+    pieces = PiecePlan(reducer.parse_policy(AUTO).default, 2).next_round(gradients)
     first, *_ = segments(pieces, 2, least_segment(pieces))
-    planned = Batches().get(first, torch.device("cpu"))
+    planned = BatchCache().get(first, torch.device("cpu"))
     assert len(planned._slabs) == 1
     assert planned.n > 0.75 * batch.SLAB
 
@@ -103,8 +103,8 @@ def test_looking_up_batches_is_linear_in_the_model(monkeypatch):
             return super().__hash__()
 
     def hashes_in_a_step(buckets):
-        plan, batches = Plan(reducer.parse_policy(AUTO).default, 2), Batches()
-        gradients = [Names().gradient(Name(number), (64, 64), torch.ones(1)) for number in range(buckets)]
+        plan, batches = PiecePlan(reducer.parse_policy(AUTO).default, 2), BatchCache()
+        gradients = [ParameterNames().gradient(Name(number), (64, 64), torch.ones(1)) for number in range(buckets)]
         batches.get(plan.next_round(gradients), "cpu")
         for _ in range(3):
             hashed.clear()
@@ -121,12 +121,12 @@ def test_the_thread_waits_for_backward_and_the_caller_for_the_thread(monkeypatch
     cuda = mock.MagicMock()
     monkeypatch.setattr(reducer, "_stream_module", lambda _: cuda)
     own, flat = reducer.Reducer(reducer.parse_policy(AUTO), 0, 1), torch.arange(5.0)
-    own.connect_by(lambda: Channel(mock.Mock(rank=lambda: 0, size=lambda: 1)))
-    own.submit(flat, [Names().gradient("w", (5,), flat)]).result()
+    own.connect_by(lambda: CollectiveChannel(mock.Mock(rank=lambda: 0, size=lambda: 1)))
+    own.submit(flat, [ParameterNames().gradient("w", (5,), flat)]).result()
     assert cuda.Stream.call_count == 1
     cuda.reset_mock()
     monkeypatch.setattr(reducer, "all_reduce", lambda *_: cuda.all_reduce() and ())
-    own.submit(flat, [Names().gradient("w", (5,), flat)]).result()
+    own.submit(flat, [ParameterNames().gradient("w", (5,), flat)]).result()
     assert [name for name, _, _ in cuda.mock_calls if "bool" not in name] == [
         "current_stream", "current_stream().record_event", "set_device", "Stream().wait_event",
         "stream", "stream().__enter__", "all_reduce", "Stream().synchronize", "stream().__exit__",

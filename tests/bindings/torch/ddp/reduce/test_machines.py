@@ -15,8 +15,8 @@ from kvstore.errors import MismatchError, NonFiniteError, PeerLostError
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.torch.ddp import connect as connecting  # noqa: E402
-from kvstore.bindings.torch.ddp.reduce.channel import Channel  # noqa: E402
-from kvstore.bindings.torch.ddp.reduce.layout import Layout  # noqa: E402
+from kvstore.bindings.torch.ddp.reduce.channel import CollectiveChannel  # noqa: E402
+from kvstore.bindings.torch.ddp.reduce.layout import RailLayout  # noqa: E402
 from kvstore.bindings.torch.ddp.reduce.machine import Machine  # noqa: E402
 from kvstore.bindings.torch.ddp.reduce.reducer import Reducer, parse_policy  # noqa: E402
 from kvstore.bindings.torch.ddp.streams.channel import StreamChannel  # noqa: E402
@@ -47,7 +47,7 @@ class Machines(Ranks):
     """`names` has a letter for the machine of each rank. Each rank submits in a thread of its own."""
 
     def __init__(self, names, params=AUTO, streams=False):
-        self.layout = layout = Layout.of(group_by_machine(names))
+        self.layout = layout = RailLayout.of(group_by_machine(names))
         self.threads = [ThreadPoolExecutor(1) for _ in names]
         store, settings = torch.distributed.HashStore(), params if isinstance(params, list) else [params] * len(names)
         rails, ends = [*zip(*layout.machines, strict=False)], {}
@@ -57,7 +57,7 @@ class Machines(Ranks):
         def gloo(purpose, ranks, rank):
             own = torch.distributed.PrefixStore(f"{purpose} {ranks}", store)
             backend = torch.distributed.ProcessGroupGloo(own, ranks.index(rank), len(ranks), timedelta(seconds=60))
-            return Channel(backend, ranks=ranks)
+            return CollectiveChannel(backend, ranks=ranks)
 
         def rail(ranks, rank):
             if not streams:
@@ -102,7 +102,7 @@ def loaded(ranks, saved):
 
 def test_one_machine_and_single_ranks_are_flat():
     assert group_by_machine("abab") == [[0, 2], [1, 3]]
-    assert Layout.of(group_by_machine("aaa")) == Layout.of(group_by_machine("abc")) == Layout.flat(3)
+    assert RailLayout.of(group_by_machine("aaa")) == RailLayout.of(group_by_machine("abc")) == RailLayout.flat(3)
 
 
 @pytest.mark.parametrize("streams", [False, True])
@@ -111,7 +111,7 @@ def test_one_machine_and_single_ranks_are_flat():
     [("aabb", AUTO), ("ababa", {"type": "powersgd"}), ("aabbcc", {**TWO_BIT, "momentum": 0.9}), ("abcbb", AUTO)],
 )
 def test_machines_get_the_bits_of_single_ranks_that_hold_their_sums(names, setting, streams, monkeypatch):
-    for kind in (Channel, StreamChannel):
+    for kind in (CollectiveChannel, StreamChannel):
         monkeypatch.setattr(kind, "segment_elements", lambda _: 2000)
     machines, single = Machines(names, setting, streams), Ranks(len(set(names)), setting)
     layouts = [{"a": (96, 200), "b": (50,), "c": (64, 80), "d": (70, 64)}, {"e": (9,)}, {"empty": (0, 3)}]
@@ -243,8 +243,10 @@ def test_another_layout_keeps_the_momentum():
 
 
 def test_all_gathers_fail_if_a_rank_is_lost_or_the_machine_closes():
-    channel = Channel(Mock(rank=lambda: 0, size=lambda: 2, alltoall_base=Mock(side_effect=RuntimeError("reset"))))
-    machine = Machine(Layout.of(group_by_machine("aabb")), channel, channel, None)
+    channel = CollectiveChannel(
+        Mock(rank=lambda: 0, size=lambda: 2, alltoall_base=Mock(side_effect=RuntimeError("reset")))
+    )
+    machine = Machine(RailLayout.of(group_by_machine("aabb")), channel, channel, None)
     with pytest.raises(PeerLostError, match="PyTorch reported: reset"):
         machine.all_gather(0, []).result(60)
     early = machine.all_gather(2, [])

@@ -12,8 +12,8 @@ from kvstore.errors import OperationTimeoutError, PeerLostError
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
-from kvstore.bindings.torch.ddp.buckets import Names  # noqa: E402
-from kvstore.bindings.torch.ddp.reduce.channel import Channel, finish  # noqa: E402
+from kvstore.bindings.torch.ddp.buckets import ParameterNames  # noqa: E402
+from kvstore.bindings.torch.ddp.reduce.channel import CollectiveChannel, finish  # noqa: E402
 from kvstore.bindings.torch.ddp.reduce.pair import PairChannel  # noqa: E402
 from kvstore.bindings.torch.ddp.reduce.reducer import Reducer, parse_policy  # noqa: E402
 
@@ -68,12 +68,12 @@ def test_means_have_the_bits_of_the_all_to_all():
         def average(rank):
             reducer, flat = Reducer(parse_policy({"type": "auto"}), rank, 2), gradients[rank].flatten().clone()
             reducer.connect_by(lambda: channels[rank])
-            reducer.submit(flat, [Names().gradient("weight", gradients[rank].shape, flat)]).result()
+            reducer.submit(flat, [ParameterNames().gradient("weight", gradients[rank].shape, flat)]).result()
             return flat
 
         return torch.stack(on_both(average))
 
-    assert torch.equal(means(PairChannel), means(Channel))
+    assert torch.equal(means(PairChannel), means(CollectiveChannel))
 
 
 def test_a_rank_that_closes_its_channel_is_reported_as_lost():

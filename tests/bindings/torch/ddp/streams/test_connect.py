@@ -14,7 +14,7 @@ from kvstore.network.tunnel import LinkStatus, Tunnel
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
-from kvstore.bindings.torch.ddp.reduce.channel import Channel  # noqa: E402
+from kvstore.bindings.torch.ddp.reduce.channel import CollectiveChannel  # noqa: E402
 from kvstore.bindings.torch.ddp.streams import connect  # noqa: E402
 from kvstore.bindings.torch.ddp.streams.channel import StreamChannel  # noqa: E402
 
@@ -45,7 +45,7 @@ class Network:
         monkeypatch.setattr(connect, "host_fingerprint", lambda: str(self.own.rank))
         monkeypatch.setenv("KVSTORE_TIMINGS", '{"round_trip": 0.1}')
 
-    def kinds(self, count, collectives=Channel):
+    def kinds(self, count, collectives=CollectiveChannel):
         """Connect the ranks, check that each receives from all, and return the classes of their channels."""
         store, done = torch.distributed.HashStore(), threading.Barrier(count)
 
@@ -54,13 +54,13 @@ class Network:
             options = gloo._Options()
             options._devices, options._timeout = [gloo.create_device(hostname="127.0.0.1")], TIMEOUT
             backend = gloo(store, rank, count, options)
-            channel = connect.fastest(collectives(backend), TIMEOUT)
+            channel = connect.fastest_channel(collectives(backend), TIMEOUT)
             assert channel.all_gather_numbers([10 * rank]) == [[10 * other] for other in range(count)]
             done.wait(60)
             channel.close()
             if isinstance(channel, StreamChannel):
                 channel._pump._thread.join()
-            return StreamChannel if isinstance(channel, StreamChannel) else Channel
+            return StreamChannel if isinstance(channel, StreamChannel) else CollectiveChannel
 
         with ThreadPoolExecutor(count) as threads:
             kinds = set(threads.map(run, range(count)))
@@ -76,7 +76,7 @@ def network(monkeypatch):
 def busy(*round_trips):
     """Return a kind of channel that measures these round trips, and then always the last one."""
 
-    class Busy(Channel):
+    class Busy(CollectiveChannel):
         calls = 0
 
         def round_trip(self):
@@ -88,20 +88,20 @@ def busy(*round_trips):
 
 def test_near_ranks_start_no_relay(network, monkeypatch):
     monkeypatch.setenv("KVSTORE_TIMINGS", '{"round_trip": 0.004}')
-    assert (network.kinds(2), network.tunnels) == ({Channel}, [])
+    assert (network.kinds(2), network.tunnels) == ({CollectiveChannel}, [])
 
 
 def test_ranks_that_were_busy_at_first_start_no_relay(network, monkeypatch):
     monkeypatch.delenv("KVSTORE_TIMINGS")
-    assert (network.kinds(2, busy(0.02, 0.03, 0.01, 0.004)), network.tunnels) == ({Channel}, [])
+    assert (network.kinds(2, busy(0.02, 0.03, 0.01, 0.004)), network.tunnels) == ({CollectiveChannel}, [])
 
 
 def test_the_ranks_of_one_busy_machine_start_no_relay(network, monkeypatch):
     monkeypatch.setattr(connect, "host_fingerprint", lambda: "the same")
-    assert (network.kinds(2), network.tunnels) == ({Channel}, [])
+    assert (network.kinds(2), network.tunnels) == ({CollectiveChannel}, [])
 
 
-@pytest.mark.parametrize(("round_trip", "kind"), [(0.004, Channel), (0.1, StreamChannel)])
+@pytest.mark.parametrize(("round_trip", "kind"), [(0.004, CollectiveChannel), (0.1, StreamChannel)])
 def test_busy_ranks_keep_collectives_if_their_streams_are_near(network, monkeypatch, caplog, round_trip, kind):
     class Measured(connect.Tunnel):
         def status(self, *arguments):
@@ -122,7 +122,7 @@ def test_one_rank_may_be_unreachable(network, count, hidden):
 def test_all_keep_collectives_if_one_pair_cannot_connect(network, monkeypatch, caplog):
     monkeypatch.setattr(connect, "_CONNECT_SECONDS", 0)
     network.hidden = {0, 1}
-    assert network.kinds(3) == {Channel}
+    assert network.kinds(3) == {CollectiveChannel}
     assert len(caplog.messages) == 2, "ranks 0 and 1 warn once each"
     for text in ("ranks 0 and 1 cannot open", "Rank 1 cannot reach tcp://127.0.0.1:", "KVSTORE_GATEWAY_PORT"):
         assert text in caplog.messages[0]
@@ -132,11 +132,11 @@ def test_ranks_listen_on_the_given_port_and_interface(network, monkeypatch, capl
     monkeypatch.setattr(connect, "_CONNECT_SECONDS", 0)
     with socket.create_server(("127.0.0.1", 0)) as taken:
         monkeypatch.setenv("KVSTORE_GATEWAY_PORT", str(taken.getsockname()[1]))
-        assert network.kinds(2) == {Channel}
+        assert network.kinds(2) == {CollectiveChannel}
     port = os.environ["KVSTORE_GATEWAY_PORT"]
     assert f"Rank 0 does not listen: cannot listen on tcp://127.0.0.1:{port}: Address already" in caplog.messages[0]
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "missing0,lo")
-    assert network.kinds(2) == {Channel}
+    assert network.kinds(2) == {CollectiveChannel}
     assert "Rank 0 does not listen: it has no address on interface 'missing0'" in caplog.messages[-1]
 
 
@@ -164,10 +164,10 @@ def test_gloos_interface_takes_precedence_over_nccls(monkeypatch):
 
 def test_ranks_without_a_relay_keep_collectives(network, monkeypatch, caplog):
     monkeypatch.setattr(connect, "Tunnel", Mock(side_effect=KVStoreError("too many processes")))
-    assert network.kinds(2) == {Channel}
+    assert network.kinds(2) == {CollectiveChannel}
     assert "Rank 0 does not listen: too many processes" in caplog.text
     monkeypatch.delattr(socket, "send_fds")
-    assert network.kinds(2) == {Channel}
+    assert network.kinds(2) == {CollectiveChannel}
     assert "Rank 0 does not listen: its operating system has no Unix sockets" in caplog.text
 
 

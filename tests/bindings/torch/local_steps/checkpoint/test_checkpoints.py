@@ -168,7 +168,7 @@ def test_saving_waits_for_no_other_replica(make_job, tmp_path, caplog):
 def test_an_incomplete_checkpoint_after_the_last_round_is_reported(make_job, tmp_path, caplog, monkeypatch, end):
     at_exit = []
     monkeypatch.setattr(checkpoint_check, "AtExit", lambda close: (at_exit.append(close), Mock())[1])
-    monkeypatch.setattr(checkpoint_check, "EXIT_DEADLINE", 25.0)  # the next test is about missing it
+    monkeypatch.setattr(checkpoint_check, "EXIT_TIMEOUT_SECONDS", 25.0)  # the next test is about missing it
     caplog.set_level("DEBUG", "kvstore")  # shows why a check was not made
 
     def work(store):
@@ -189,7 +189,7 @@ def test_an_incomplete_checkpoint_after_the_last_round_is_reported(make_job, tmp
 
 def test_a_replica_that_exits_long_before_another_reports_no_missing_part(make_job, tmp_path, caplog, monkeypatch):
     at_exit, has_exited = {}, threading.Event()
-    monkeypatch.setattr(checkpoint_check, "EXIT_DEADLINE", 0.5)
+    monkeypatch.setattr(checkpoint_check, "EXIT_TIMEOUT_SECONDS", 0.5)
     monkeypatch.setattr(
         checkpoint_check, "AtExit", lambda close: (at_exit.update({threading.get_ident(): close}), Mock())[1]
     )

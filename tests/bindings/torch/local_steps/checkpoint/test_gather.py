@@ -13,7 +13,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch.checkpoint import gather  # noqa: E402
 from kvstore.bindings.torch.ddp.reduce import channel  # noqa: E402
-from kvstore.bindings.torch.ddp.reduce.channel import Channel  # noqa: E402
+from kvstore.bindings.torch.ddp.reduce.channel import CollectiveChannel  # noqa: E402
 from kvstore.bindings.torch.ddp.streams import connect  # noqa: E402
 from tests.launched import run_to_end  # noqa: E402
 
@@ -47,7 +47,7 @@ def main(folder):
     torch.set_num_threads(1)
     rank = next((child for child in (1, 2) if os.fork() == 0), 0)
     dist.init_process_group("gloo", init_method=f"file://{folder}/rendezvous", rank=rank, world_size=3)
-    default_group, exchange, sizes = dist.group.WORLD, Channel.exchange, []
+    default_group, exchange, sizes = dist.group.WORLD, CollectiveChannel.exchange, []
 
     def slow_exchange(self, tag, messages, *rest):
         sizes.append(max(map(len, messages)))
@@ -56,7 +56,7 @@ def main(folder):
         return exchange(self, tag, messages, *rest)
 
     gathered(rank)  # connects
-    channel.PIECE_BYTES, Channel.exchange = 2000, slow_exchange
+    channel.PIECE_BYTES, CollectiveChannel.exchange = 2000, slow_exchange
     gather.STREAMS_ABOVE_BYTES = channel.PIECE_BYTES
     dist.distributed_c10d._set_pg_timeout(timedelta(seconds=TIMEOUT), default_group)
     collectives = default_group._get_sequence_number_for_group()

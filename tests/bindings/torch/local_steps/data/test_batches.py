@@ -18,7 +18,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler  # noqa: E402
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
-from kvstore.bindings.torch.local_steps.data.batches import Batches, InOrder  # noqa: E402
+from kvstore.bindings.torch.local_steps.data.batches import InOrder, SharedBatches  # noqa: E402
 
 pytestmark = pytest.mark.slow
 DATA = range(1200)
@@ -79,7 +79,7 @@ def test_each_batch_of_each_epoch_is_trained_although_a_worker_is_lost(make_job,
         return seen
 
     seen = Counter(itertools.chain(*make_job(3, min_workers=1).parallel(work)))
-    batches = Batches(loader_of(by_parity, np.random.default_rng(9)), seed=0)
+    batches = SharedBatches(loader_of(by_parity, np.random.default_rng(9)), seed=0)
     expected = {tuple(batches.at(epoch, position)) for epoch in range(2) for position in range(300)}
     assert len(expected) == 600 and {seen[batch] for batch in expected} == {1}
     assert seen.total() <= 610 and all(len({index % 2 for index in batch}) == 1 for batch in seen)
@@ -131,15 +131,17 @@ def test_an_unshuffled_loader_is_still_shuffled_as_a_shuffled_one():
 )
 def test_a_joiner_builds_the_same_epoch_without_the_earlier_ones(order, generator):
     loader = DataLoader(DATA, 4, sampler=Sampler(order, generator))
-    state, first = torch.get_rng_state(), Batches(loader, seed=3)
+    state, first = torch.get_rng_state(), SharedBatches(loader, seed=3)
     epochs = [tuple(first.at(epoch, 9)) for epoch in range(3)]
     assert torch.equal(state, torch.get_rng_state())
     list(loader.sampler)
-    assert tuple(Batches(loader, seed=3).at(2, 9)) == epochs[2] and len(set(epochs)) == 3
+    assert tuple(SharedBatches(loader, seed=3).at(2, 9)) == epochs[2] and len(set(epochs)) == 3
 
 
 def test_a_shorter_epoch_of_packed_batches_is_filled_from_its_start():
-    batches = Batches(loader_of(lambda sampler: [[[n, n + 9], [n + 18]] for n in range(5 - sampler.epoch)]), seed=0)
+    batches = SharedBatches(
+        loader_of(lambda sampler: [[[n, n + 9], [n + 18]] for n in range(5 - sampler.epoch)]), seed=0
+    )
     assert (batches.size, batches.at(0, 4), batches.at(1, 4)) == (5, [[4, 13], [22]], [[0, 9], [18]])
 
 

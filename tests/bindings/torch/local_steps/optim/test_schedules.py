@@ -14,7 +14,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 from torch.optim import lr_scheduler  # noqa: E402
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
-from kvstore.bindings.torch.local_steps.optim.schedule_reports import MAX_SCHEDULERS, Report, ScheduleReports  # noqa: E402
+from kvstore.bindings.torch.local_steps.optim.schedule_reports import MAX_SCHEDULERS, ScheduleReports, SchedulerReport  # noqa: E402
 from kvstore.bindings.torch.local_steps.optim.scheduler_chain import SchedulerChain  # noqa: E402
 
 pytestmark = pytest.mark.slow
@@ -143,7 +143,10 @@ def test_a_rate_that_is_a_tensor_goes_back_in_place():
 
 def test_schedulers_beyond_the_table_have_no_reports():
     store = kvstore.create("device")
-    reports, sent = ScheduleReports(store), [Report(4, index, False, True, 0) for index in range(MAX_SCHEDULERS + 1)]
+    reports, sent = (
+        ScheduleReports(store),
+        [SchedulerReport(4, index, False, True, 0) for index in range(MAX_SCHEDULERS + 1)],
+    )
     reports.define(store)
     reports.send(sent)
     store.pushpull(reports.key, reports.before_round(), out=reports.table)

@@ -7,7 +7,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
-from kvstore.bindings.torch.local_steps.replica.layout import _check_sharded, split  # noqa: E402
+from kvstore.bindings.torch.local_steps.replica.layout import _check_sharded, split_into_replicas  # noqa: E402
 from kvstore.compat.discovery import instances_of  # noqa: E402
 from kvstore.errors import ConfigError, ParameterError  # noqa: E402
 from tests.launched import GRADKV, run_to_end  # noqa: E402
@@ -24,13 +24,13 @@ def test_two_machines_with_two_processes_each(tmp_path, preloaded, launcher):
 
 
 def test_replicas_are_machines_unless_there_is_one_or_a_size_is_given():
-    assert split("abab", None) == [[0, 2], [1, 3]]
-    assert split("aab", None) == [[0, 1], [2]]
-    assert split("aa", None) == split("ab", None) == [[0], [1]]
-    assert split("aaaa", 2) == [[0, 1], [2, 3]]
+    assert split_into_replicas("abab", None) == [[0, 2], [1, 3]]
+    assert split_into_replicas("aab", None) == [[0, 1], [2]]
+    assert split_into_replicas("aa", None) == split_into_replicas("ab", None) == [[0], [1]]
+    assert split_into_replicas("aaaa", 2) == [[0, 1], [2, 3]]
     for size in 3, 4:
         with pytest.raises(ParameterError, match="a divisor of the 4 processes"):
-            split("aabb", size)
+            split_into_replicas("aabb", size)
 
 
 def test_instances_of_subclasses_are_found():

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import ConfigError, NonFiniteError, OperationTimeoutError
-from kvstore.server.shard.schedule import Schedule
+from kvstore.server.shard.schedule import AnnouncedPositions
 from tests.kvstore.conftest import wait_for_snapshot
 from tests.kvstore.local_steps.resume.test_catch_up import WAIT, replace, together
 
@@ -213,8 +213,10 @@ def test_a_joiner_that_the_scheduler_hears_of_too_late_returns_to_the_last_step(
     monkeypatch.setattr(job.stores[1]._member, "step", lambda: None)
     first.train(last)
     joiner.local.step()
-    announced, announce = threading.Event(), Schedule.announce
-    monkeypatch.setattr(Schedule, "announce", lambda *args: (announce(*args), args[1].final and announced.set()))
+    announced, announce = threading.Event(), AnnouncedPositions.announce
+    monkeypatch.setattr(
+        AnnouncedPositions, "announce", lambda *args: (announce(*args), args[1].final and announced.set())
+    )
     _, taken = together(first.finish, lambda: announced.wait(WAIT) and train_until_stopped(joiner))
     assert (taken, joiner.local.steps, first.local.steps) == (4, last, last)
     assert torch.equal(joiner.net.student[0].weight, first.net.student[0].weight)
