@@ -80,7 +80,15 @@ class PreparedBucket(msgspec.Struct, frozen=True, eq=False, gc=False):
         codec = self.bucket.codec
         feedback = self.bucket.two_bit is not None
         return [
-            PreparedGradient(encoder, gradient, codec if encoder.n > 1 else None, feedback, round, 0, self.bound)
+            PreparedGradient(
+                encoder=encoder,
+                flat=gradient,
+                codec=codec if encoder.n > 1 else None,
+                feedback=feedback,
+                round=round,
+                nonfinite=0,
+                bound=self.bound,
+            )
             for encoder, gradient, round in zip(self.bucket.encoders, self.gradients(), self.rounds, strict=True)
         ]
 

@@ -231,11 +231,15 @@ class KeyEncoder:
         # A lazy difference stays lazy if it is finite and needs no state. Its norm then bounds its elements.
         if isinstance(flat, LazyDifference):
             if self._is_stateless(codec, momentum) and math.isfinite(flat.norm):
-                return PreparedGradient(self, flat, codec, False, round, 0, flat.norm)
+                return PreparedGradient(
+                    encoder=self, flat=flat, codec=codec, feedback=False, round=round, nonfinite=0, bound=flat.norm
+                )
             flat = flat[:]
 
         if codec is None and not momentum:
-            return PreparedGradient(self, flat, None, False, round, 0, 0.0)
+            return PreparedGradient(
+                encoder=self, flat=flat, codec=None, feedback=False, round=round, nonfinite=0, bound=0.0
+            )
 
         clip = self._clip(codec, flat)
         bound, count = self._largest(flat, momentum)
@@ -250,7 +254,17 @@ class KeyEncoder:
         if count and self.encodes_whole(codec):
             codec = None
         feedback = codec is not None and feedback_enabled(codec)
-        return PreparedGradient(self, flat, codec, feedback, round, count, bound, momentum, clip)
+        return PreparedGradient(
+            encoder=self,
+            flat=flat,
+            codec=codec,
+            feedback=feedback,
+            round=round,
+            nonfinite=count,
+            bound=bound,
+            momentum=momentum,
+            clip=clip,
+        )
 
     def _is_stateless(self, codec: Codec | None, momentum: float) -> bool:
         """Return whether a push needs no residual, momentum or clipping, so that its chunks are encoded unchanged."""
@@ -283,7 +297,18 @@ class KeyEncoder:
         """Return the codec's `Context` for one chunk. Its rank is offset by `place`, and its seed is the codec's."""
         rank = self.rank + self.place
         seed = 0 if codec is None else codec.params.seed
-        return Context(self.key, n, chunk, offset, rank, round, seed, self.dtype, self.shape, self.earlier)
+        return Context(
+            key=self.key,
+            n=n,
+            chunk=chunk,
+            offset=offset,
+            rank=rank,
+            round=round,
+            seed=seed,
+            dtype=self.dtype,
+            shape=self.shape,
+            earlier=self.earlier,
+        )
 
     def encode(self, prepared: PreparedGradient) -> Iterator[EncodedChunk]:
         """Encode a gradient and yield its chunks in order, updating the residual, momentum and statistics.
@@ -324,7 +349,15 @@ class KeyEncoder:
         self.sent.count(decoder, payload, ctx)
         raw_nbytes = ctx.n * self.dtype.itemsize
         whole = ctx.n > self.chunk_elements
-        return EncodedChunk(ctx.chunk, ctx.offset, ctx.n, decoder, payload, raw_nbytes, whole)
+        return EncodedChunk(
+            index=ctx.chunk,
+            offset=ctx.offset,
+            n=ctx.n,
+            decoder=decoder,
+            payload=payload,
+            raw_nbytes=raw_nbytes,
+            whole=whole,
+        )
 
     def _finish(self, prepared: PreparedGradient) -> None:
         """Update the state after a push's last chunk: the residual's bound and the `sent` statistics.

@@ -487,16 +487,16 @@ def plan(
     upload = given.get("upload", both)
     download = given.get("download", both)
     job = planning.PlannedJob(
-        workers,
-        params,
-        step_time,
-        upload,
-        latency / 1000,
-        loss,
-        download,
-        gpus_per_machine,
-        given.get("first_bandwidth"),
-        accumulation,
+        workers=workers,
+        elements=params,
+        step=step_time,
+        bandwidth=upload,
+        latency=latency / 1000,
+        loss=loss,
+        download=download,
+        per_machine=gpus_per_machine,
+        first_bandwidth=given.get("first_bandwidth"),
+        accumulation=accumulation,
         trains_on_cpu=device == "cpu",
         copy_seconds=measure_copy() if device == "cpu" else 0.0,
     )

@@ -90,7 +90,15 @@ def MXNDArrayCreateEx(
 
 def MXNDArrayCreate(shape: Any, ndim: int, dev_type: int, dev_id: int, delay_alloc: int, out: Any) -> None:
     """Create a float32 array of zeros in host memory, and write its handle to `out`."""
-    MXNDArrayCreateEx(shape, ndim, dev_type, dev_id, delay_alloc, CODES["float32"], out)
+    MXNDArrayCreateEx(
+        shape=shape,
+        ndim=ndim,
+        dev_type=dev_type,
+        dev_id=dev_id,
+        delay_alloc=delay_alloc,
+        dtype=CODES["float32"],
+        out=out,
+    )
 
 
 def MXNDArrayFree(handle: Any) -> None:

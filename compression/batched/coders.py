@@ -181,7 +181,14 @@ class _LiveRows:
         self.places = None
         if self.sent:
             sizes = [self.sizes[i] for i in self.sent]
-            self.eden = EdenKernels(sizes, codec.block, codec.bits, codec.params.scaled, device, codec.whole_levels)
+            self.eden = EdenKernels(
+                sizes=sizes,
+                block=codec.block,
+                bits=codec.bits,
+                scaled=codec.params.scaled,
+                device=device,
+                whole=codec.whole_levels,
+            )
             if not live.all():
                 self.places = RunIndex((np.cumsum(lengths) - lengths)[live], lengths[live], 1, device)
         if self.tall:

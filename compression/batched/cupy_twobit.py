@@ -83,7 +83,15 @@ class _BatchKey:
 
     def prepared(self) -> PreparedGradient:
         """Return this key's push as a `PreparedGradient` with error feedback, without payloads yet."""
-        return PreparedGradient(self.encoder, self.flat, self.codec, True, self.round, 0, self.bound)
+        return PreparedGradient(
+            encoder=self.encoder,
+            flat=self.flat,
+            codec=self.codec,
+            feedback=True,
+            round=self.round,
+            nonfinite=0,
+            bound=self.bound,
+        )
 
 
 class TwoBitBatch:

@@ -174,7 +174,16 @@ class _EncodedRun:
             )
             bound = bounds[0] if gradient.feedback else 0.0
             pushes.append(
-                PreparedGradient(encoder, x, gradient.codec, gradient.feedback, gradient.round, 0, bound, done=done)
+                PreparedGradient(
+                    encoder=encoder,
+                    flat=x,
+                    codec=gradient.codec,
+                    feedback=gradient.feedback,
+                    round=gradient.round,
+                    nonfinite=0,
+                    bound=bound,
+                    done=done,
+                )
             )
         return pushes
 

@@ -197,14 +197,14 @@ def write_checkpoint(path: str | os.PathLike[str], checkpoint: Checkpoint, pause
     steps = list(checkpoint.steps.items())
     rounds = list(checkpoint.rounds.items())
     manifest = _Manifest(
-        places,
-        steps,
-        checkpoint.optimizer,
-        checkpoint.extra,
-        checkpoint.optimizer_name,
-        rounds,
-        checkpoint.save,
-        list(checkpoint.tables.items()) or msgspec.UNSET,
+        tensors=places,
+        steps=steps,
+        optimizer=checkpoint.optimizer,
+        extra=checkpoint.extra,
+        optimizer_name=checkpoint.optimizer_name,
+        rounds=rounds,
+        save=checkpoint.save,
+        tables=list(checkpoint.tables.items()) or msgspec.UNSET,
     )
 
     text = msgspec.json.encode(manifest).decode()
@@ -410,14 +410,14 @@ def _read(path: Path, verify: bool, with_arrays: bool, registered: bool) -> Chec
 
             manifest = msgspec.json.decode(metadata["manifest"], type=_Manifest)
             checkpoint = Checkpoint(
-                {},
-                dict(manifest.steps),
-                dict(manifest.rounds),
-                manifest.optimizer,
-                manifest.optimizer_name,
-                manifest.save,
-                manifest.extra,
-                digest.hex(),
+                arrays={},
+                steps=dict(manifest.steps),
+                rounds=dict(manifest.rounds),
+                optimizer=manifest.optimizer,
+                optimizer_name=manifest.optimizer_name,
+                save=manifest.save,
+                extra=manifest.extra,
+                digest=digest.hex(),
             )
             checkpoint.tables = dict(manifest.tables or ())
 

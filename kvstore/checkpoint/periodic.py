@@ -186,7 +186,14 @@ def write_part(
         absent: The ranks that were out of the job, and so write no file.
         upload_rate: If not 0, the MB/s of a background upload, for which more checkpoints are kept. See `late_uploads`.
     """
-    content = part_of(periodic.job, chunks, optimizer, user_state, earlier_jobs, absent)
+    content = part_of(
+        job=periodic.job,
+        chunks=chunks,
+        optimizer=optimizer,
+        user_state=user_state,
+        earlier_jobs=earlier_jobs,
+        absent=absent,
+    )
     write_checkpoint(periodic.part(part), content, PAUSE_BUDGET)
 
     try:

@@ -189,7 +189,16 @@ class OperationRunner:
         """
         now = time.monotonic()
         deadline = now + self._config.timeout + longer
-        operation = Operation(what, deadline, parts, now, finish, failed, self._give_room, not longer)
+        operation = Operation(
+            what=what,
+            deadline=deadline,
+            parts=parts,
+            started=now,
+            finish=finish,
+            failed=failed,
+            on_acknowledged=self._give_room,
+            extends=not longer,
+        )
         operation.handle.interrupted = partial(self._interrupt, operation)
         return operation
 

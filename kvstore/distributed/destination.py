@@ -178,13 +178,13 @@ class BucketDestination:
         server = self.key.server
         return [
             PullPart(
-                server,
-                entry,
-                flat.view(np.uint8),
-                priority,
-                key.receiver if is_split else key.receiver.for_pull(server, 0),
-                key.counters,
-                key.contribution,
+                server=server,
+                entry=entry,
+                target=flat.view(np.uint8),
+                priority=priority,
+                receiver=key.receiver if is_split else key.receiver.for_pull(server, 0),
+                counters=key.counters,
+                contribution=key.contribution,
             )
             for key, entry, flat in zip(self.key.keys, entries, self.flats, strict=True)
         ]

@@ -153,7 +153,12 @@ class DistKey:
         elif self.lossless is not None and self._has_lossless_pulls(policy):
             if not isinstance(self.receiver, LosslessReceiver):
                 self.receiver = LosslessReceiver(
-                    self.lossless, self.key, self.rank, self.elements, self.dtype, self.chunk_elements
+                    context=self.lossless,
+                    key=self.key,
+                    rank=self.rank,
+                    elements=self.elements,
+                    dtype=self.dtype,
+                    chunk_elements=self.chunk_elements,
                 )
             self.receiver.set_push_params(self.params(policy))
         else:

@@ -486,7 +486,13 @@ class LosslessReceiver(Receiver):
         number = entry.forwarded.round
         offset = self._range(chunk)[0]
         in_context = [
-            (name, payload, Context(self._key, elements, chunk, offset, rank, number, dtype=self._dtype))
+            (
+                name,
+                payload,
+                Context(
+                    key=self._key, n=elements, chunk=chunk, offset=offset, rank=rank, round=number, dtype=self._dtype
+                ),
+            )
             for rank, name, payload in pushes
         ]
         if self.codec_lock is None:

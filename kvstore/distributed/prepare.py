@@ -111,7 +111,12 @@ class Preparer:
             value = dense[gradient.key][0]
             if isinstance(value, PseudoGradient | DevicePseudoGradient):
                 pushes[gradient.key] = DensePush(
-                    gradient.key, prepared, gradient.workers, value.chunk_norms, value.work, value.bits
+                    key=gradient.key,
+                    prepared=prepared,
+                    workers=gradient.workers,
+                    chunk_norms=value.chunk_norms,
+                    work=value.work,
+                    bits=value.bits,
                 )
             else:
                 pushes[gradient.key] = DensePush(gradient.key, prepared, gradient.workers)

@@ -104,16 +104,16 @@ class DistStore(KVStore):
         self._group = StoreGroup(self._calls, config, self.rank, self._opened, self._member.min_workers > 0)
         self._settings = JobSettings(self._calls, self._group, config.num_servers)
         self._traffic = PushPullFrontend(
-            name,
-            config,
-            self._thread,
-            self._lock,
-            self._calls,
-            self._rounds,
-            self._keys,
-            self._settings,
-            self._check_open,
-            self._before_push,
+            name=name,
+            config=config,
+            thread=self._thread,
+            lock=self._lock,
+            calls=self._calls,
+            rounds=self._rounds,
+            keys=self._keys,
+            settings=self._settings,
+            check_open=self._check_open,
+            before_push=self._before_push,
         )
 
         # Build the parts that define keys, write checkpoints, and let a worker join the rounds late.
@@ -121,7 +121,13 @@ class DistStore(KVStore):
         self._comparer = Broadcaster(self._calls, self._group, config, self._member.servers)
         state_machine = self._thread.state_machine
         self._checkpoints: DistCheckpoints = DistCheckpoints(
-            config, state_machine, self._calls, self._settings, self._keys, self._opened, self._sync
+            config=config,
+            state_machine=state_machine,
+            calls=self._calls,
+            settings=self._settings,
+            keys=self._keys,
+            locked=self._opened,
+            sync=self._sync,
         )
 
         remote = remote_servers(config, self._member.servers) if self._sync else frozenset()
@@ -131,7 +137,14 @@ class DistStore(KVStore):
 
         common = KeySettings(self.rank, self._sync, average, lossless, lambda key: key in self._extrapolated)
         self._definitions = KeyCreator(
-            config, common, self._keys, self._settings, self._assigner, self._comparer, self._counts, self._checkpoints
+            config=config,
+            common=common,
+            keys=self._keys,
+            settings=self._settings,
+            assigner=self._assigner,
+            comparer=self._comparer,
+            counts=self._counts,
+            checkpoints=self._checkpoints,
         )
         self._participation = DistParticipation(
             self._calls,
@@ -149,12 +162,12 @@ class DistStore(KVStore):
         self._member.step = lambda: self._participation.step
         self._member.raised_at = lambda: self._participation.raised_at
         self._member.report = Reporter(
-            lambda: [*self._keys.values()],
-            self._logged,
-            state_machine,
-            self._participation,
-            bool(remote),
-            self._checkpoints.failures.worst,
+            keys=lambda: [*self._keys.values()],
+            logged=self._logged,
+            state_machine=state_machine,
+            participation=self._participation,
+            is_remote=bool(remote),
+            failed_checkpoints=self._checkpoints.failures.worst,
         )
         self._key_table = self._keys
 
@@ -264,7 +277,9 @@ class DistStore(KVStore):
         with self._opened():
             self._calls.flush()
             self._traffic.plans.clear()
-            destinations = self._definitions.broadcast(pairs, outs, self._rounds, priority, needed, trainable)
+            destinations = self._definitions.broadcast(
+                pairs=pairs, outs=outs, rounds=self._rounds, priority=priority, needed=needed, trainable=trainable
+            )
         return dict(zip([pulled.key.key for pulled in destinations], finish_all(destinations), strict=True))
 
     def differing_dtypes(self, arrays: Mapping[Any, Any]) -> dict[Any, DType]:

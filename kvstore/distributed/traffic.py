@@ -143,7 +143,7 @@ class PushPullFrontend:
             self._finish_earlier_push()
             self._calls.raise_deferred()
             plan = self.plans.get((key.key,), self._settings.compression, "pull")
-            outputs = outputs_of_pull(self._keys, plan, names, out, "pull", {})
+            outputs = outputs_of_pull(table=self._keys, plan=plan, names=names, out=out, what="pull", pushed={})
             prefetched = self._prefetcher.note_pull(key)
             handle = None if prefetched else self._start_pull(outputs, priority)
 
@@ -176,7 +176,7 @@ class PushPullFrontend:
             self._prefetcher.end_run()
             if row_ids is _ALL_ROWS:
                 plan = self.plans.get(names_of(names), self._settings.compression, "pull")
-                outputs = outputs_of_pull(self._keys, plan, names, out, "pull", {})
+                outputs = outputs_of_pull(table=self._keys, plan=plan, names=names, out=out, what="pull", pushed={})
             else:
                 outputs = outputs_of_rows(self._keys, names, out, row_ids)
             handle = self._start_pull(outputs, priority)
@@ -226,7 +226,11 @@ class PushPullFrontend:
             # Nothing changes until all arrays are validated.
             given = {plan.names[at]: per_device(plan.names[at], values[at], what) for at in others} if others else {}
             gradients = self._keys.with_gradients([*given.items()], what) if given else []
-            outputs = outputs_of_pull(self._keys, plan, names, out, what, given) if pull else None
+            outputs = (
+                outputs_of_pull(table=self._keys, plan=plan, names=names, out=out, what=what, pushed=given)
+                if pull
+                else None
+            )
 
             self._before_push(plan.keys, what)
             self._prefetcher.note_push(plan.keys)
@@ -247,7 +251,15 @@ class PushPullFrontend:
             destinations = outputs.destinations if outputs else ()
             finish = outputs.finish if outputs and not outputs.on_device else nothing
             is_snapshot = is_local_steps and any(type(one) is PseudoGradient and one.is_snapshot for one in values)
-            handle = self._rounds.push(plan.keys, pushes, destinations, priority, finish, is_snapshot, is_local_steps)
+            handle = self._rounds.push(
+                keys=plan.keys,
+                pushes=pushes,
+                destinations=destinations,
+                priority=priority,
+                finish=finish,
+                in_background=is_snapshot,
+                is_local_steps=is_local_steps,
+            )
 
         self.deliveries.write_arrived()
         self._calls.track_push(handle, deferred)

@@ -284,7 +284,7 @@ class GossipStore(BaseStore):
             if self._calls % self.settings.local_steps == 0:
                 what = f"round {self.round + 1}"
                 values = self._thread.run(what, GossipWorker.train, values=values, loss=loss, changes=changes)
-            return self._write_results(key, values, outs, out, dict(pairs), changes)
+            return self._write_results(key=key, values=values, outs=outs, out=out, trained=dict(pairs), changes=changes)
 
     def pushpull_async(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Handle:
         """Run `pushpull` and return a completed handle. It blocks, because the next local step needs the result.

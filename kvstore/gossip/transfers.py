@@ -159,7 +159,9 @@ class Transfers:
         parts = [memoryview(frame).cast("B") for frame in frames if frame_bytes(frame)]
         ends = list(accumulate(part.nbytes for part in parts))
         head = structs.replace(head, transfer=next(self._numbers), size=ends[-1] if ends else 0)
-        outflow = self._outflows[to, type(head)] = Outflow(to, rank, head, parts, ends, now, now)
+        outflow = self._outflows[to, type(head)] = Outflow(
+            to=to, rank=rank, head=head, parts=parts, ends=ends, began=now, active_at=now
+        )
 
         if head.size > SEGMENT_BYTES:
             return outflow, [Send(to, head), *self._fill_window(outflow)]

@@ -58,7 +58,7 @@ def read_place(environment: Mapping[str, str], names: tuple[str, ...]) -> Worker
         raise ConfigError(f"{', '.join(wrong)}: expected integers, as torchrun and srun set them")
 
     rank, workers, local_rank, host, hosts = map(int, numbers)
-    return WorkerPlace(rank, workers, local_rank, host, hosts, root)
+    return WorkerPlace(rank=rank, workers=workers, local_rank=local_rank, host=host, hosts=hosts, root=root)
 
 
 def foreign_local_rank(environment: Mapping[str, str]) -> int | None:

@@ -155,7 +155,14 @@ class ProcessGroupAdapter:
         root = (beside_master and os.environ.get("MASTER_ADDR")) or names[0]
 
         local_rank = nodes[:rank].count(nodes[rank])
-        self.place = WorkerPlace(rank, len(ranks), local_rank, hosts.index(nodes[rank]), len(hosts), root)
+        self.place = WorkerPlace(
+            rank=rank,
+            workers=len(ranks),
+            local_rank=local_rank,
+            host=hosts.index(nodes[rank]),
+            hosts=len(hosts),
+            root=root,
+        )
         self._entry = f"job of {ranks[0]}"
 
     def new_job(self, config: Config) -> Job:

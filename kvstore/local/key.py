@@ -205,7 +205,9 @@ class LocalKey:
         gradient = on_host(total)
         shape = self.template.shape
         turn = self.step + 1
-        self.master, self.state = rule.checked_update(self.key, shape, 0, value, gradient, self.state, turn)
+        self.master, self.state = rule.checked_update(
+            key=self.key, shape=shape, offset=0, value=value, grad=gradient, state=self.state, step=turn
+        )
         self.step += 1
 
     def update_by(self, updater: Updater, total: Any) -> None:

@@ -135,7 +135,14 @@ class Engine:
         itemsize = sum(math.prod(one.shape) * one.dtype.itemsize for one in templates) / max(parameters, 1)
         has_fragments = settings.may_split or (settings.fragments or 1) > 1
         export_copy = export_bytes if placement.exports_through_memory() else 0
-        needs = Footprint(parameters, itemsize, placement, settings.delay != 0, has_fragments, export_copy)
+        needs = Footprint(
+            parameters=parameters,
+            itemsize=itemsize,
+            placement=placement,
+            has_delay=settings.delay != 0,
+            has_fragments=has_fragments,
+            export_copy=export_copy,
+        )
 
         of_memory = needs.memory_warning(free_memory(), placement.stored_in_memory())
         for text in filter(None, [of_memory, needs.disk_warning(placement.room_on_disk())]):
@@ -392,7 +399,14 @@ class Engine:
         """
         deadline = self.settings.round_deadline
         last_step = self._planned_end
-        agree_on_first_length(self.kvstore, self.schedule, self._partition.size, last_step, deadline, self.clock)
+        agree_on_first_length(
+            kv=self.kvstore,
+            schedule=self.schedule,
+            parameters=self._partition.size,
+            last_step=last_step,
+            round_deadline=deadline,
+            clock=self.clock,
+        )
 
         if starting:
             label = self._label if self._checkpoints.enabled else nullcontext

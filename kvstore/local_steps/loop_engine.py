@@ -96,7 +96,7 @@ class LoopEngine(Engine):
 
         The binding fills its own columns of the piggybacks `facts` and `checks`, and has to `attach` both.
         """
-        super().__init__(kv, arrays, settings, run, label, export_bytes)
+        super().__init__(kv=kv, arrays=arrays, settings=settings, run=run, label=label, export_bytes=export_bytes)
         self._facts = facts
         self._checks = checks
         self._ledger: LedgerPiggyback | None = None

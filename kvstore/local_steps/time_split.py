@@ -149,14 +149,14 @@ class TimeSplit:
     def totals(self) -> Lap:
         """Return the current values of all counters as a `Lap`."""
         return Lap(
-            self.training_seconds,
-            self.blocked_seconds,
-            self.waited_seconds,
-            self.steps,
-            self.own_steps,
-            self._overlapped_seconds,
-            self._overlapped_steps,
-            self.undivided_steps,
+            training_seconds=self.training_seconds,
+            blocked_seconds=self.blocked_seconds,
+            waited_seconds=self.waited_seconds,
+            steps=self.steps,
+            own_steps=self.own_steps,
+            overlapped_seconds=self._overlapped_seconds,
+            overlapped_steps=self._overlapped_steps,
+            undivided_steps=self.undivided_steps,
         )
 
 

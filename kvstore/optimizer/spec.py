@@ -219,7 +219,7 @@ class Optimizer(ABC, Generic[P]):
         """
         if state is None:
             state = self.create_state(value.size, value.dtype)
-        new = self.update(key, shape, offset, value, grad, state, step)
+        new = self.update(key=key, shape=shape, offset=offset, value=value, grad=grad, state=state, step=step)
 
         if not isinstance(new, np.ndarray) or new.shape != value.shape or new.dtype != value.dtype:
             text = f"{value.shape} and dtype {value.dtype}"

@@ -145,7 +145,13 @@ class Table:
         for span in spans:
             views = {name: array[span] for name, array in state.items()}
             flat[span], views = rule.checked_update(
-                self.key, self._shape_for(rule), span.start, value[span], flat[span], views, step
+                key=self.key,
+                shape=self._shape_for(rule),
+                offset=span.start,
+                value=value[span],
+                grad=flat[span],
+                state=views,
+                step=step,
             )
             for name, array in state.items():  # The rule may have put new arrays into the dictionary.
                 array[span] = views[name]
@@ -163,7 +169,9 @@ class Table:
         value = self.master.take(ids, axis=0).reshape(-1)
         gradient = total.values.reshape(-1)
 
-        new, gathered = rule.checked_update(self.key, self._shape_for(rule), 0, value, gradient, gathered, step)
+        new, gathered = rule.checked_update(
+            key=self.key, shape=self._shape_for(rule), offset=0, value=value, grad=gradient, state=gathered, step=step
+        )
         self.write(ids, new.reshape(shape))
         for name, table in tables.items():
             put_rows(table, ids, gathered[name].reshape(shape))

@@ -110,7 +110,7 @@ def compare_schemes(
     if np.isinf(to_beat):
         to_beat = max(trace.seconds[-1] for trace in traces)
     return [
-        simulate(trace.scheme, speeds, settings, rounds, elements, to_beat)
+        simulate(scheme=trace.scheme, speeds=speeds, settings=settings, rounds=rounds, elements=elements, until=to_beat)
         if np.isinf(trace.time_to(CONSENSUS_DISTANCE)) and trace.seconds[-1] < to_beat
         else trace
         for trace in traces
@@ -173,7 +173,14 @@ def simulate(
     rho = float(np.linalg.eigvalsh(squared)[-2])
     share = reconnects / len(slowest)
     return SchemeResult(
-        scheme, rho, np.array(slowest), np.array(mean), share, np.array(distance), np.array(seconds), failed
+        scheme=scheme,
+        rho=rho,
+        slowest=np.array(slowest),
+        mean=np.array(mean),
+        reconnects=share,
+        distance=np.array(distance),
+        seconds=np.array(seconds),
+        failed=failed,
     )
 
 

@@ -238,7 +238,14 @@ def check_assignment(
         if entry.digest != ZEROS or frame_bytes(frame):
             raise ProtocolError(f"row-sparse key {entry.key!r} must be assigned zeros first", key=entry.key)
     else:
-        _check_chunk(entry, frame, elements, dtype, chunk_elements, needs_whole)
+        _check_chunk(
+            entry=entry,
+            frame=frame,
+            elements=elements,
+            dtype=dtype,
+            chunk_elements=chunk_elements,
+            needs_whole=needs_whole,
+        )
 
     if stored and entry.epoch == 1 and entry.chunk in stored.chunks and stored.chunks[entry.chunk].epoch > 1:
         raise KeyExistsError(

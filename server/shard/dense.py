@@ -150,7 +150,14 @@ class DenseChunk(StoredChunk):
         for chunk, (earlier_recipe, earlier_state) in zip(chunks, earlier, strict=True):
             recipe = chunk.open[owner, chunk.done[owner] + 1].recipe
             if recipe is not None and stored.pull_codec is None:
-                _offer_update(chunk, recipe, rule, step, earlier_recipe, earlier_state)
+                _offer_update(
+                    chunk=chunk,
+                    recipe=recipe,
+                    rule=rule,
+                    step=step,
+                    earlier_recipe=earlier_recipe,
+                    earlier_state=earlier_state,
+                )
             chunk.step += 1
 
     def _next_round(self, owner: int) -> Aggregate:

@@ -68,7 +68,14 @@ class ServerKeys:
             return SyncUpdates(
                 stored, self._quorum, self._optimizers, self._new_array, self._timer, memory=self._memory
             )
-        return AsyncUpdates(stored, self._quorum, self._optimizers, self.staleness, self._new_array, self._timer)
+        return AsyncUpdates(
+            stored=stored,
+            quorum=self._quorum,
+            optimizers=self._optimizers,
+            staleness=self.staleness,
+            new_array=self._new_array,
+            timer=self._timer,
+        )
 
     def set_policy(self, policy: CompressionPolicy | None, flush: bool) -> None:
         """Set the compression policy, and choose every key's pull codec again. See `follow` for `flush`."""

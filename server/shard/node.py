@@ -81,7 +81,9 @@ class ServerStateMachine(MemberStateMachine):
         memory: SpareMemory | None = None,
     ) -> None:
         self.member = member
-        self.shard = Shard(config, member.roster, new_array, timer, run, memory)
+        self.shard = Shard(
+            config=config, roster=member.roster, new_array=new_array, timer=timer, run=run, memory=memory
+        )
         self._config = config
         self._mailbox = ParcelMailbox()
         self._early: list[tuple[str, Message, Sequence[Frame]]] = []
@@ -351,14 +353,14 @@ def run_server(
                 scheduler=scheduler_endpoint(config),
             )
             server = ServerStateMachine(
-                config,
-                member,
-                transport.empty,
-                compiler.submit,
-                writer.submit,
-                trace.step if trace else None,
-                in_parallel,
-                SpareMemory(),
+                config=config,
+                member=member,
+                new_array=transport.empty,
+                compile_kernels=compiler.submit,
+                write=writer.submit,
+                timer=trace.step if trace else None,
+                run=in_parallel,
+                memory=SpareMemory(),
             )
 
             # Serve until the job ends or a signal arrives.

@@ -94,7 +94,7 @@ def publish(
     if is_raw and chunk.unsent is None and master.dtype == chunk.dtype:
         chunk.set_value(master, master)
     else:
-        _convert(stored, chunk, master, is_sum, feedback, bits)
+        _convert(stored=stored, chunk=chunk, master=master, is_sum=is_sum, feedback=feedback, bits=bits)
 
 
 @np.errstate(all="ignore")  # Non-finite values are sent uncompressed.

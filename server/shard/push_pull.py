@@ -240,7 +240,15 @@ class PushPullHandler:
         timeout = message.timeout
         attempt = partial(self._try_pull, sender, message, entry, ids)
         waiter = PendingRequest(
-            sender, message.sequence, arrived + timeout, attempt, entry, None, timeout, 0.0, message.rank
+            sender=sender,
+            sequence=message.sequence,
+            deadline=arrived + timeout,
+            attempt=attempt,
+            entry=entry,
+            on_timeout=None,
+            timeout=timeout,
+            extended=0.0,
+            rank=message.rank,
         )
         self._waiting.serve((entry.key, entry.chunk), waiter)
 

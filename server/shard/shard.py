@@ -92,12 +92,32 @@ class Shard:
         self._schedule = AnnouncedPositions(self.stored)
         self._supplies = Supplies()
 
-        self._assignments = Assignments(config, self._keys, self._optimizers, self._supplies, self._waiting, self._out)
+        self._assignments = Assignments(
+            config=config,
+            keys=self._keys,
+            optimizers=self._optimizers,
+            supplies=self._supplies,
+            waiting=self._waiting,
+            out=self._out,
+        )
         self._declarations = Declarations(
-            config, self._keys, self.quorum, self.addresses, self._schedule, self._supplies, self._waiting, self._out
+            config=config,
+            keys=self._keys,
+            quorum=self.quorum,
+            addresses=self.addresses,
+            schedule=self._schedule,
+            supplies=self._supplies,
+            waiting=self._waiting,
+            out=self._out,
         )
         self._push_pull = PushPullHandler(
-            config, self._keys, self.quorum, self.addresses, self._waiting, self._out, run
+            config=config,
+            keys=self._keys,
+            quorum=self.quorum,
+            addresses=self.addresses,
+            waiting=self._waiting,
+            out=self._out,
+            run=run,
         )
 
     @property

@@ -113,7 +113,14 @@ class SyncUpdates(KeyUpdater):
         total = complete.finish(writable=rule is not None or self.stored.average)
 
         if chunk.lossless.is_wanted:
-            self._prepare_lossless(chunk, complete, total, grid, complete.forwardable(), earlier_increments)
+            self._prepare_lossless(
+                chunk=chunk,
+                complete=complete,
+                total=total,
+                grid=grid,
+                pushed=complete.forwardable(),
+                earlier_increments=earlier_increments,
+            )
         complete.kept = None
         return self._scaled(total, complete, rule)
 
@@ -142,7 +149,9 @@ class SyncUpdates(KeyUpdater):
         complete.recipe = None
         chunk.open[JOINT, chunk.done[JOINT] + 1] = complete
         if chunk.lossless.is_wanted:
-            self._prepare_lossless(chunk, complete, total, grid, pushed, None)
+            self._prepare_lossless(
+                chunk=chunk, complete=complete, total=total, grid=grid, pushed=pushed, earlier_increments=None
+            )
         finish_round(chunk, JOINT, self._update([chunk], self._scaled(total, complete, rule), JOINT))
 
     def _has_lossless_pulls(self, rule: Optimizer[Any] | None) -> bool:

@@ -88,7 +88,9 @@ def equalize(
         sources = [_source(summaries, index) for index in range(len(tensors))]
 
         try:
-            return _equalize(group, tensors, topic, always, own, summaries, sources)
+            return _equalize(
+                group=group, tensors=tensors, topic=topic, always=always, own=own, summaries=summaries, sources=sources
+            )
         except PeerLostError as error:
             # If the job continues without a lost source, retry with the next rank. In other jobs, the all-gather of the
             # retry raises.
@@ -183,7 +185,7 @@ def _equalize(
 def _summarize(tensors: Mapping[str, Tensor], stale: Collection[str], any_precision: bool) -> _Summary:
     """Return this rank's `_Summary`. Each tensor is copied to the host to compute its checksum."""
     layout = []
-    summary = _Summary(0, [], {}, set(), set(), [])
+    summary = _Summary(layout=0, checksums=[], buffer_shapes={}, with_nan=set(), stale=set(), precisions=[])
     for index, (name, tensor) in enumerate(tensors.items()):
         stored = as_stored(tensor)
         shape = repr(tuple(stored.shape))

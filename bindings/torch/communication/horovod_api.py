@@ -109,7 +109,14 @@ def equalize_workers(
     if not store.checkpoints.workers_replaceable:
         return equalize(store.group_at_round(), tensors, topic, stale=stale, any_precision=any_precision).differed
 
-    differed, is_root = equalize(store.group_at_round(), tensors, topic, unknown_to_joiners, stale, any_precision)
+    differed, is_root = equalize(
+        group=store.group_at_round(),
+        tensors=tensors,
+        topic=topic,
+        always=unknown_to_joiners,
+        stale=stale,
+        any_precision=any_precision,
+    )
     if is_root:
         # Later joiners pull the frozen parameters from the keys of the initial broadcast. There is none with
         # `sync_frozen=False`, or for a parameter that is new or has a new shape.

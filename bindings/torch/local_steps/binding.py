@@ -267,13 +267,25 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
                 description = JobDescription(layout.store)
                 description.compare(Subject.CONFIGURATION, describe_configuration(self._parameters.module))
                 self._link.worker = LocalStepsWorker(
-                    layout.store, parameters, self._optimizers, settings, run, description
+                    store=layout.store,
+                    parameters=parameters,
+                    optimizers=self._optimizers,
+                    settings=settings,
+                    run=run,
+                    description=description,
                 )
         self._copies.align()
 
         interval = self.sync_every
         fragments = settings.fragments
-        self._round_check = RoundCheck(layout.replica, self._link, self._parameters, self._copies, interval, fragments)
+        self._round_check = RoundCheck(
+            replica=layout.replica,
+            link=self._link,
+            parameters=self._parameters,
+            copies=self._copies,
+            sync_every=interval,
+            fragments=fragments,
+        )
         self._link.start_edit_detection(self._optimizers, settings.detect_edits)
 
         self._checkpoints = ReplicaCheckpoints(layout, self._link, self._parameters, self._optimizers)
@@ -285,7 +297,13 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         of_optimizers = self._optimizers, self._steps.inner_scaling, self._steps.schedules
         closing = LocalStepsCloser(layout, self._link.worker, [*of_export, self._link, *of_optimizers])
         self._handle = FrameworkHandle(
-            layout, self._link, self._steps, self._checkpoints, self._final_model, closing, self.group_spans_replicas
+            layout=layout,
+            link=self._link,
+            steps=self._steps,
+            checkpoints=self._checkpoints,
+            final_model=self._final_model,
+            closing=closing,
+            group_spans_replicas=self.group_spans_replicas,
         )
 
         # Connect the paths by which checkpoints are loaded.

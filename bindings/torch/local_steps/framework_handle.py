@@ -100,7 +100,15 @@ class FrameworkHandle:
         plans its last step.
         """
         job_runs_loop = settings is not None and not self._group_spans_replicas
-        samples = start_sharing(self.replica_group, self._link, size, seed, per_step, settings, job_runs_loop)
+        samples = start_sharing(
+            replica=self.replica_group,
+            link=self._link,
+            size=size,
+            seed=seed,
+            per_step=per_step,
+            settings=settings,
+            job_runs_loop=job_runs_loop,
+        )
         self._steps.samples = samples
         return samples
 

@@ -97,11 +97,25 @@ class WorkerLink:
 
         if gathered is not None:
             resumed, with_frozen = self._layout.replica.leader_value((resumed, with_frozen))
-            edits = ProcessEdits(self._parameters, optimizers, gathered.note_loaded, detect_edits, resumed, with_frozen)
+            edits = ProcessEdits(
+                parameters=self._parameters,
+                optimizers=optimizers,
+                report=gathered.note_loaded,
+                enabled=detect_edits,
+                resumed=resumed,
+                watches_frozen=with_frozen,
+            )
             serve_leader(edits, gathered)
             self.requests.add(RECOVER_SHARDS, partial(recover, self._parameters, optimizers))
         elif worker is not None:
-            edits = ProcessEdits(self._parameters, optimizers, worker.set_weights, detect_edits, resumed, with_frozen)
+            edits = ProcessEdits(
+                parameters=self._parameters,
+                optimizers=optimizers,
+                report=worker.set_weights,
+                enabled=detect_edits,
+                resumed=resumed,
+                watches_frozen=with_frozen,
+            )
         else:
             return
 

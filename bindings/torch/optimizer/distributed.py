@@ -102,12 +102,12 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
             raise refused("scaler", repr(scaler), "a torch.amp.GradScaler")
 
         self._stepping = OptimizerStepHooks(
-            optimizer,
-            named_parameters,
-            kvstore,
-            compression_params,
-            Timing(backward_passes_per_step, sync_when),
-            scaler,
+            optimizer=optimizer,
+            model=named_parameters,
+            kvstore=kvstore,
+            compression_params=compression_params,
+            timing=Timing(backward_passes_per_step, sync_when),
+            scaler=scaler,
             sparse_parameters=sparse_parameters,
             exclude=exclude,
             hierarchical=hierarchical,

@@ -160,7 +160,12 @@ class OptimizerStepHooks:
 
     def _new_exchange(self) -> GradientExchange:
         return GradientExchange(
-            self._parameters, self.keys, self._sparse, self._weight_sync, self._timing, self._scaler
+            parameters=self._parameters,
+            keys=self.keys,
+            sparse=self._sparse,
+            weight_sync=self._weight_sync,
+            timing=self._timing,
+            scaler=self._scaler,
         )
 
     def _before_step(self, optimizer: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

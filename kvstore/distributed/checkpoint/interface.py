@@ -104,7 +104,12 @@ class DistCheckpoints(Checkpoints):
             self.user_state = settings.status(server_address(0)).user_state
 
         self._writer = PeriodicWriter(
-            self._worker(), config, state_machine, self._own_files, self.round_offset, self.periodic and sync
+            worker=self._worker(),
+            config=config,
+            state_machine=state_machine,
+            own_files=self._own_files,
+            round_offset=self.round_offset,
+            enabled=self.periodic and sync,
         )
         self.failures = self._writer.failures
         self.on_stop = StopCheckpoint(self._writer, calls, self._member)
@@ -242,7 +247,15 @@ class DistCheckpoints(Checkpoints):
         count = self._config.num_workers
         slots = {rank: member.roster.worker(rank) for rank in range(count)}
         live = tuple(rank for rank, slot in slots.items() if slot.in_rounds and slot.incarnation == 0)
-        return WorkerState(self._calls, self._settings, self._keys, self.registry, member.rank or 0, count, live)
+        return WorkerState(
+            calls=self._calls,
+            settings=self._settings,
+            keys=self._keys,
+            registry=self.registry,
+            rank=member.rank or 0,
+            num_workers=count,
+            live=live,
+        )
 
     def _barrier(self) -> None:
         """Flush this worker's pushes and wait for all ranks, so that no state changes during a save or load.

@@ -419,7 +419,14 @@ class PeriodicWriter:
             if model:
                 chunks = [CapturedChunk(name, data.shape, 0, 0, {VALUE: data}) for name, data in model.items()]
                 write_part(
-                    checkpoint, self._num_servers, chunks, {}, user_state, self._earlier_jobs, (), self._upload_rate
+                    periodic=checkpoint,
+                    part=self._num_servers,
+                    chunks=chunks,
+                    optimizer={},
+                    user_state=user_state,
+                    earlier_jobs=self._earlier_jobs,
+                    absent=(),
+                    upload_rate=self._upload_rate,
                 )
 
         watched = self.failures.watching("own files", number, write)

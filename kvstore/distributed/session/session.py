@@ -401,7 +401,9 @@ class Session:
             chunks = [(value.asked.key, value.asked.chunk) for pull, value, _ in fills if pull.receiver.times_link]
             size = sum([frame_bytes(frame) for _, _, frame in fills])
             saved = sum([max(pull.size - frame_bytes(frame), 0) for pull, value, frame in fills if value.lossless])
-            self._link_timer.note_values(lane.address, sent_at, now, chunks, size, size + saved)
+            self._link_timer.note_values(
+                server=lane.address, sent_at=sent_at, now=now, chunks=chunks, size=size, plain_size=size + saved
+            )
 
     def _fill_all(
         self, fills: Sequence[tuple[PullPart, ValueEntry, Frame]]

@@ -258,7 +258,12 @@ class DistParticipation(Participation):
             keys = [destination.key for destination in destinations]
             optional = self._grows and self._incarnation > 0 and self._position is None
             steps = steps_to_catch_up(
-                destinations, self._position, self._incarnation, time.monotonic, optional, rounds_adapt
+                destinations=destinations,
+                own=self._position,
+                incarnation=self._incarnation,
+                clock=time.monotonic,
+                optional=optional,
+                rounds_adapt=rounds_adapt,
             )
             position = self._run(steps, keys)
 

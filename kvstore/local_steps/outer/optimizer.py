@@ -95,7 +95,7 @@ class Diloco(MomentumRule[DilocoParams]):
                     mean *= pushes.workers / machines
                 scaled_merge(mean, shape, pushes.span.start, machines, pushes.norms)
 
-        return super().update(key, shape, offset, value, grad, state, step)
+        return super().update(key=key, shape=shape, offset=offset, value=value, grad=grad, state=state, step=step)
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
         """Return `value` after one Nesterov step with weight decay, or a plain SGD step if there is no momentum.

@@ -142,7 +142,14 @@ class Fragment:
             """
             if round.borrowed and not borrow:
                 round.take_snapshot(self._spare)
-            found = pseudo_gradients(round, origins, self.global_weights, self._device, on_device, chunk_elements)
+            found = pseudo_gradients(
+                round=round,
+                origins=origins,
+                global_weights=self.global_weights,
+                device=self._device,
+                on_device=on_device,
+                chunk_elements=chunk_elements,
+            )
             if self.index == 0 and self._schedule.diversity is not None:
                 version = self._schedule.auto.agreement.rule_version
                 self._schedule.diversity.sample(found, self.last_start(steps), version)

@@ -116,7 +116,14 @@ class Partition:
         self._seed = seed
 
     def _new_fragment(self, global_weights: dict[Key, NDArray], index: int) -> Fragment:
-        return Fragment(self._kv, global_weights, index, self._schedule, self._outlier_factor, self._device)
+        return Fragment(
+            kv=self._kv,
+            global_weights=global_weights,
+            index=index,
+            schedule=self._schedule,
+            outlier_factor=self._outlier_factor,
+            device=self._device,
+        )
 
     def due(self) -> tuple[list[Fragment], list[Fragment]]:
         """Return the fragments whose round begins in the next step, and those whose round ends in it."""

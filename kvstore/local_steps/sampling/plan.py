@@ -171,7 +171,14 @@ class Planner:
             if self._still_holds(saved, ledger, step, throughput):
                 has_new_slots = ledger == ledger.dealt_evenly(ledger.workers)
                 return dealt if has_new_slots else ledger
-            plan = self._plan(dealt, reports, loads, step, saved.samples_at(step), saved.initial_steps)
+            plan = self._plan(
+                ledger=dealt,
+                reports=reports,
+                loads=loads,
+                start=step,
+                samples=saved.samples_at(step),
+                initial_steps=saved.initial_steps,
+            )
             return msgspec.structs.replace(dealt, plan=plan)
 
         # The job is new, or has a new target.
@@ -202,7 +209,14 @@ class Planner:
         known_at = max(report.step + report.straggler_delay for report in reports.values())
         start = max(applied_at, min(known_at, earlier.end - 1))
         samples = max(earlier.samples_at(start), math.ceil(earlier.samples_at(start - 1)))  # in spite of rounding
-        plan = self._plan(ledger, reports, loads, start, samples, earlier.initial_steps)
+        plan = self._plan(
+            ledger=ledger,
+            reports=reports,
+            loads=loads,
+            start=start,
+            samples=samples,
+            initial_steps=earlier.initial_steps,
+        )
         return msgspec.structs.replace(ledger, plan=msgspec.structs.replace(plan, earlier=earlier))
 
     def delays_the_end(self, ledger: Ledger, report: ThroughputReport) -> bool:
@@ -283,7 +297,14 @@ class Planner:
             end_samples = math.ceil(self.epochs * ledger.size)
             # The job is ahead of the earlier plan if that did not know of a joiner.
             samples = max(samples, end_samples - (end - start) * throughput / self.period)
-        return ProgressPlan(start, min(round(samples), end_samples), end, end_samples, initial_steps, throughput)
+        return ProgressPlan(
+            start=start,
+            start_samples=min(round(samples), end_samples),
+            end=end,
+            end_samples=end_samples,
+            initial_steps=initial_steps,
+            throughput=throughput,
+        )
 
     def _last_step(
         self, ledger: Ledger, reports: Mapping[int, ThroughputReport], loads: Mapping[int, int], epochs: float

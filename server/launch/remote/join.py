@@ -396,13 +396,13 @@ class _JoinClient:
             return ""
 
         command = takeover_command(
-            self.config,
-            self.environment,
-            self.command,
-            copy,
-            self.survivors,
-            self.gpus.per_worker,
-            self.has_mount,
+            config=self.config,
+            environment=self.environment,
+            command=self.command,
+            copy=copy,
+            survivors=self.survivors,
+            gpus_per_worker=self.gpus.per_worker,
+            has_shared_mount=self.has_mount,
             hides_token=self.is_by_address,
         )
         return (

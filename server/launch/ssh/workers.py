@@ -168,9 +168,16 @@ class SshWorkers:
         text = f"{worker} {exit.cause}"
         state = supervision.roster.state_of(exit.process.rank)
         if exit.code != 0:
-            return self._fail(worker, supervision, text, exit.code, now, state)
+            return self._fail(worker=worker, supervision=supervision, text=text, code=exit.code, now=now, state=state)
         if self._is_elastic and state == SlotState.JOINING:
-            return self._fail(worker, supervision, f"{text} before the job had started. {NEEDS_STORE}", 1, now, state)
+            return self._fail(
+                worker=worker,
+                supervision=supervision,
+                text=f"{text} before the job had started. {NEEDS_STORE}",
+                code=1,
+                now=now,
+                state=state,
+            )
         return []
 
     def close(self, code: int) -> int:
@@ -250,7 +257,14 @@ class SshWorkers:
             failure = failures.get(worker.slot.destination)
             if failure and (worker.is_due or worker.channel) and _is_needed(worker, supervision):
                 state = SlotState.LOST if worker.reconnects else SlotState.JOINING
-                actions += self._fail(worker, supervision, f"cannot start {worker.slot}: {failure}", 1, now, state)
+                actions += self._fail(
+                    worker=worker,
+                    supervision=supervision,
+                    text=f"cannot start {worker.slot}: {failure}",
+                    code=1,
+                    now=now,
+                    state=state,
+                )
         return actions
 
     def _task(self, slot: HostSlot, plan: LaunchPlan, port: int) -> SshTask:
@@ -300,7 +314,10 @@ class SshWorkers:
                 text += ". Without --host, the traffic goes through ssh"
             had_started = (worker.has_joined or worker.reconnects) and code != WRONG_SETTINGS
             state = SlotState.LOST if had_started else SlotState.JOINING
-            return [*gone, *self._fail(worker, supervision, text, code or 1, now, state)]
+            return [
+                *gone,
+                *self._fail(worker=worker, supervision=supervision, text=text, code=code or 1, now=now, state=state),
+            ]
 
         if not worker.has_joined:  # Nothing is lost yet, and `LoginScheduler` limits the attempts.
             worker.is_due = True
@@ -314,9 +331,16 @@ class SshWorkers:
             remedy = "starting it again"
         if self._is_elastic:
             if rank in supervision.roster.workers(SlotState.LEFT):  # Its script may not have saved the model.
-                return self._fail(worker, supervision, text, SSH_FAILED, now, SlotState.LEFT)
+                return self._fail(
+                    worker=worker, supervision=supervision, text=text, code=SSH_FAILED, now=now, state=SlotState.LEFT
+                )
         elif worker.reconnects >= supervision.plan.restarts:
-            return [*gone, *self._fail(worker, supervision, text, SSH_FAILED, now, SlotState.LOST)]
+            return [
+                *gone,
+                *self._fail(
+                    worker=worker, supervision=supervision, text=text, code=SSH_FAILED, now=now, state=SlotState.LOST
+                ),
+            ]
         worker.reconnects = worker.reconnects + 1
         worker.is_due = True
         return [*gone, Say(f"{text}; {remedy}")]

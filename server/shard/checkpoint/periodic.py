@@ -221,7 +221,14 @@ class PartWriter:
         elif own or not part.sums:
             table = SavedTable(own, own["name"] if own else None, chunk.table.parts)
             part.chunks.append(
-                CapturedChunk(chunk.key, stored.shape, chunk.index, chunk.step, chunk.table.frozen(), table)
+                CapturedChunk(
+                    key=chunk.key,
+                    shape=stored.shape,
+                    start=chunk.index,
+                    step=chunk.step,
+                    arrays=chunk.table.frozen(),
+                    table=table,
+                )
             )
 
         part.missing -= 1

@@ -83,7 +83,14 @@ class JobAverage:
         self._everyone = JobChannel(job, rail)
         self._device = next(iter(self._parameters.values())).device
         machine = Machine(job.layout, *connect_within(job.local.size, self._device), rail)
-        self.reducer = Reducer(policy, job.rank, job.layout.world_size, machine, names.exempt, SHARD_THE_DATA)
+        self.reducer = Reducer(
+            policy=policy,
+            rank=job.rank,
+            world_size=job.layout.world_size,
+            machine=machine,
+            exempt=names.exempt,
+            remedy=SHARD_THE_DATA,
+        )
         self.reducer.connect_by(partial(JobChannel, job, rail))
 
         self._steps = 0

@@ -153,7 +153,18 @@ class PiecePlan:
             entry.round += 1
             params = self._uncompressed if entry.round <= self.params.warmup_rounds else self._params_for(gradient)
             for place, (n, owner, rail) in enumerate(entry.cuts):
-                pieces.append(TensorPiece(gradient, place, start, n, owner, rail, params, entry.round))
+                pieces.append(
+                    TensorPiece(
+                        gradient=gradient,
+                        place=place,
+                        start=start,
+                        n=n,
+                        owner=owner,
+                        rail=rail,
+                        params=params,
+                        round=entry.round,
+                    )
+                )
                 start += n
         return pieces
 

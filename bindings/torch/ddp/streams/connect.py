@@ -89,7 +89,14 @@ def fastest_channel(channel: CollectiveChannel, timeout: timedelta) -> BaseChann
         tunnel.close(_FLUSH_SECONDS)
         channel.close()
 
-    return StreamChannel(channel.rank, streams, timeout.total_seconds(), config.dead_after, release, channel.ranks)
+    return StreamChannel(
+        rank=channel.rank,
+        streams=streams,
+        timeout=timeout.total_seconds(),
+        linger=config.dead_after,
+        release=release,
+        ranks=channel.ranks,
+    )
 
 
 def _effective_round_trip(round_trip: float) -> float:

@@ -110,7 +110,14 @@ class RoundCheck:
         if len(samples) < 3:  # The round has failed.
             return
 
-        own = weigh(self._early[0], self._early[1], samples[0], samples[1], samples[2], self._sample())
+        own = weigh(
+            first=self._early[0],
+            second=self._early[1],
+            previous=samples[0],
+            before=samples[1],
+            after=samples[2],
+            now=self._sample(),
+        )
         by_process = self._replica.run_on_all_ranks(lambda: list(own))
         evidence = Evidence(*(sum(values) for values in zip(*by_process, strict=True)))
 

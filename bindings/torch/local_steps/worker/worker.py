@@ -73,10 +73,24 @@ class LocalStepsWorker:
 
         try:
             self.engine = LoopEngine(
-                store, self._tensors(), settings, run, record_function, self.facts, self.checks, saved_bytes(parameters)
+                kv=store,
+                arrays=self._tensors(),
+                settings=settings,
+                run=run,
+                label=record_function,
+                facts=self.facts,
+                checks=self.checks,
+                export_bytes=saved_bytes(parameters),
             )
             registered = RegisteredState(self._keys, parameters, replicated=False)
-            self.untrained = UntrainedState(store, parameters, registered, description, self.facts, settings)
+            self.untrained = UntrainedState(
+                store=store,
+                parameters=parameters,
+                registered=registered,
+                description=description,
+                facts=self.facts,
+                settings=settings,
+            )
 
         # Release the store, or a refused setting would keep the next `LocalSteps` from using it.
         except BaseException as error:
@@ -97,7 +111,13 @@ class LocalStepsWorker:
 
         self.final_state = FinalState(store, parameters, self.untrained.frozen.modified, settings.round_deadline)
         self.checkpoints = WorkerCheckpoints(
-            self.engine, parameters, self._keys, registered, self.untrained, self.facts, self._written
+            engine=self.engine,
+            parameters=parameters,
+            keys=self._keys,
+            registered=registered,
+            untrained=self.untrained,
+            facts=self.facts,
+            written=self._written,
         )
         self.leave_store = partial(_leave_store, self._keys, self.engine.departure, self.checkpoints.completeness)
 
