@@ -70,6 +70,9 @@ class Preparer:
         """
         dense = {key: arrays for key, arrays in gradients if not key.template.row_sparse}
         contribution = _note_contribution(dense, policy)
+
+        # A *contribution* is one worker's pseudo-gradients of a round, which the servers accept or reject together. If
+        # it is not finite, its keys are withheld, and only the keys that are exempt from it are sent.
         if contribution is not None and contribution.error is not None:
             exempt = {key: arrays for key, arrays in dense.items() if key.contribution is None}
             pushes = self._dense_pushes(exempt, policy)
@@ -93,6 +96,7 @@ class Preparer:
         try:
             encoded = self._prepare_gradients(gradients, {} if batch is None else batch.prepared)
         except NonFiniteError as error:
+            # A sum over a machine may contain another worker's NaN, so the error must not blame this rank alone.
             if not any(isinstance(arrays[0], MachineSum) for arrays in dense.values()):
                 raise
             text = f"{error}. This gradient is the sum over all workers of that rank's machine"
@@ -107,6 +111,7 @@ class Preparer:
             done = batch.encode()
             encoded = [done.get(prepared.encoder, prepared) for prepared in encoded]
 
+        # Pseudo-gradients also carry the norms and step counts by which the servers weigh them.
         for gradient, prepared in zip(gradients, encoded, strict=True):
             value = dense[gradient.key][0]
             if isinstance(value, PseudoGradient | DevicePseudoGradient):
@@ -130,6 +135,8 @@ class Preparer:
         PyTorch tensors are already encoded on their device where possible, and are otherwise copied to the host. The
         gradients in `checked` have been prepared by a GPU batch, and are passed through.
         """
+        # Encode single PyTorch tensors on their device. Those that the codec cannot encode there are copied to the
+        # host.
         tensors = [
             (key.encoder, arrays[0], params, key.round + 1)
             for key, arrays, params, _ in gradients
@@ -145,6 +152,7 @@ class Preparer:
             rest = {encoder.key: tensor for encoder, tensor, _, _ in tensors if encoder.key not in done}
             on_host = {name: [tensor] for name, tensor in zip(rest, to_host([*rest.values()]), strict=True)}
 
+        # The remaining gradients are summed over their devices, and validated one by one.
         left = [gradient for gradient in gradients if gradient.key.key not in done]
         on_host |= self._downloaded([gradient for gradient in left if any(map(is_cupy, gradient.arrays))])
         for key, arrays, params, _ in left:
