@@ -94,7 +94,7 @@ class Preparer:
         batch = self._gpu.batch([(key, arrays, params) for key, arrays, params, _ in gradients])
 
         try:
-            encoded = self._prepare_gradients(gradients, {} if batch is None else batch.prepared)
+            prepared_gradients = self._prepare_gradients(gradients, {} if batch is None else batch.prepared)
         except NonFiniteError as error:
             # A sum over a machine may contain another worker's NaN, so the error must not blame this rank alone.
             if not any(isinstance(arrays[0], MachineSum) for arrays in dense.values()):
@@ -102,17 +102,18 @@ class Preparer:
             text = f"{error}. This gradient is the sum over all workers of that rank's machine"
             raise NonFiniteError(text, **error.facts) from None
 
-        check_whole(zip([gradient.key for gradient in gradients], encoded, strict=True), self._limit)
+        keys = [gradient.key for gradient in gradients]
+        check_whole(zip(keys, prepared_gradients, strict=True), self._limit)
         if policy is not None:
-            policy.watch.check(encoded)  # This warns of ill-suited settings.
+            policy.watch.check(prepared_gradients)  # This warns of ill-suited settings.
 
         # Encoding changes residuals, so it comes after all checks that may refuse the call.
         if batch is not None:
-            done = batch.encode()
-            encoded = [done.get(prepared.encoder, prepared) for prepared in encoded]
+            batch_results = batch.encode()
+            prepared_gradients = [batch_results.get(prepared.encoder, prepared) for prepared in prepared_gradients]
 
         # Pseudo-gradients also carry the norms and step counts by which the servers weigh them.
-        for gradient, prepared in zip(gradients, encoded, strict=True):
+        for gradient, prepared in zip(gradients, prepared_gradients, strict=True):
             value = dense[gradient.key][0]
             if isinstance(value, PseudoGradient | DevicePseudoGradient):
                 pushes[gradient.key] = DensePush(
@@ -142,22 +143,24 @@ class Preparer:
             for key, arrays, params, _ in gradients
             if len(arrays) == 1 and encodes_on_device(arrays[0])
         ]
-        done: dict[Key, PreparedGradient] = {encoder.key: prepared for encoder, prepared in checked.items()}
+        prepared_by_key: dict[Key, PreparedGradient] = {encoder.key: prepared for encoder, prepared in checked.items()}
         on_host: dict[Key, Sequence[Any]] = {}
         if tensors:
             from kvstore.compression.batched.pushes import TensorGradient, prepare_on_device  # This imports PyTorch.
             from kvstore.compression.batched.transfers import to_host
 
-            done |= prepare_on_device([TensorGradient(*arguments) for arguments in tensors])
-            rest = {encoder.key: tensor for encoder, tensor, _, _ in tensors if encoder.key not in done}
-            on_host = {name: [tensor] for name, tensor in zip(rest, to_host([*rest.values()]), strict=True)}
+            prepared_by_key |= prepare_on_device([TensorGradient(*arguments) for arguments in tensors])
+            unencoded = {encoder.key: tensor for encoder, tensor, _, _ in tensors if encoder.key not in prepared_by_key}
+            host_copies = to_host([*unencoded.values()])
+            on_host = {name: [tensor] for name, tensor in zip(unencoded, host_copies, strict=True)}
 
         # The remaining gradients are summed over their devices, and validated one by one.
-        left = [gradient for gradient in gradients if gradient.key.key not in done]
-        on_host |= self._downloaded([gradient for gradient in left if any(map(is_cupy, gradient.arrays))])
-        for key, arrays, params, _ in left:
-            done[key.key] = key.prepare(key.reduce(on_host.get(key.key, arrays), self._on_device), params)
-        return [done[gradient.key.key] for gradient in gradients]
+        remaining = [gradient for gradient in gradients if gradient.key.key not in prepared_by_key]
+        cupy_gradients = [gradient for gradient in remaining if any(map(is_cupy, gradient.arrays))]
+        on_host |= self._downloaded(cupy_gradients)
+        for key, arrays, params, _ in remaining:
+            prepared_by_key[key.key] = key.prepare(key.reduce(on_host.get(key.key, arrays), self._on_device), params)
+        return [prepared_by_key[gradient.key.key] for gradient in gradients]
 
     def _downloaded(self, gradients: Sequence[_Gradient]) -> dict[Key, Sequence[Any]]:
         """Copy CuPy gradients to the host in one batch, and return the host arrays by key.
@@ -232,10 +235,10 @@ def _discard(keys: Iterable[DistKey], norm: float) -> None:
     """
     for key in keys:
         key.encoder.forget_unsent()
-        times = 1
+        discarded_rounds = 1
         if key.left_out is not None:
-            times += key.left_out.times
-        key.left_out = LeftOut(times, key.rounds_in_all, norm)
+            discarded_rounds += key.left_out.times
+        key.left_out = LeftOut(discarded_rounds, key.rounds_in_all, norm)
 
 
 def _for_sum(params: Params, workers: int) -> Params:
