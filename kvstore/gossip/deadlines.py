@@ -36,6 +36,8 @@ def round_timeout(config: Config, taken: Sequence[float], size: int = 0, speed: 
     if len(taken) < MIN_TIMED_ROUNDS:
         return config.timeout
     usual = min(max(config.heartbeat, MARGIN * median(taken)), config.timeout)
+
+    # The link's transfer time can only extend the usual timeout.
     return max(usual, min(usual + _transfer_time(size, speed), _longest(config)))
 
 
@@ -73,6 +75,8 @@ def predict(config: Config, taken: Sequence[float], size: int, speed: float) -> 
 
     total = size / speed
     between_segments = SEGMENT_BYTES / speed
+
+    # If the segments are further apart than the stall limit, the last progress is the last segment before the timeout.
     fails_at = transfer_deadline(timeout, timeout // between_segments * between_segments, limit)
     return (total, True) if between_segments <= limit or total <= fails_at else (fails_at, False)
 

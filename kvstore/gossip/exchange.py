@@ -55,6 +55,7 @@ class PairExchange:
             text = f"the peer of worker {self.offer.rank} in round {self.offer.round} is worker {self.peer.rank}"
             return refusal(self.offer.rank, message, f"{text}, not {message.rank}")
 
+        # Only the first copy of the values is read. A repeated message just gets the answer again.
         if self.outcome is None and self.received is None:
             if frames is None:
                 return None

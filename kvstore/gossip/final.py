@@ -57,6 +57,7 @@ class FinalModelExchange:
     """A gossip worker's handler for `final_model`: takes part in the attempts, and resolves the user's call."""
 
     def __init__(self, config: Config, model: LocalModel, peers: PeerConnections) -> None:
+        """Start with no waiting call, no attempt and no final model. Nothing is sent."""
         self._config = config
         self._model = model
         self._peers = peers
@@ -123,12 +124,15 @@ class FinalModelExchange:
         """
         schema = self._model.schema
         values = self._model.values
+
+        # Attempts are numbered upwards. Without a schema, this worker's model is not complete yet.
         if message.attempt <= self._attempt or schema is None:
             return []
 
         self._attempt = message.attempt
         tree = self._tree = _Tree(message, now)
 
+        # The way up: sum this worker's model and those of its subtrees.
         if message.sums:
             tree.missing = {child.rank for child in message.children}
             tree.models = 1
@@ -138,10 +142,13 @@ class FinalModelExchange:
                 tree.sums = {key: np.zeros_like(value) for key, value in tree.sums.items()}
             return self._ask(tree) if tree.missing else self._finish_summing(tree, now)
 
+        # Only the way down is used: fetch the final model from the parent, or provide it as the root.
         if message.parent is not None:
             return self._ask(tree)
         if message.result is None:  # This is the root, and its own model becomes the final one.
             return self._take(tree, values, now)
+
+        # The root hands down an existing final model, but only if it holds that model.
         return self._take(tree, self._values, now) if message.result == self._result else []
 
     def receive_model(self, message: Model, frames: Sequence[Frame], now: float) -> list[Action]:
@@ -151,6 +158,8 @@ class FinalModelExchange:
         is not finite.
         """
         tree = self._tree
+
+        # A message with a count of models is a child's sum. One without is the parent's final model.
         sums = message.models is not None
         if tree is None or message.attempt != self._attempt:
             return []
@@ -169,6 +178,7 @@ class FinalModelExchange:
         if message.models is None:
             return self._take(tree, values, now)
 
+        # Add the child's sum to that of this subtree.
         if not is_finite(values):
             raise ProtocolError(f"the sum of models from worker {message.rank} contains NaN or infinity")
         for key, value in values.items():
@@ -185,6 +195,8 @@ class FinalModelExchange:
         if message.sequence != self._sequence:
             return []
 
+        # Setting `_again` to infinity stops the repetition of `Finish`. A waiting call keeps repeating it until the
+        # agreed model is the one that this worker holds.
         call = self._call
         if call is None:
             self._again = math.inf
@@ -206,6 +218,7 @@ class FinalModelExchange:
             self._result = None
             self._values = {}
         elif tree is not None and tree.asked:
+            # Ask again only if neither a request was sent nor any data has arrived for `retry` seconds.
             progressed_at = max(self._peers.transfers.progressed_at(peer.rank) for peer in tree.asked)
             if now >= max(tree.asked_at, progressed_at) + self._config.retry:
                 tree.asked_at = now
@@ -236,6 +249,7 @@ class FinalModelExchange:
             tree.asked_at = now
             return self._ask(tree)
 
+        # If no model was finite, there are no means, and the root's own model is the final one.
         means = {
             key: (value / tree.models).astype(self._model.values[key].dtype)
             for key, value in tree.sums.items()
@@ -258,6 +272,7 @@ class FinalModelExchange:
                 )
             result = gather.result
 
+        # The sums are no longer needed, so free their memory.
         self._result = result
         self._values = values
         tree.has_model = True

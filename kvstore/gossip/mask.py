@@ -46,6 +46,7 @@ def selected(key: int, round: int, tensor: int, size: int, c: int) -> NDArray[np
 
     Each is selected with probability 1/`c`. `key` is the result of `round_seed`.
     """
+    # Philox is counter-based, so each round and each array has an independent stream of random words.
     words = np.random.Philox(counter=[0, 0, 0, round], key=[key, tensor])
     table = _skips(c)
 
@@ -55,10 +56,14 @@ def selected(key: int, round: int, tensor: int, size: int, c: int) -> NDArray[np
         # Draw four standard deviations more words than expected, so that one pass nearly always suffices.
         expected = (size - position) / c
         skips = np.searchsorted(table, words.random_raw(int(expected + 4 * expected**0.5) + 8), side="right")
+
+        # A word moves past its skipped elements and selects the next one. A word beyond the table's end moves on by the
+        # table's length, and selects nothing.
         positions = position + np.cumsum(np.minimum(skips + 1, len(table)))
         found.append(positions[skips < len(table)])
         position = int(positions[-1])
 
+    # The last pass may have gone past the end of the array.
     every = np.concatenate(found) if found else np.empty(0, np.int64)
     return every[: np.searchsorted(every, size)]
 

@@ -88,6 +88,7 @@ class Schema:
     """
 
     def __init__(self, entries: Mapping[Key, ModelEntry], settings: GossipSettings) -> None:
+        """Sort the keys of the floating-point arrays, and hash all `entries` with the settings that peers share."""
         ordered = [entries[key] for key in sorted(entries, key=lambda key: (isinstance(key, str), key))]
         exchanged = [entry for entry in ordered if is_float(DTYPES[entry.dtype])]
 
@@ -99,7 +100,10 @@ class Schema:
         self._drawn: tuple[int, list[NDArray]] = (0, [])  # Caches the last round's positions.
 
     def positions(self, round: int) -> list[NDArray]:
-        """Return, for each of `keys`, the positions that are exchanged in `round`. They are the same on both sides."""
+        """Return, for each of `keys`, the positions that are exchanged in `round`. They are the same on both sides.
+
+        The result is cached for the round that was last asked for.
+        """
         if self._drawn[0] != round:
             settings = self.settings
             self._drawn = round, [*masks(settings.seed, round, self.sizes, settings.c, settings.dense_below)]
@@ -109,6 +113,8 @@ class Schema:
     def exchanged_bytes(self) -> int:
         """The bytes that a worker sends in one exchange, on average."""
         settings = self.settings
+
+        # Arrays below `dense_below` elements are sent whole, and of the others one element in `c`.
         elements = sum(size if size < settings.dense_below else size / settings.c for size in self.sizes)
         return round(elements * DTYPES[settings.value_dtype].itemsize)
 
@@ -123,6 +129,7 @@ class Schema:
             parts = [values[key][at].astype(dtype) for key, at in zip(self.keys, self.positions(round), strict=True)]
         sent: NDArray = np.concatenate([np.empty(0, dtype), *parts])
 
+        # Report the first key that has a non-finite element.
         if not np.isfinite(sent).all():
             counts = [int(np.count_nonzero(~np.isfinite(part))) for part in parts]
             key, count, size = next(found for found in zip(self.keys, counts, map(len, parts), strict=True) if found[1])
@@ -149,11 +156,14 @@ class Schema:
         distance = float(np.mean(np.square(ours - theirs, dtype=np.float64))) if sent.size else None
         mean = ours * np.float32(0.5) + theirs * np.float32(0.5)
 
+        # `sent` is the concatenation of the keys' selected elements, of which `part` is one key's range.
         change = {}
         start = 0
         for key, positions in zip(self.keys, self.positions(round), strict=True):
             part = slice(start, start + positions.size)
             start = part.stop
+
+            # Compute in at least float32. `before_wide - ours[part]` is the rounding error that stays with this worker.
             before = sent[part] if sent.dtype == values[key].dtype else values[key][positions]
             wide = before if before.dtype == np.float64 else before.astype(np.float32)
             after = (mean[part] + (wide - ours[part])).astype(before.dtype)

@@ -23,7 +23,7 @@ class Outage:
         self._text = ""
 
     def note(self, report: Unreachable, now: float) -> None:
-        """Record a confirmed report, with its time and an explanation for the user."""
+        """Record a confirmed report, with its time and an explanation for the user. It replaces the previous one."""
         self.noted_at = now
         address = report.peer.endpoint.partition("|")[0]  # The rest is for workers on the same host.
         self._text = (

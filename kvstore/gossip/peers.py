@@ -30,6 +30,7 @@ class PeerConnections:
     """
 
     def __init__(self, config: Config) -> None:
+        """Create an empty pool, and the tracker of its transfers. Connections are opened on first use."""
         self.transfers = Transfers(config)
 
         # The name of each endpoint's connection, with the most recently used last.
@@ -38,6 +39,8 @@ class PeerConnections:
         """The rank that won the race for the first model."""
         self._silent: dict[str, tuple[Peer, int]] = {}
         """By connection name, the worker that owes an answer, and how many checks have found it silent."""
+
+        # A peer is reported at its third check, so within a quarter of the timeout.
         self._check_every = min(CHECK_EVERY, config.timeout / 12)
         self._checked_at = -math.inf
 
@@ -88,6 +91,7 @@ class PeerConnections:
 
         The connection becomes the most recently used, and the peer counts as silent until it answers.
         """
+        # Popping the endpoint and inserting it again moves it to the end of the order of use.
         name = self._names.pop(peer.endpoint, "")
         actions = list[Action]()
         if not name:
@@ -97,6 +101,8 @@ class PeerConnections:
             actions.append(Connect(name, peer.endpoint))
 
         self._names[peer.endpoint] = name
+
+        # Keep the count of checks if the same peer already owes an answer on this connection.
         if name not in self._silent or self._silent[name][0] != peer:
             self._silent[name] = peer, 0
         return name, actions
@@ -106,6 +112,7 @@ class RetryTimer:
     """A timer for repeating an unanswered request. The pauses double, since the other worker may be busy."""
 
     def __init__(self, now: float, pause: float) -> None:
+        """Start the timer at `now`. The first repeat is due after `pause` seconds."""
         self._first = self._pause = pause
         self._since = now
 
@@ -147,8 +154,8 @@ class Probes:
     def __init__(self, config: Config, peers: PeerConnections) -> None:
         self._config = config
         self._peers = peers
-        self._open: _Probe | None = None
-        self._found: dict[int, float] = {}
+        self._open: _Probe | None = None  # The probe in flight. There is at most one.
+        self._found: dict[int, float] = {}  # The speeds by rank, in bytes per second, that have not been reported yet.
 
     def start_probe(self, rank: int, peer: Peer, size: int, now: float) -> list[Action]:
         """Start a probe of `size` bytes, at most `MAX_PROBE_BYTES`, from this worker `rank` to `peer`.
@@ -181,12 +188,14 @@ class Probes:
         if self._open is None:
             return []
 
+        # Any data to or from that peer counts as progress, not only the probe's.
         outflow = self._open.outflow
         transfers = self._peers.transfers
         progressed_at = max(outflow.began, transfers.progressed_at(outflow.rank))
         if now < progressed_at + stall_limit(self._config, outflow.head.size, None):
             return transfers.ask(outflow, now) if self._open.repeats.due(now, outflow.active_at) else []
 
+        # The probe has stalled.
         self._open = None
         self.unreachable(outflow.rank)
         return transfers.cancel(outflow)

@@ -32,9 +32,11 @@ class SourceRace:
     def __init__(self, peers: PeerConnections, rank: int, candidates: Sequence[Peer], size: int) -> None:
         self._peers = peers
         self._rank = rank
+
+        # Each probe has at most one segment, and all series together at most an eighth of the model.
         self._payload = bytes(min(size // (8 * TRIPS * len(candidates)), SEGMENT_BYTES))
-        self._trips = dict.fromkeys(candidates, 0)
-        self._open: dict[Peer, Outflow] = {}
+        self._trips = dict.fromkeys(candidates, 0)  # The number of completed probes, by candidate.
+        self._open: dict[Peer, Outflow] = {}  # The probe in flight to each candidate.
 
     @property
     def winner(self) -> Peer | None:
@@ -51,6 +53,7 @@ class SourceRace:
         """Count the probes that have arrived, and return the actions that send the next, until there is a winner."""
         actions: list[Action] = []
         for peer in self._trips:
+            # A transfer has `seconds` once its last byte is acknowledged.
             if peer in self._open and self._open[peer].seconds is not None:
                 del self._open[peer]
                 self._trips[peer] += 1

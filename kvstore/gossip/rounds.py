@@ -65,6 +65,7 @@ class GossipRounds:
     """
 
     def __init__(self, config: Config, model: LocalModel, peers: PeerConnections) -> None:
+        """Start as if a round 0 had ended idle, with no waiting call and no exchange. Nothing is sent."""
         self.counters: Counter[str] = Counter()
         self.closed = ""
         self.exchange: PairExchange | None = None
@@ -106,7 +107,7 @@ class GossipRounds:
             schema = self._model.schema
             text = "this worker arrived too late for the round"
 
-            # No later round would end the call.
+            # After the job's last round, no later round would end the call, so it must end here.
             was_last = schema is not None and schema.settings.rounds == self._round.round
             return self._finish(Outcome.FAILED, text) if was_last else self._send_round_end(Outcome.FAILED, text)
 
@@ -148,6 +149,7 @@ class GossipRounds:
         if message.round < current.round:
             return []
 
+        # The coordinator repeats the current round to ask for a lost report, or to withdraw the peer.
         if message.round == current.round:
             if self._report is not None:
                 return [Send(SCHEDULER, self._report)]
@@ -157,6 +159,7 @@ class GossipRounds:
                 self._ends = now  # The peer is lost, or the others have continued.
                 return []
 
+        # Open the round. This also restarts the timeout of a repeated round whose exchange has not begun.
         actions = self._end_exchange("the coordinator advanced to the next round")
         self._round = message
         self._ends = now + message.timeout
@@ -185,6 +188,7 @@ class GossipRounds:
         closed worker, are refused. Those for a round that has not begun here are stored. Without `frames`, the values
         are still in flight, or have arrived before.
         """
+        # The peer of the previous exchange asks again if our answer was lost.
         for exchange in (self.exchange, self._last):
             if exchange is not None and message.round == exchange.offer.round:
                 answer = exchange.receive(message, frames)
@@ -199,6 +203,7 @@ class GossipRounds:
             )
             return [Send(sender, refusal(self._model.rank, message, reason))]
 
+        # The peer is ahead of this worker. `_answer_early` handles its values when the exchange begins.
         if frames is not None:
             self._early[sender] = message, frames
         return []
@@ -239,6 +244,7 @@ class GossipRounds:
             deadline = transfer_deadline(self._ends, progressed_at, sending.stall_limit)
             reason = f"worker {rank} did not respond: no data arrived for {sending.stall_limit:.3g} s"
 
+        # A peer that has not even acknowledged our values is reported as unreachable.
         if now >= deadline:
             if not has_arrived:
                 self.probes.unreachable(rank)
@@ -251,6 +257,7 @@ class GossipRounds:
             notice = Exchanging(rank=self._model.rank, round=self._round.round, timeout=deadline - now)
             actions.append(Send(SCHEDULER, notice))
 
+        # Ask what has arrived, since a segment or the peer's answer may have been lost.
         if not exchange.answered and sending.repeats.due(now, outflow.active_at):
             actions += transfers.ask(outflow, now)
         return actions
@@ -266,9 +273,12 @@ class GossipRounds:
         message = self._round
         call = self._call
         schema = self._model.schema
+
+        # An exchange needs the user's call, a complete model, and an open round whose exchange has not begun.
         if call is None or schema is None or self._report is not None or self.exchange is not None:
             return []
 
+        # This is the last chance to undo the previous exchange, whose change is forgotten here.
         if self.must_undo:
             call.changes.append(self._change)
             self.undo(call.values)
@@ -284,6 +294,7 @@ class GossipRounds:
             call.handle.fail(error.fresh(rank=self._model.rank))
             return self._send_round_end(Outcome.FAILED, error.text) + self._answer_early()
 
+        # Send the values. The limits of the transfer depend on its size and on the link's measured speed.
         offer = Exchange(rank=self._model.rank, round=message.round, schema=schema.hash)
         self.exchange = PairExchange(message.peer, offer, sent)
         outflow, actions = self._peers.transfer(message.peer, offer, as_bytes_view(sent), now)
@@ -326,6 +337,7 @@ class GossipRounds:
         self._sending = None
         self.probes.note(outflow)
 
+        # Keep the change, which must be undone if it turns out that the peer did not average.
         if exchange.outcome is Outcome.DONE:
             assert exchange.received is not None
             values = call.values
@@ -333,6 +345,7 @@ class GossipRounds:
             self._change, distance = schema.average(round, values, exchange.sent, exchange.received)
             call.changes.append(self._change)
 
+        # Keep the exchange, in order to answer a peer that asks again.
         self._last = exchange
         self.exchange = None
         return self._peers.transfers.cancel(outflow) + self._finish(exchange.outcome, exchange.reason, distance)

@@ -33,6 +33,7 @@ class ModelSources:
     """
 
     def __init__(self, config: Config, model: LocalModel, peers: PeerConnections) -> None:
+        """Start with no source and no pending `init`. Nothing is fetched until the user calls `init`."""
         self._config = config
         self._model = model
         self._peers = peers
@@ -40,12 +41,14 @@ class ModelSources:
         """The coordinator's latest `Start`, which names the source."""
         self._init: GossipCall | None = None
         """The user's pending `init` call."""
-        self._sequence = 0
+        self._sequence = 0  # Numbers the fetches, so that a stale answer is recognized.
         self._repeats = RetryTimer(0.0, config.retry)
         self._joined_with: tuple[dict[Key, ModelEntry], dict[Key, NDArray]] | None = None
         """A joiner's whole first model, from which all its calls of `init` are served."""
         self._damaged: set[int] = set()
         """The ranks whose models this joiner refused, because they held NaN or infinity."""
+
+        # The digests of the pending `init`'s arrays, which the source need not send if it has the same.
         self._digests: list[str] = []
         self._race: SourceRace | None = None
 
@@ -56,6 +59,8 @@ class ModelSources:
         """
         self._task = task
         init = self._init
+
+        # The coordinator names a refused source again only if it has no other.
         if init is not None and task.source is not None and task.source.rank in self._damaged:
             ranks = ", ".join(map(str, sorted(self._damaged)))
             init.handle.fail(
@@ -66,7 +71,10 @@ class ModelSources:
         return self._begin(now)
 
     def init(self, init: GossipCall, now: float) -> list[Action]:
-        """Begin the user's `init` call, which is resolved with the job's values for its keys."""
+        """Begin the user's `init` call, and return the messages that fetch its values. This does not wait.
+
+        The call is resolved with the job's values for its keys, at once if nothing has to be fetched.
+        """
         self._init = init
         return self._begin(now)
 
@@ -85,6 +93,7 @@ class ModelSources:
         if (winner := self._race.winner) is None:
             return actions
 
+        # Without candidates, `_begin` starts no further race.
         self._task = structs.replace(self._task, source=winner, candidates=[])
         self._peers.nearest = winner.rank
         return actions + self._begin(now)
@@ -122,6 +131,7 @@ class ModelSources:
         if not available:
             return None
 
+        # The message describes all requested keys, but has frames only for the values that the other worker lacks.
         values = {key: model.values[key] for key in fetch.keys or model.values}
         same = [key for key, digest in zip(fetch.keys, fetch.digests, strict=False) if digest == digest_of(values[key])]
         entries = model.entries_of(values)
@@ -145,6 +155,7 @@ class ModelSources:
             self._damaged.add(message.rank)
             return self.lost([message.rank])
 
+        # A joiner continues from its source's round.
         if self._joins:
             self._joined_with = entries, values
             self._model.round = message.round
@@ -159,6 +170,7 @@ class ModelSources:
         if self._model.schema is not None:
             self._joined_with = None  # There will be no more calls of `init`.
 
+        # The coordinator's `Start`, kept in `_task`, names the source. Data that arrives from it postpones the repeat.
         if self._init is None or self._task.source is None:
             return []
         if self._race is not None:
@@ -191,9 +203,8 @@ class ModelSources:
             self._repeats = RetryTimer(now, self._config.retry)
             if self._task.candidates:
                 size = sum(value.nbytes for value in (self._model.values | self._init.values).values())
-                if (
-                    size >= MIN_RACE_MODEL_BYTES or self._joins
-                ):  # A joiner fetches all keys, also those of its later calls.
+                # A joiner fetches all keys, also those of its later calls, so its model may be larger than `size`.
+                if size >= MIN_RACE_MODEL_BYTES or self._joins:
                     self._race = SourceRace(
                         self._peers, self._model.rank, self._task.candidates, max(size, MIN_RACE_MODEL_BYTES)
                     )
@@ -223,6 +234,7 @@ class ModelSources:
                 init.handle.fail(error)
                 return
 
+        # Replace the dict instead of updating it, since another thread may be reading the model.
         found = {key: values[key] for key in init.entries}
         self._model.entries.update(init.entries)
         self._model.values = self._model.values | found

@@ -55,7 +55,10 @@ class GossipWorkerSlot(Slot):
 
     @property
     def has_model(self) -> bool:
-        """Whether this worker has a model. A returning worker has one even before it has sent its schema."""
+        """Whether this worker has a model, which it shows by having sent its schema or having been sent a round.
+
+        So a returning worker has one even before it has sent its schema.
+        """
         return bool(self.schema or self.round)
 
     @property
@@ -81,6 +84,7 @@ class GossipWorkerSlots(dict[int, GossipWorkerSlot]):
 
         The others have lower ranks than `worker`, so that no workers wait for each other in a cycle.
         """
+        # If the source has a model, so must the others (the comparison is between booleans).
         others = [
             other
             for other in self.live()
@@ -105,16 +109,20 @@ class GossipWorkerSlots(dict[int, GossipWorkerSlot]):
 
         live = {source.rank: source for source in self.live()}
         having = [source for source in live.values() if source.has_model]
+
+        # Prefer a worker that has not failed as a source, then a responsive one, then the least used.
         if having:
             slow = (GossipWorkerPhase.PREPARING, GossipWorkerPhase.SUSPECT)
             return min(having, key=lambda found: (found.rank == lost, found.phase in slow, found.served, found.rank))
 
+        # No worker has a model yet, so the job starts from that of rank 0.
         if worker.rank == 0:
             return None
         if 0 not in live:
             text = "worker 0 was lost, and no other worker has the model: restart the job"
             raise JoinError(text, role=str(Role.WORKER), rank=0)
 
+        # Climb the binary tree, in which the parent of rank r is (r - 1) // 2, to the first live worker.
         rank = worker.rank if lost is None else min(worker.rank, lost)
         while rank > 0:
             rank = (rank - 1) // 2
