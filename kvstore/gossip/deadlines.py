@@ -35,10 +35,10 @@ def round_timeout(config: Config, taken: Sequence[float], size: int = 0, speed: 
     """
     if len(taken) < MIN_TIMED_ROUNDS:
         return config.timeout
-    usual = min(max(config.heartbeat, MARGIN * median(taken)), config.timeout)
+    usual_timeout = min(max(config.heartbeat, MARGIN * median(taken)), config.timeout)
 
     # The link's transfer time can only extend the usual timeout.
-    return max(usual, min(usual + _transfer_time(size, speed), _longest(config)))
+    return max(usual_timeout, min(usual_timeout + _transfer_time(size, speed), _longest(config)))
 
 
 def stall_limit(config: Config, size: int, speed: float | None) -> float:
@@ -71,14 +71,16 @@ def predict(config: Config, taken: Sequence[float], size: int, speed: float) -> 
     If it does not complete, the seconds are the time until it fails.
     """
     timeout = round_timeout(config, taken, size, speed)
-    limit = stall_limit(config, size, speed)
+    stall_seconds = stall_limit(config, size, speed)
 
-    total = size / speed
-    between_segments = SEGMENT_BYTES / speed
+    total_seconds = size / speed
+    segment_seconds = SEGMENT_BYTES / speed
 
     # If the segments are further apart than the stall limit, the last progress is the last segment before the timeout.
-    fails_at = transfer_deadline(timeout, timeout // between_segments * between_segments, limit)
-    return (total, True) if between_segments <= limit or total <= fails_at else (fails_at, False)
+    last_progress = timeout // segment_seconds * segment_seconds
+    fails_at = transfer_deadline(timeout, last_progress, stall_seconds)
+    completes = segment_seconds <= stall_seconds or total_seconds <= fails_at
+    return (total_seconds, True) if completes else (fails_at, False)
 
 
 def _transfer_time(size: int, speed: float | None) -> float:

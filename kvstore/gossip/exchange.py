@@ -95,9 +95,9 @@ class PairExchange:
             )
 
         values = flat_from(frames, self.sent.dtype, self.sent.size)
-        wrong = np.count_nonzero(~np.isfinite(values))
-        if wrong:
-            raise NonFiniteError(f"{wrong} of {values.size} values of worker {message.rank} are NaN or infinite")
+        non_finite = np.count_nonzero(~np.isfinite(values))
+        if non_finite:
+            raise NonFiniteError(f"{non_finite} of {values.size} values of worker {message.rank} are NaN or infinite")
         return values
 
 

@@ -160,14 +160,14 @@ class FinalModelExchange:
         tree = self._tree
 
         # A message with a count of models is a child's sum. One without is the parent's final model.
-        sums = message.models is not None
+        is_sum = message.models is not None
         if tree is None or message.attempt != self._attempt:
             return []
-        awaited = message.rank in tree.missing if sums else not tree.has_model
+        awaited = message.rank in tree.missing if is_sum else not tree.has_model
         if not awaited:
             return []  # This is late, or a duplicate.
 
-        expected = self._model.entries_of(tree.sums if sums else self._model.values)
+        expected = self._model.entries_of(tree.sums if is_sum else self._model.values)
         if {entry.key: entry for entry in message.entries} != {entry.key: entry for entry in expected}:
             raise ProtocolError(
                 f"the final model from worker {message.rank} has different keys, shapes or dtypes than this worker's "
@@ -219,8 +219,8 @@ class FinalModelExchange:
             self._values = {}
         elif tree is not None and tree.asked:
             # Ask again only if neither a request was sent nor any data has arrived for `retry` seconds.
-            progressed_at = max(self._peers.transfers.progressed_at(peer.rank) for peer in tree.asked)
-            if now >= max(tree.asked_at, progressed_at) + self._config.retry:
+            last_progress = max(self._peers.transfers.progressed_at(peer.rank) for peer in tree.asked)
+            if now >= max(tree.asked_at, last_progress) + self._config.retry:
                 tree.asked_at = now
                 actions += self._ask(tree)
         return actions

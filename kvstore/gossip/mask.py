@@ -47,25 +47,26 @@ def selected(key: int, round: int, tensor: int, size: int, c: int) -> NDArray[np
     Each is selected with probability 1/`c`. `key` is the result of `round_seed`.
     """
     # Philox is counter-based, so each round and each array has an independent stream of random words.
-    words = np.random.Philox(counter=[0, 0, 0, round], key=[key, tensor])
+    generator = np.random.Philox(counter=[0, 0, 0, round], key=[key, tensor])
     table = _skips(c)
 
-    found = []
+    batches = []
     position = -1
     while position < size - 1:
         # Draw four standard deviations more words than expected, so that one pass nearly always suffices.
         expected = (size - position) / c
-        skips = np.searchsorted(table, words.random_raw(int(expected + 4 * expected**0.5) + 8), side="right")
+        word_count = int(expected + 4 * expected**0.5) + 8
+        skips = np.searchsorted(table, generator.random_raw(word_count), side="right")
 
         # A word moves past its skipped elements and selects the next one. A word beyond the table's end moves on by the
         # table's length, and selects nothing.
         positions = position + np.cumsum(np.minimum(skips + 1, len(table)))
-        found.append(positions[skips < len(table)])
+        batches.append(positions[skips < len(table)])
         position = int(positions[-1])
 
     # The last pass may have gone past the end of the array.
-    every = np.concatenate(found) if found else np.empty(0, np.int64)
-    return every[: np.searchsorted(every, size)]
+    all_positions = np.concatenate(batches) if batches else np.empty(0, np.int64)
+    return all_positions[: np.searchsorted(all_positions, size)]
 
 
 @lru_cache(maxsize=4)
@@ -77,9 +78,9 @@ def _skips(c: int) -> NDArray[np.uint64]:
 
     def table() -> Iterable[int]:
         """Yield the entries T[0], T[1], ..., computed in integer arithmetic."""
-        left = 1 << 128  # (1 - 1/c)^k in fixed point, with 128 fractional bits.
+        all_skipped = 1 << 128  # (1 - 1/c)^k in fixed point, with 128 fractional bits.
         for _ in range(_TABLE * c):
-            left = left * (c - 1) // c
-            yield ((1 << 128) - left) >> 64
+            all_skipped = all_skipped * (c - 1) // c
+            yield ((1 << 128) - all_skipped) >> 64
 
     return np.fromiter(table(), np.uint64, _TABLE * c)

@@ -95,8 +95,8 @@ class Schema:
         self.settings = settings
         self.keys: list[Key] = [entry.key for entry in exchanged]
         self.sizes = [math.prod(entry.shape) for entry in exchanged]
-        shared = (settings.c, settings.dense_below, settings.seed, settings.value_dtype)
-        self.hash = hashlib.blake2b(msgspec.msgpack.encode([ordered, shared]), digest_size=8).hexdigest()
+        shared_settings = (settings.c, settings.dense_below, settings.seed, settings.value_dtype)
+        self.hash = hashlib.blake2b(msgspec.msgpack.encode([ordered, shared_settings]), digest_size=8).hexdigest()
         self._drawn: tuple[int, list[NDArray]] = (0, [])  # Caches the last round's positions.
 
     def positions(self, round: int) -> list[NDArray]:
@@ -132,7 +132,7 @@ class Schema:
         # Report the first key that has a non-finite element.
         if not np.isfinite(sent).all():
             counts = [int(np.count_nonzero(~np.isfinite(part))) for part in parts]
-            key, count, size = next(found for found in zip(self.keys, counts, map(len, parts), strict=True) if found[1])
+            key, count, size = next(stats for stats in zip(self.keys, counts, map(len, parts), strict=True) if stats[1])
             raise NonFiniteError(
                 f"key {key!r} of the model contains NaN, infinity, or values out of range for {dtype.name} (in {count} "
                 f"of the {size} elements that this round exchanges); nothing was sent, and no other worker is "
@@ -165,10 +165,10 @@ class Schema:
 
             # Compute in at least float32. `before_wide - ours[part]` is the rounding error that stays with this worker.
             before = sent[part] if sent.dtype == values[key].dtype else values[key][positions]
-            wide = before if before.dtype == np.float64 else before.astype(np.float32)
-            after = (mean[part] + (wide - ours[part])).astype(before.dtype)
+            before_wide = before if before.dtype == np.float64 else before.astype(np.float32)
+            after = (mean[part] + (before_wide - ours[part])).astype(before.dtype)
             values[key][positions] = after
-            change[key] = positions, after.astype(wide.dtype) - wide
+            change[key] = positions, after.astype(before_wide.dtype) - before_wide
         return change, distance
 
 

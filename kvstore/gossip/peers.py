@@ -203,9 +203,9 @@ class Probes:
     def take(self) -> list[Speed]:
         """Return and clear the speeds found since the last call, in bytes per second. 0 means unreachable."""
         self._collect()
-        found = self._found
+        speeds = self._found
         self._found = {}
-        return [Speed(rank, speed) for rank, speed in found.items()]
+        return [Speed(rank, speed) for rank, speed in speeds.items()]
 
     def _collect(self) -> None:
         """If the probe in flight has completed, record its speed and forget it."""

@@ -44,10 +44,10 @@ class SourceRace:
 
         It is the first candidate that was at least half as fast as the fastest, since their order spreads the load.
         """
-        most = max(self._trips.values())
-        if most < TRIPS and len(self._trips) > 1:
+        most_trips = max(self._trips.values())
+        if most_trips < TRIPS and len(self._trips) > 1:
             return None
-        return next(peer for peer, trips in self._trips.items() if 2 * trips >= most)
+        return next(peer for peer, trips in self._trips.items() if 2 * trips >= most_trips)
 
     def advance(self, now: float) -> list[Action]:
         """Count the probes that have arrived, and return the actions that send the next, until there is a winner."""

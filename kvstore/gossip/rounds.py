@@ -105,11 +105,11 @@ class GossipRounds:
         if self._report is None and now >= self._ends:
             # The peer has given up by now. The report lets the coordinator count on this worker in the next round.
             schema = self._model.schema
-            text = "this worker arrived too late for the round"
+            reason = "this worker arrived too late for the round"
 
             # After the job's last round, no later round would end the call, so it must end here.
             was_last = schema is not None and schema.settings.rounds == self._round.round
-            return self._finish(Outcome.FAILED, text) if was_last else self._send_round_end(Outcome.FAILED, text)
+            return self._finish(Outcome.FAILED, reason) if was_last else self._send_round_end(Outcome.FAILED, reason)
 
         return interrupted + self._start(now)
 
@@ -232,22 +232,22 @@ class GossipRounds:
 
         # Once our values have arrived, a peer that sends nothing has until the round's end to begin. Otherwise the
         # deadline depends on the transfer's progress.
-        rank = exchange.peer.rank
+        peer_rank = exchange.peer.rank
         outflow = sending.outflow
         transfers = self._peers.transfers
-        has_arrived = outflow.seconds is not None or exchange.answered
-        if has_arrived and not exchange.answered and exchange.received is None and not transfers.arriving(rank):
+        delivered = outflow.seconds is not None or exchange.answered
+        if delivered and not exchange.answered and exchange.received is None and not transfers.arriving(peer_rank):
             deadline = self._ends
-            reason = f"worker {rank} did not begin the exchange in time"
+            reason = f"worker {peer_rank} did not begin the exchange in time"
         else:
-            progressed_at = max(outflow.began, transfers.progressed_at(rank))
+            progressed_at = max(outflow.began, transfers.progressed_at(peer_rank))
             deadline = transfer_deadline(self._ends, progressed_at, sending.stall_limit)
-            reason = f"worker {rank} did not respond: no data arrived for {sending.stall_limit:.3g} s"
+            reason = f"worker {peer_rank} did not respond: no data arrived for {sending.stall_limit:.3g} s"
 
         # A peer that has not even acknowledged our values is reported as unreachable.
         if now >= deadline:
-            if not has_arrived:
-                self.probes.unreachable(rank)
+            if not delivered:
+                self.probes.unreachable(peer_rank)
             return actions + self._end_exchange(reason)
 
         # Tell the coordinator about a later deadline, at most twice per heartbeat.
@@ -270,7 +270,7 @@ class GossipRounds:
         A pending undo is applied first. Without a peer, the call ends at once as an idle round. If the selected values
         are not finite, the call fails.
         """
-        message = self._round
+        announcement = self._round
         call = self._call
         schema = self._model.schema
 
@@ -284,27 +284,27 @@ class GossipRounds:
             self.undo(call.values)
         self._change = {}
 
-        if message.peer is None:
+        if announcement.peer is None:
             return self._finish(Outcome.IDLE, "")
         try:
-            sent = schema.select(message.round, call.values)
+            sent = schema.select(announcement.round, call.values)
         except NonFiniteError as error:  # The peer is notified at once, and continues training.
             self._call = None
-            self._model.round = message.round  # The round counts as over. If it was the last, no other will come.
+            self._model.round = announcement.round  # The round counts as over. If it was the last, no other will come.
             call.handle.fail(error.fresh(rank=self._model.rank))
             return self._send_round_end(Outcome.FAILED, error.text) + self._answer_early()
 
         # Send the values. The limits of the transfer depend on its size and on the link's measured speed.
-        offer = Exchange(rank=self._model.rank, round=message.round, schema=schema.hash)
-        self.exchange = PairExchange(message.peer, offer, sent)
-        outflow, actions = self._peers.transfer(message.peer, offer, as_bytes_view(sent), now)
-        link = self._config, sent.nbytes, message.speed
+        offer = Exchange(rank=self._model.rank, round=announcement.round, schema=schema.hash)
+        self.exchange = PairExchange(announcement.peer, offer, sent)
+        outflow, actions = self._peers.transfer(announcement.peer, offer, as_bytes_view(sent), now)
+        limit_args = self._config, sent.nbytes, announcement.speed
         self._sending = _Sending(
             outflow,
-            RetryTimer(now, repeat_pause(*link)),
-            stall_limit(*link),
+            RetryTimer(now, repeat_pause(*limit_args)),
+            stall_limit(*limit_args),
             awaited_until=self._ends,
-            told_at=self._ends - message.timeout,
+            told_at=self._ends - announcement.timeout,
         )
         return actions + self._answer_early()
 

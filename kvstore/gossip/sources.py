@@ -133,11 +133,13 @@ class ModelSources:
 
         # The message describes all requested keys, but has frames only for the values that the other worker lacks.
         values = {key: model.values[key] for key in fetch.keys or model.values}
-        same = [key for key, digest in zip(fetch.keys, fetch.digests, strict=False) if digest == digest_of(values[key])]
+        matching_keys = [
+            key for key, digest in zip(fetch.keys, fetch.digests, strict=False) if digest == digest_of(values[key])
+        ]
         entries = model.entries_of(values)
-        for key in same:
+        for key in matching_keys:
             values.pop(key, None)
-        message, frames = model.answer(values, sequence=fetch.sequence, round=model.round, same=same)
+        message, frames = model.answer(values, sequence=fetch.sequence, round=model.round, same=matching_keys)
         return structs.replace(message, entries=entries), frames
 
     def receive_model(self, message: Model, frames: Sequence[Frame]) -> list[Action]:
@@ -235,22 +237,22 @@ class ModelSources:
                 return
 
         # Replace the dict instead of updating it, since another thread may be reading the model.
-        found = {key: values[key] for key in init.entries}
+        job_values = {key: values[key] for key in init.entries}
         self._model.entries.update(init.entries)
-        self._model.values = self._model.values | found
-        init.handle.resolve(found)
+        self._model.values = self._model.values | job_values
+        init.handle.resolve(job_values)
 
 
-def _read(message: Model, frames: Sequence[Frame], own: Values) -> dict[Key, NDArray]:
-    """Decode the values of a `Model` message, taking those that it marks as the same from this worker's `own`.
+def _read(message: Model, frames: Sequence[Frame], local_values: Values) -> dict[Key, NDArray]:
+    """Decode the values of a `Model` message, taking those that it marks as the same from this worker's `local_values`.
 
     Raises `ProtocolError` if it omits a key that this worker does not have.
     """
     same = set(message.same)
-    if not same <= own.keys():
+    if not same <= local_values.keys():
         raise ProtocolError("the received model omits keys that this worker does not have")
     sent = model_from([entry for entry in message.entries if entry.key not in same], frames)
-    return {entry.key: own[entry.key] if entry.key in same else sent[entry.key] for entry in message.entries}
+    return {entry.key: local_values[entry.key] if entry.key in same else sent[entry.key] for entry in message.entries}
 
 
 def _difference(entry: ModelEntry, expected: ModelEntry | None) -> KVStoreError | None:

@@ -90,7 +90,7 @@ class GossipWorkerSlots(dict[int, GossipWorkerSlot]):
             for other in self.live()
             if other.rank < worker.rank and other is not source and other.has_model >= source.has_model
         ]
-        return [found.peer for found in (source, *others[-MAX_SOURCE_CANDIDATES:])]
+        return [candidate.peer for candidate in (source, *others[-MAX_SOURCE_CANDIDATES:])]
 
     def source_for(self, worker: GossipWorkerSlot, lost: int | None = None) -> GossipWorkerSlot | None:
         """Return the worker from which `worker` gets its first model, or None if it needs no source.
@@ -108,12 +108,14 @@ class GossipWorkerSlots(dict[int, GossipWorkerSlot]):
             return None
 
         live = {source.rank: source for source in self.live()}
-        having = [source for source in live.values() if source.has_model]
+        with_model = [source for source in live.values() if source.has_model]
 
         # Prefer a worker that has not failed as a source, then a responsive one, then the least used.
-        if having:
-            slow = (GossipWorkerPhase.PREPARING, GossipWorkerPhase.SUSPECT)
-            return min(having, key=lambda found: (found.rank == lost, found.phase in slow, found.served, found.rank))
+        if with_model:
+            slow_phases = (GossipWorkerPhase.PREPARING, GossipWorkerPhase.SUSPECT)
+            return min(
+                with_model, key=lambda other: (other.rank == lost, other.phase in slow_phases, other.served, other.rank)
+            )
 
         # No worker has a model yet, so the job starts from that of rank 0.
         if worker.rank == 0:
