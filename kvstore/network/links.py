@@ -70,7 +70,10 @@ class Links:
     """The outgoing links of one transport by name, and its tunnel, which is started when it is first needed."""
 
     def __init__(self, config: Config, may_move: bool) -> None:
-        """With `may_move`, far links may move to a tunnel. The owner must then resend what the old connection lost."""
+        """Start with no links, no listener and no tunnel.
+
+        With `may_move`, far links may move to a tunnel. The owner must then resend what the old connection lost.
+        """
         self.listener: socket.socket | None = None
         """The listening socket of this process's gateway, until the first connection arrives and `start_gateway` runs.
         """
@@ -79,8 +82,8 @@ class Links:
         self._timings = parse_timings(config.timings)
         self._links: dict[str, _Link] = {}
         self._tunnel: Tunnel | None = None
-        self._forwarded: dict[str, str] = {}
-        self._target = ("", 0)
+        self._forwarded: dict[str, str] = {}  # The loopback endpoint that forwards to each gateway endpoint.
+        self._target = ("", 0)  # The host and port to which this process's gateway relays its streams.
         self._next_inspection = 0.0
 
     def open(self, name: str, advertised: str) -> None:
@@ -105,6 +108,7 @@ class Links:
         if not endpoint.startswith(GATEWAY):
             return endpoint, secret_for(endpoint, self._config)
 
+        # The tunnel opens one loopback port for each gateway endpoint, and reconnects reuse it.
         if endpoint not in self._forwarded:
             self._forwarded[endpoint] = join_tcp("127.0.0.1", str(self._relay().forward(*split_gateway(endpoint))))
         return self._forwarded[endpoint], self._config.secret
@@ -143,6 +147,8 @@ class Links:
         for name, link in self._links.items():
             if link.descriptor is None or not link.endpoint.startswith("tcp://"):
                 continue
+
+            # A connection that was heard recently needs a look only if its link may still move to a gateway.
             if now < link.heard_until and not link.gateway:
                 continue
 
@@ -152,6 +158,8 @@ class Links:
                 # The connection may have been closed, and its descriptor reused.
                 if join_tcp(host, str(port)) != link.endpoint:
                     continue
+
+                # Cut a silent connection. A live one may take the next step of its move to the gateway.
                 info = tcp.tcp_info(connection)
                 link.heard_until = now - info.since_received + self._config.dead_after / 2
                 if now > link.heard_until:
@@ -173,6 +181,7 @@ class Links:
             problem = self._tunnel_status(link.gateway).problem if link.trial else ""
             return LinkStatus(connected=True, connections=1, problem=problem)
 
+        # The diagnosis blocks, so it runs in a thread, and a later call reports its result.
         is_overdue = time.monotonic() - link.down_since > _DIAGNOSE_AFTER and link.endpoint.startswith("tcp://")
         if is_overdue and not link.cause and not (link.diagnosis and link.diagnosis.is_alive()):
             link.diagnosis = threading.Thread(target=_diagnose, args=(link,), name="kvstore-diagnosis", daemon=True)
@@ -186,6 +195,8 @@ class Links:
         """
         host, port = split_tcp(bound)
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
+
+        # A wildcard address cannot be connected to, so the gateway reaches this process through loopback.
         self._target = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), int(port)
 
         for candidate in parse_ports(self._config.gateway_port or "0", "gateway_port"):
@@ -242,6 +253,7 @@ class Links:
                 link.gateway = ""
             return False
 
+        # The trial stream is open, and the link stays direct until the tunnel has connected.
         if not self._tunnel_status(link.gateway).connected:
             return False
         _end_trial(link)

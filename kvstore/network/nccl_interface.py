@@ -27,8 +27,10 @@ def nccl_interface() -> str:
 
     known = interfaces()
     allowed = _select(setting, [name for name, addresses in known.items() if addresses])
+
+    # False sorts first, so loopback loses even if it is on the route. On the master itself that route may be loopback,
+    # which other machines cannot use.
     route = _address_towards_master()
-    # On the master itself that route may be loopback, which other machines cannot use.
     return min(allowed, key=lambda name: (is_loopback(known[name][0]), route not in known[name]), default="")
 
 

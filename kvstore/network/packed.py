@@ -18,6 +18,7 @@ class PackedTransport(WrappingTransport):
     """
 
     def __init__(self, inner: Transport, far: Container[str] = ()) -> None:
+        """Wrap `inner`. `far` names the peers to pack for, and is not copied, so later changes to it apply."""
         super().__init__(inner)
         self._packer = Packer()
         self._far = far
@@ -39,6 +40,7 @@ class PackedTransport(WrappingTransport):
         """Return the messages that have arrived, with the packed ones unpacked."""
         arrived = self._inner.receive(timeout)
         for position, (sender, frames) in enumerate(arrived):
+            # A packed message always has exactly one frame.
             if len(frames) == 1:
                 arrived[position] = sender, self._unpacked(sender, frames)
         return arrived

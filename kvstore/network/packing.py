@@ -44,8 +44,8 @@ _MAX_DISTINCT_BYTES = 18
 """The maximum number of distinct bytes in a sample of a prefix. A random sample has about 30."""
 _MIN_COMPRESSIBLE_SHARE = 0.01
 """The minimum fraction of a message that the header and the prefixes must make up, for packing to be worth a copy."""
-_START = struct.Struct("<cIII")
-_SIZES = struct.Struct("<II")
+_START = struct.Struct("<cIII")  # MARK, the number of frames, and the sizes of `index` and `prefixes`.
+_SIZES = struct.Struct("<II")  # The sizes of one frame's prefix and rest.
 
 
 class _Payloads(NamedTuple):
@@ -70,6 +70,7 @@ class Packer:
     """Packs messages, and caches the last packed payloads, since a server sends the same ones to each worker."""
 
     def __init__(self) -> None:
+        """Start with the packed form of no payloads as the cached result."""
         self._last = _packed_payloads(())
 
     def pack(self, message: Sequence[Frame]) -> Sequence[Frame]:
@@ -86,6 +87,8 @@ class Packer:
         if len(frames) != len(self._last.frames) or any(map(operator.is_not, frames, self._last.frames)):
             self._last = _packed_payloads(frames)
         _, sizes, prefix_bytes, coded, rests = self._last
+
+        # Only the header and the prefixes can shrink.
         if len(header) + prefix_bytes < _MIN_COMPRESSIBLE_SHARE * size:
             return message
 
@@ -95,6 +98,7 @@ class Packer:
 
 
 def is_packed(message: Sequence[Frame]) -> bool:
+    """Return whether a message is a single frame that begins with `MARK`."""
     return len(message) == 1 and message[0][:1] == MARK
 
 
@@ -108,10 +112,13 @@ def unpack(packed: Frame) -> list[Frame]:
     if count >= Limits.frames:
         raise ProtocolError(f"a packed message has {count} payload frames, but the limit is {Limits.frames - 1}")
 
+    # A frame is its prefix, from the compressed stream, followed by its rest, which was sent uncompressed.
     index = _inflated(_read(source, index_size), MAX_PACKED_BYTES + count * _SIZES.size)
     prefixes = _inflated(_read(source, coded_size), MAX_PACKED_BYTES)
     sizes = _SIZES.iter_unpack(_read(index, count * _SIZES.size))
     frames = [memoryview(_read(prefixes, prefix) + _read(source, rest)) for prefix, rest in sizes]
+
+    # After the sizes, the index holds the header. The other two sources must be used up.
     if prefixes.read(1) or source.read(1):
         raise ProtocolError("a packed message is longer than its frames")
     return [index.read(), *frames]
@@ -156,6 +163,8 @@ def _coded_prefix(frame: memoryview) -> tuple[int, bytes]:
         coder = zlib.compressobj(wbits=-13, memLevel=6, strategy=zlib.Z_HUFFMAN_ONLY)  # Small, so fast to create.
     else:
         return 0, b""
+
+    # A sync flush ends on a byte boundary without a final block, so the blocks of several frames can be joined.
     return size, coder.compress(frame[:size]) + coder.flush(zlib.Z_SYNC_FLUSH)
 
 
@@ -167,7 +176,9 @@ def _is_table(frame: memoryview) -> bool:
     """
     if not 0 < len(frame) <= _MAX_TABLE_BYTES or len(frame) % 8:
         return False
-    top_bytes = bytes(frame[7 :: 8 * (1 + len(frame) // 512)])  # This samples up to 64 integers.
+
+    # Byte 7 is the top byte of a little-endian integer. The stride samples up to 64 integers.
+    top_bytes = bytes(frame[7 :: 8 * (1 + len(frame) // 512)])
     return top_bytes.count(0) + top_bytes.count(255) >= 0.9 * len(top_bytes)
 
 

@@ -35,7 +35,9 @@ SLOTS = 4096
 """The number of slots in a region."""
 _TABLE_BYTES = READERS * SLOTS
 LEFT = 1
+"""A table entry: the writer has left a frame in the slot, and this reader has not got its message yet."""
 READ = 2
+"""A table entry: this row's process is using the slot."""
 _NEW = np.uint8(255)
 """The size class (see `Region._kinds`) of a slot that was never used, and so takes no memory."""
 _SEALS = 1 | 2 | 4
@@ -55,7 +57,7 @@ class Region:
         _check_system()
         self.process = os.getpid()
         self.token = secrets.token_hex(8)
-        self.slot_bytes = -(-slot_bytes // mmap.PAGESIZE) * mmap.PAGESIZE
+        self.slot_bytes = -(-slot_bytes // mmap.PAGESIZE) * mmap.PAGESIZE  # Rounded up to whole pages.
         size = _TABLE_BYTES + SLOTS * self.slot_bytes
 
         self.file = create_memfd(f"kvstore-{self.token}")
@@ -67,6 +69,7 @@ class Region:
             os.close(self.file)
             raise
 
+        # The table comes first in the file, and the slots follow it from the address `_start` on.
         self._table = self._bytes[:_TABLE_BYTES].reshape(READERS, SLOTS)
         self._start = _address(self._bytes) + _TABLE_BYTES
         self._rows = 1  # The rows in use. Row 0 marks the slots that this process uses itself.
@@ -93,6 +96,7 @@ class Region:
         if slot is None:
             return None
 
+        # Row 0 holds the slot for this process until the returned memory is garbage collected.
         self._table[0, slot] = READ
         data = self._slot(slot, size)
         weakref.finalize(data, self.release_slot, slot, 0).atexit = False
@@ -105,6 +109,8 @@ class Region:
         """
         data = np.frombuffer(frame, np.uint8)
         slot, offset = divmod(_address(data) - self._start, self.slot_bytes)
+
+        # A frame that lies at the start of a slot, as those from `empty` do, is shared without a copy.
         if not (0 <= slot < SLOTS and offset == 0 and not self._table[row, slot]):
             free = self._choose_slot(data.size)
             if free is None:
@@ -123,6 +129,7 @@ class Region:
         if size > self.slot_bytes:
             return None
 
+        # A slot is in use if any row of the table has a nonzero entry for it.
         kind = (max(size - 1, 0) // mmap.PAGESIZE).bit_length()
         in_use = np.bitwise_or.reduce(self._table[: self._rows], axis=0)
         for preferred in (kind, _NEW):
@@ -132,6 +139,7 @@ class Region:
                 self._kinds[slot] = kind
                 return slot
 
+        # Fall back to the free slot of the smallest class. Slots in use get the largest value, so they come last.
         slot = int(np.where(in_use, _NEW, self._kinds).argmin())
         if in_use[slot]:
             return None
@@ -171,16 +179,19 @@ class SharedView:
         path = _check_name(process, file, token)
         opened = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:
+            # Check the name again, because the descriptor may have been reused before it was opened.
             _check_name("self", opened, token)
             if fcntl.fcntl(opened, F_GET_SEALS) != _SEALS:
                 raise FileNotFoundError(f"{path} is not sealed against shrinking")
             if os.fstat(opened).st_uid != os.geteuid():
                 raise PermissionError(f"{path} belongs to another user")
+
             self.row = _lock_row(opened)
             self._bytes = _mapped(opened)  # The mapping also keeps the lock.
         finally:
             os.close(opened)
 
+        # `_row` is this reader's row of the table: one byte for each slot.
         self._slot_bytes = (self._bytes.size - _TABLE_BYTES) // SLOTS
         self._row = self._bytes[self.row * SLOTS : (self.row + 1) * SLOTS]
         self._row[:] = 0  # Release the slots that an earlier reader of this row still held.
@@ -198,6 +209,7 @@ class SharedView:
                 f"invalid slot {slot} of {size} bytes: there are {SLOTS} slots of {self._slot_bytes} bytes"
             )
 
+        # Tell the writer that the frame has arrived, and clear the entry when the view is garbage collected.
         self._row[slot] = READ
         start = _TABLE_BYTES + slot * self._slot_bytes
         data = self._bytes[start : start + size]

@@ -27,6 +27,7 @@ from kvstore.network.tcp import HAS_TCP_INFO, connection_of, cut, tcp_info, tune
 from kvstore.network.zmq_monitor import Socket, read_event, watch
 
 FILE = "secret"
+"""The name of the file that holds the per-user secret."""
 _SIZE = 32
 """The length of a per-user secret, in random bytes."""
 REPORT_EVERY = 10.0
@@ -72,6 +73,7 @@ def user_secret() -> str:
 
     Raises ConfigError if it cannot be stored anywhere, or if its file is corrupt or readable by other users.
     """
+    # An existing secret comes first, in any folder, so that all processes of the user find the same one.
     folders = _folders()
     for folder in folders:
         if _is_own(folder) and (folder / FILE).exists():
@@ -107,6 +109,8 @@ def _is_own(folder: Path) -> bool:
         facts = folder.lstat()
     except OSError:
         return False
+
+    # The mode bits 0o022 allow the group and other users to write.
     return stat.S_ISDIR(facts.st_mode) and facts.st_uid == os.getuid() and not facts.st_mode & 0o022
 
 
@@ -133,6 +137,8 @@ def _make(folder: Path) -> None:
 def _read(path: Path) -> str:
     """Return the secret in a file. Raises ConfigError if its length is wrong, or if other users have access to it."""
     text = path.read_text()
+
+    # The mode bits 0o077 give access to the group and other users. A byte of the secret is two hex digits.
     if path.stat().st_mode & 0o077 or len(text) != 2 * _SIZE:
         raise ConfigError(f"the per-user secret file {path} is corrupt or readable by other users: delete it")
     return text
@@ -174,9 +180,10 @@ def why_refused(endpoint: str, config: Config, seconds: float = 1.0) -> tuple[st
     if chosen.startswith(GATEWAY):
         return None
 
+    # Connect a temporary socket, and see which comes first: the handshake or a disconnection.
     with zmq.Context() as context, context.socket(zmq.DEALER) as socket:
         socket.setsockopt(zmq.LINGER, 0)
-        socket.setsockopt(zmq.IPV6, "[" in chosen)
+        socket.setsockopt(zmq.IPV6, "[" in chosen)  # Only an IPv6 address is written in brackets.
         identify(socket, secret_for(chosen, config))
         with watch(socket, _ADMITTED | zmq.EVENT_DISCONNECTED) as monitor:
             socket.connect(chosen)
@@ -206,9 +213,9 @@ class ConnectionMonitor:
 
         # The connections that have delivered a complete message since `_exceeds_message_limit` last checked them.
         self._complete: set[int] = set()
-        self._nodes: dict[int, str] = {}
+        self._nodes: dict[int, str] = {}  # The node id that last sent a message on each connection.
         self._timeout = patience
-        self._most = longest_message + MESSAGE_SLACK_BYTES
+        self._most = longest_message + MESSAGE_SLACK_BYTES  # The limit in bytes of an unfinished message.
         self._read_until: dict[int, int] = {}  # The bytes received as of the last complete message.
         self._peers: dict[int, Any] = {}  # The address of each descriptor, or None once it was cut.
         self._unproven: dict[int, float] = {}  # Accept times of unauthenticated connections, oldest first.
@@ -244,6 +251,8 @@ class ConnectionMonitor:
                 self._failed = False
             elif event == _REFUSED:
                 self._failed = True
+
+            # A handshake succeeded. `popitem` takes the newest unauthenticated connection.
             elif self._unproven:
                 self._unproven.popitem()
 
@@ -279,6 +288,7 @@ class ConnectionMonitor:
             if not isinstance(peer, tuple):  # It is not TCP, or was already cut.
                 continue
             with contextlib.suppress(OSError), connection_of(descriptor) as connection:
+                # The connection may have been closed, and its descriptor reused.
                 if connection.getpeername() != peer:
                     continue
                 info = tcp_info(connection)
@@ -291,6 +301,7 @@ class ConnectionMonitor:
                         unanswered.append(descriptor)
                     continue
 
+                # The connection is stalled, silent or oversized. A silent one is cut without a warning.
                 cut(connection)
                 self._peers[descriptor] = None  # ZeroMQ may keep a replaced connection open, so cut it only once.
                 if is_endless:
@@ -329,6 +340,7 @@ class ConnectionMonitor:
         now = time.monotonic()
         self._unproven = {known: since for known, since in self._unproven.items() if now - since < HANDSHAKE_LIMIT}
 
+        # `_unproven` is ordered by age, so the entries beyond the limit are the newest.
         crowd = list(self._unproven)[MAX_UNAUTHENTICATED:]
         for descriptor in crowd:
             with contextlib.suppress(OSError), connection_of(descriptor) as connection:

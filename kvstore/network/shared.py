@@ -71,7 +71,10 @@ class SharedTransport(WrappingTransport):
     """A `Transport` wrapper that passes large frames through shared memory to peers that are connected by ipc."""
 
     def __init__(self, inner: Transport, config: Config) -> None:
-        """Wrap `inner`. Of `config`, this reads `limits` and `transport`, where tcp disables sharing."""
+        """Wrap `inner`. The shared memory region is not created until it is first offered to a peer.
+
+        Of `config`, this transport uses `limits` and `transport`, where tcp disables sharing.
+        """
         super().__init__(inner)
         self._config = config
         self._on_host: set[str] = set()  # The names whose connections stay on this host.
@@ -99,10 +102,12 @@ class SharedTransport(WrappingTransport):
         Frames of `SHARED_FROM` bytes or more must not be modified afterwards. If the message cannot be queued, its
         slots are released and the result is False.
         """
+        # Only a peer that has accepted the region has a row in its table. `frames[0]` is the header.
         row = self._rows.get(to)
         if self._region is None or row is None or all(frame_bytes(frame) < SHARED_FROM for frame in frames[1:]):
             return self._inner.send(to, frames)
 
+        # Leave each large frame in a slot. Small frames, and those that find no free slot, stay in the message.
         places: list[tuple[int, int]] = []
         rest: list[Frame] = []
         for frame in frames[1:]:
@@ -114,6 +119,8 @@ class SharedTransport(WrappingTransport):
 
         placed = Placed(msgspec.Raw(frames[0]), places)
         sent = self._inner.send(to, [_ENCODER.encode(placed), *rest])
+
+        # The peer will never read these slots, and so would never release them.
         if not sent:
             for slot, _ in places:
                 if slot != INLINE:
@@ -127,6 +134,7 @@ class SharedTransport(WrappingTransport):
         """
         arrived: list[Arrived] = []
         for sender, frames in self._inner.receive(timeout):
+            # A header that is an array belongs to this transport. Other messages pass through.
             message = self._handle(sender, frames) if _is_array(frames[0]) else frames
             if message:
                 arrived.append((sender, message))
@@ -170,6 +178,9 @@ class SharedTransport(WrappingTransport):
                 # This process's own offer was echoed. Accepting it would let the sender free slots that are in use.
                 case RegionOffer(token=token) if self._region is not None and token == self._region.token:
                     return frames
+
+                # Open the peer's region, unless it is open already, and tell the peer which row this process has
+                # claimed.
                 case RegionOffer(token=token) as offer:
                     if sender not in self._views or self._views[sender].token != token:
                         self._views[sender] = SharedView(offer.process, offer.file, token)
@@ -180,6 +191,8 @@ class SharedTransport(WrappingTransport):
                         self._offer(sender, returned=True)
                 case Accept(row=row) if self._region is not None:
                     self._region.admit(row)
+
+                    # A row has one reader, so a peer that held this row before loses it.
                     self._rows = {peer: taken for peer, taken in self._rows.items() if taken != row} | {sender: row}
                 case _:
                     return frames
@@ -212,4 +225,5 @@ class SharedTransport(WrappingTransport):
 
 def _is_array(first: Frame) -> bool:
     """Return whether a header begins with a msgpack array of up to 15 items, as this transport's messages do."""
+    # In msgpack, the first bytes 0x90 to 0x9F begin such an array.
     return len(first) > 0 and first[0] & 0xF0 == 0x90

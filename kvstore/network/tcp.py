@@ -43,6 +43,8 @@ class TcpInfo(NamedTuple):
 def tcp_info(connection: socket.socket) -> TcpInfo:
     """Read a connection's statistics from the kernel. Linux only. Raises OSError if the socket is not TCP."""
     raw = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+
+    # If the kernel returns a shorter structure, the missing fields read as zero.
     sent, received, received_bytes, unsent_bytes, round_trip = _TCP_INFO.unpack(raw.ljust(_TCP_INFO.size, b"\0"))
     return TcpInfo(sent / 1e3, received / 1e3, received_bytes, unsent_bytes, round_trip / 1e6)
 
@@ -59,6 +61,7 @@ def connection_of(descriptor: int) -> socket.socket:
 
 def cut(connection: socket.socket) -> None:
     """Shut a connection down, so that ZeroMQ closes it with a reset, which the other end sees at once."""
+    # Lingering for 0 seconds makes the close send a reset.
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     connection.shutdown(socket.SHUT_RDWR)
 
@@ -95,6 +98,7 @@ def tune(descriptor: int) -> None:
 
 
 def uses_bbr(connection: socket.socket) -> bool:
+    """Return whether a connection's congestion control is BBR, or False if that cannot be read."""
     with contextlib.suppress(OSError, AttributeError):  # It is closed, or this is not Linux.
         return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, len(b"bbr")) == b"bbr"
     return False

@@ -62,12 +62,14 @@ class Transport(Protocol):
 
 
 Arrived = tuple[str, list[Frame]]
+"""A received message: its sender and its frames."""
 
 
 class WrappingTransport:
     """The base class of transports that wrap another one. It delegates `node`, `bind`, `broken` and `wake`."""
 
     def __init__(self, inner: Transport) -> None:
+        """Keep `inner`, and take over its node id and its `broken` and `wake` methods."""
         self.node = inner.node
         self._inner = inner
 
@@ -89,10 +91,13 @@ class PacedTransport(WrappingTransport):
     def __init__(
         self, inner: Transport, rate: float, clock: Callable[[], float] = time.monotonic, exempt: str = ""
     ) -> None:
+        """Wrap `inner`, with both directions of the simulated link idle and no delayed messages."""
         super().__init__(inner)
         self._exempt = exempt
         self._rate = rate
         self._clock = clock
+
+        # The delayed messages of each direction, each after the time at which it is due. The earliest is first.
         self._out: deque[tuple[float, str, Sequence[Frame]]] = deque()
         self._in: deque[tuple[float, Arrived]] = deque()
         self._out_free = self._in_free = clock()  # When each direction of the link is next idle.
@@ -125,9 +130,12 @@ class PacedTransport(WrappingTransport):
         This waits up to `timeout` seconds, or until the next delayed message is due, and so may return nothing early.
         """
         self._send_due()
+
+        # Wait no longer than until the first delayed message of either direction is due.
         now = self._clock()
         soonest = min([now + timeout, *(queue[0][0] for queue in (self._out, self._in) if queue)])
 
+        # A message that arrives now starts to pass the simulated link, behind the earlier ones.
         passed: list[Arrived] = []
         for sender, frames in self._inner.receive(max(0.0, soonest - now)):
             if sender == self._exempt:
@@ -136,6 +144,7 @@ class PacedTransport(WrappingTransport):
             self._in_free = self._completion_time(self._in_free, frames)
             self._in.append((self._in_free, (sender, frames)))
 
+        # More messages may have become due during the wait.
         self._send_due()
         while self._in and self._in[0][0] <= self._clock():
             passed.append(self._in.popleft()[1])

@@ -76,6 +76,8 @@ class Wire:
         job = envelope.job
         crc = envelope.crc
 
+        # A process that does not know its job id yet accepts every job, and some message types are accepted from any
+        # job.
         if self.job and job != self.job and not isinstance(message, WITHOUT_JOB):
             raise ProtocolError(
                 f"received a message for job {job!r}, but this is job {self.job!r}: is a process left over from an "
@@ -92,6 +94,7 @@ class Wire:
 
         Return None for a longer or invalid header, so that `_read` decodes it or explains the error.
         """
+        # A header cannot hold more items or a longer string than it has bytes.
         if len(header) > self.limits.items or len(header) > self.limits.text:
             return None
         try:
@@ -162,6 +165,7 @@ def batched(
     A message has at most `message_bytes` bytes of frames and `MAX_ENTRIES` entries. A larger frame gets a message of
     its own.
     """
+    # Each receiver has one open batch: its entries, its frames and their total bytes.
     batches: dict[str, tuple[list[Any], list[Frame], int]] = {}
     for to, entry, frame in chunks:
         more = frame_bytes(frame)
@@ -172,6 +176,8 @@ def batched(
                 frames.append(frame)
                 batches[to] = entries, frames, size + more
                 continue
+
+            # The batch is full, so this chunk starts the next one.
             yield to, entries, frames
         batches[to] = [entry], [frame], more
 
