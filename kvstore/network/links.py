@@ -110,7 +110,8 @@ class Links:
 
         # The tunnel opens one loopback port for each gateway endpoint, and reconnects reuse it.
         if endpoint not in self._forwarded:
-            self._forwarded[endpoint] = join_tcp("127.0.0.1", str(self._relay().forward(*split_gateway(endpoint))))
+            local_port = self._relay().forward(*split_gateway(endpoint))
+            self._forwarded[endpoint] = join_tcp("127.0.0.1", str(local_port))
         return self._forwarded[endpoint], self._config.secret
 
     def connected(self, name: str, descriptor: int) -> None:
@@ -199,9 +200,9 @@ class Links:
         # A wildcard address cannot be connected to, so the gateway reaches this process through loopback.
         self._target = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), int(port)
 
-        for candidate in parse_ports(self._config.gateway_port or "0", "gateway_port"):
+        for gateway_port in parse_ports(self._config.gateway_port or "0", "gateway_port"):
             try:
-                self.listener = socket.create_server((host, candidate), family=family, backlog=socket.SOMAXCONN)
+                self.listener = socket.create_server((host, gateway_port), family=family, backlog=socket.SOMAXCONN)
                 return int(self.listener.getsockname()[1])
             except OSError as error:
                 if error.errno not in (errno.EADDRINUSE, errno.EACCES):

@@ -20,11 +20,11 @@ TCP_NOTSENT_LOWAT: int | None = 25 if sys.platform == "linux" else getattr(socke
 
 def create_memfd(name: str) -> int:
     """Create an anonymous, sealable in-memory file, and return its descriptor. Raises OSError if that fails."""
-    library = ctypes.CDLL(None, use_errno=True)
-    if not hasattr(library, "memfd_create"):
+    libc = ctypes.CDLL(None, use_errno=True)
+    if not hasattr(libc, "memfd_create"):
         raise OSError("the C library has no memfd_create")
-    file = int(library.memfd_create(name.encode(), _MFD_CLOEXEC | _MFD_ALLOW_SEALING))
+    file = int(libc.memfd_create(name.encode(), _MFD_CLOEXEC | _MFD_ALLOW_SEALING))
     if file < 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
+        error_number = ctypes.get_errno()
+        raise OSError(error_number, os.strerror(error_number))
     return file

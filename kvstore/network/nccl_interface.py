@@ -25,13 +25,18 @@ def nccl_interface() -> str:
     if not setting:
         return ""
 
-    known = interfaces()
-    allowed = _select(setting, [name for name, addresses in known.items() if addresses])
+    addresses_of = interfaces()
+    with_address = [name for name, addresses in addresses_of.items() if addresses]
+    allowed = _select(setting, with_address)
 
     # False sorts first, so loopback loses even if it is on the route. On the master itself that route may be loopback,
     # which other machines cannot use.
-    route = _address_towards_master()
-    return min(allowed, key=lambda name: (is_loopback(known[name][0]), route not in known[name]), default="")
+    route_address = _address_towards_master()
+    return min(
+        allowed,
+        key=lambda name: (is_loopback(addresses_of[name][0]), route_address not in addresses_of[name]),
+        default="",
+    )
 
 
 def _select(setting: str, names: list[str]) -> list[str]:

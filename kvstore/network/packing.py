@@ -93,7 +93,8 @@ class Packer:
             return message
 
         index = zlib.compress(sizes + header, wbits=_RAW)
-        packed = b"".join([_START.pack(MARK, len(frames), len(index), len(coded)), index, coded, *rests])
+        start = _START.pack(MARK, len(frames), len(index), len(coded))
+        packed = b"".join([start, index, coded, *rests])
         return [packed] if len(packed) < size else message
 
 
@@ -108,14 +109,14 @@ def unpack(packed: Frame) -> list[Frame]:
     Raises ProtocolError if it is corrupt or too large.
     """
     source = io.BytesIO(packed)
-    _, count, index_size, coded_size = _START.unpack(_read(source, _START.size))
-    if count >= Limits.frames:
-        raise ProtocolError(f"a packed message has {count} payload frames, but the limit is {Limits.frames - 1}")
+    _, num_frames, index_size, coded_size = _START.unpack(_read(source, _START.size))
+    if num_frames >= Limits.frames:
+        raise ProtocolError(f"a packed message has {num_frames} payload frames, but the limit is {Limits.frames - 1}")
 
     # A frame is its prefix, from the compressed stream, followed by its rest, which was sent uncompressed.
-    index = _inflated(_read(source, index_size), MAX_PACKED_BYTES + count * _SIZES.size)
+    index = _inflated(_read(source, index_size), MAX_PACKED_BYTES + num_frames * _SIZES.size)
     prefixes = _inflated(_read(source, coded_size), MAX_PACKED_BYTES)
-    sizes = _SIZES.iter_unpack(_read(index, count * _SIZES.size))
+    sizes = _SIZES.iter_unpack(_read(index, num_frames * _SIZES.size))
     frames = [memoryview(_read(prefixes, prefix) + _read(source, rest)) for prefix, rest in sizes]
 
     # After the sizes, the index holds the header. The other two sources must be used up.
@@ -147,7 +148,8 @@ def _packed_payloads(frames: Sequence[Frame]) -> _Payloads:
     lengths = [length for length, _ in prefixes]
     rests = [view[length:] for view, length in zip(views, lengths, strict=True)]
     sizes = b"".join(map(_SIZES.pack, lengths, map(len, rests)))
-    return _Payloads(frames, sizes, sum(lengths), b"".join(blocks for _, blocks in prefixes) + _LAST_BLOCK, rests)
+    coded = b"".join(blocks for _, blocks in prefixes) + _LAST_BLOCK
+    return _Payloads(frames, sizes, sum(lengths), coded, rests)
 
 
 def _coded_prefix(frame: memoryview) -> tuple[int, bytes]:
@@ -178,7 +180,8 @@ def _is_table(frame: memoryview) -> bool:
         return False
 
     # Byte 7 is the top byte of a little-endian integer. The stride samples up to 64 integers.
-    top_bytes = bytes(frame[7 :: 8 * (1 + len(frame) // 512)])
+    stride = 8 * (1 + len(frame) // 512)
+    top_bytes = bytes(frame[7::stride])
     return top_bytes.count(0) + top_bytes.count(255) >= 0.9 * len(top_bytes)
 
 

@@ -84,8 +84,8 @@ class Region:
         if not 0 < row < READERS:
             raise ValueError(f"row {row} is out of range for {READERS} rows")
         self._rows = max(self._rows, row + 1)
-        slots = self._table[row]
-        slots[slots == LEFT] = 0
+        entries = self._table[row]
+        entries[entries == LEFT] = 0
 
     def empty(self, size: int) -> memoryview | None:
         """Reserve a slot, and return `size` writable bytes of it, which `put` then need not copy.
@@ -111,11 +111,12 @@ class Region:
         slot, offset = divmod(_address(data) - self._start, self.slot_bytes)
 
         # A frame that lies at the start of a slot, as those from `empty` do, is shared without a copy.
-        if not (0 <= slot < SLOTS and offset == 0 and not self._table[row, slot]):
-            free = self._choose_slot(data.size)
-            if free is None:
+        is_in_place = 0 <= slot < SLOTS and offset == 0 and not self._table[row, slot]
+        if not is_in_place:
+            free_slot = self._choose_slot(data.size)
+            if free_slot is None:
                 return None
-            slot = free
+            slot = free_slot
             np.copyto(self._slot(slot, data.size), data)
         self._table[row, slot] = LEFT
         return slot
@@ -130,20 +131,20 @@ class Region:
             return None
 
         # A slot is in use if any row of the table has a nonzero entry for it.
-        kind = (max(size - 1, 0) // mmap.PAGESIZE).bit_length()
+        size_class = (max(size - 1, 0) // mmap.PAGESIZE).bit_length()
         in_use = np.bitwise_or.reduce(self._table[: self._rows], axis=0)
-        for preferred in (kind, _NEW):
+        for preferred in (size_class, _NEW):
             mismatch = in_use | (self._kinds ^ preferred)  # 0 means free, and of the preferred class.
             slot = int(mismatch.argmin())
             if not mismatch[slot]:
-                self._kinds[slot] = kind
+                self._kinds[slot] = size_class
                 return slot
 
         # Fall back to the free slot of the smallest class. Slots in use get the largest value, so they come last.
         slot = int(np.where(in_use, _NEW, self._kinds).argmin())
         if in_use[slot]:
             return None
-        self._kinds[slot] = max(kind, self._kinds[slot])
+        self._kinds[slot] = max(size_class, self._kinds[slot])
         return slot
 
     def _slot(self, slot: int, size: int) -> npt.NDArray[np.uint8]:

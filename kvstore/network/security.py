@@ -64,8 +64,8 @@ def secret_for(endpoint: str, config: Config) -> str:
         return ""
     if config.secret:
         return config.secret
-    open_job = config.insecure and is_loopback(config.root_uri or "127.0.0.1")
-    return user_secret() if is_loopback(split_tcp(endpoint)[0]) and not open_job else ""
+    is_open_job = config.insecure and is_loopback(config.root_uri or "127.0.0.1")
+    return user_secret() if is_loopback(split_tcp(endpoint)[0]) and not is_open_job else ""
 
 
 def user_secret() -> str:
@@ -106,12 +106,12 @@ def _folders() -> list[Path]:
 def _is_own(folder: Path) -> bool:
     """Return whether `folder` is a real directory that this user owns, and that no other user can write to."""
     try:
-        facts = folder.lstat()
+        status = folder.lstat()
     except OSError:
         return False
 
     # The mode bits 0o022 allow the group and other users to write.
-    return stat.S_ISDIR(facts.st_mode) and facts.st_uid == os.getuid() and not facts.st_mode & 0o022
+    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.getuid() and not status.st_mode & 0o022
 
 
 def _make(folder: Path) -> None:
@@ -124,14 +124,14 @@ def _make(folder: Path) -> None:
     if not _is_own(folder):
         raise PermissionError(f"{folder} belongs to another user")
 
-    draft = folder / f"{FILE}.{secrets.token_hex(8)}"
-    draft.touch(mode=0o600, exist_ok=False)
+    temporary = folder / f"{FILE}.{secrets.token_hex(8)}"
+    temporary.touch(mode=0o600, exist_ok=False)
     try:
-        draft.write_text(secrets.token_hex(_SIZE))
+        temporary.write_text(secrets.token_hex(_SIZE))
         with contextlib.suppress(FileExistsError):
-            os.link(draft, folder / FILE)
+            os.link(temporary, folder / FILE)
     finally:
-        draft.unlink()
+        temporary.unlink()
 
 
 def _read(path: Path) -> str:
@@ -193,10 +193,10 @@ def why_refused(endpoint: str, config: Config, seconds: float = 1.0) -> tuple[st
 
     if event == _ADMITTED:
         return None
-    text = (
+    reason = (
         f"{chosen} closed the connection: it has a different secret than this process, or is a proxy or another program"
     )
-    return text, f"{_ADVICE}, or set KVSTORE_INSECURE=1 for all of them"
+    return reason, f"{_ADVICE}, or set KVSTORE_INSECURE=1 for all of them"
 
 
 class ConnectionMonitor:
@@ -292,11 +292,14 @@ class ConnectionMonitor:
                 if connection.getpeername() != peer:
                     continue
                 info = tcp_info(connection)
-                idle = info.since_sent if info.unsent_bytes else 0.0
-                is_endless = all_read and self._exceeds_message_limit(descriptor, info.received_bytes)
+                stalled_for = info.since_sent if info.unsent_bytes else 0.0
+                is_oversized = all_read and self._exceeds_message_limit(descriptor, info.received_bytes)
 
                 # The connection is healthy. Its peer needs a heartbeat if it has long received nothing from here.
-                if idle <= self._timeout and info.since_received <= self._timeout / 2 and not is_endless:
+                is_healthy = (
+                    stalled_for <= self._timeout and info.since_received <= self._timeout / 2 and not is_oversized
+                )
+                if is_healthy:
                     if info.since_sent - info.since_received > self._timeout / 8 and not info.unsent_bytes:
                         unanswered.append(descriptor)
                     continue
@@ -304,9 +307,9 @@ class ConnectionMonitor:
                 # The connection is stalled, silent or oversized. A silent one is cut without a warning.
                 cut(connection)
                 self._peers[descriptor] = None  # ZeroMQ may keep a replaced connection open, so cut it only once.
-                if is_endless:
+                if is_oversized:
                     _log.warning("closed the connection from %s: its message exceeds the size limit", _name(peer))
-                elif idle > self._timeout:
+                elif stalled_for > self._timeout:
                     _log.warning(
                         "closed the connection from %s: it is not reading the data that it requested", _name(peer)
                     )
@@ -338,20 +341,22 @@ class ConnectionMonitor:
         Entries older than `HANDSHAKE_LIMIT` are forgotten first. Processes of the job reconnect automatically.
         """
         now = time.monotonic()
-        self._unproven = {known: since for known, since in self._unproven.items() if now - since < HANDSHAKE_LIMIT}
+        self._unproven = {
+            descriptor_: since for descriptor_, since in self._unproven.items() if now - since < HANDSHAKE_LIMIT
+        }
 
         # `_unproven` is ordered by age, so the entries beyond the limit are the newest.
-        crowd = list(self._unproven)[MAX_UNAUTHENTICATED:]
-        for descriptor in crowd:
+        surplus = list(self._unproven)[MAX_UNAUTHENTICATED:]
+        for descriptor in surplus:
             with contextlib.suppress(OSError), connection_of(descriptor) as connection:
                 cut(connection)
 
-        if crowd:
+        if surplus:
             self._crowds.log(
                 "%d connections have not authenticated yet: new connections, including the job's own, are closed "
                 "until some of them end. The most recent came from %s",
                 MAX_UNAUTHENTICATED,
-                _name(self._peers.get(crowd[-1])),
+                _name(self._peers.get(surplus[-1])),
             )
 
 

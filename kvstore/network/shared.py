@@ -109,16 +109,16 @@ class SharedTransport(WrappingTransport):
 
         # Leave each large frame in a slot. Small frames, and those that find no free slot, stay in the message.
         places: list[tuple[int, int]] = []
-        rest: list[Frame] = []
+        inline_frames: list[Frame] = []
         for frame in frames[1:]:
             size = frame_bytes(frame)
             slot = self._region.put(frame, row) if size >= SHARED_FROM else None
             places.append((INLINE if slot is None else slot, size))
             if slot is None:
-                rest.append(frame)
+                inline_frames.append(frame)
 
         placed = Placed(msgspec.Raw(frames[0]), places)
-        sent = self._inner.send(to, [_ENCODER.encode(placed), *rest])
+        sent = self._inner.send(to, [_ENCODER.encode(placed), *inline_frames])
 
         # The peer will never read these slots, and so would never release them.
         if not sent:
@@ -193,7 +193,8 @@ class SharedTransport(WrappingTransport):
                     self._region.admit(row)
 
                     # A row has one reader, so a peer that held this row before loses it.
-                    self._rows = {peer: taken for peer, taken in self._rows.items() if taken != row} | {sender: row}
+                    other_rows = {peer: peer_row for peer, peer_row in self._rows.items() if peer_row != row}
+                    self._rows = other_rows | {sender: row}
                 case _:
                     return frames
         except OSError as error:
@@ -216,11 +217,12 @@ class SharedTransport(WrappingTransport):
             with contextlib.suppress(OSError, AttributeError, ImportError):  # This system cannot share memory.
                 self._region = Region(self._config.limits.frame)
         if self._region is not None:
-            self._send_control(to, RegionOffer(self._region.process, self._region.file, self._region.token, returned))
+            offer = RegionOffer(self._region.process, self._region.file, self._region.token, returned)
+            self._send_control(to, offer)
 
-    def _send_control(self, to: str, note: RegionOffer | Accept) -> None:
+    def _send_control(self, to: str, message: RegionOffer | Accept) -> None:
         """Send a `RegionOffer` or an `Accept` through the inner transport."""
-        self._inner.send(to, [_ENCODER.encode(note)])
+        self._inner.send(to, [_ENCODER.encode(message)])
 
 
 def _is_array(first: Frame) -> bool:

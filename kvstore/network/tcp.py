@@ -45,8 +45,8 @@ def tcp_info(connection: socket.socket) -> TcpInfo:
     raw = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
 
     # If the kernel returns a shorter structure, the missing fields read as zero.
-    sent, received, received_bytes, unsent_bytes, round_trip = _TCP_INFO.unpack(raw.ljust(_TCP_INFO.size, b"\0"))
-    return TcpInfo(sent / 1e3, received / 1e3, received_bytes, unsent_bytes, round_trip / 1e6)
+    sent_ms, received_ms, received_bytes, unsent_bytes, rtt_us = _TCP_INFO.unpack(raw.ljust(_TCP_INFO.size, b"\0"))
+    return TcpInfo(sent_ms / 1e3, received_ms / 1e3, received_bytes, unsent_bytes, rtt_us / 1e6)
 
 
 def connection_of(descriptor: int) -> socket.socket:

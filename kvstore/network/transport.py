@@ -133,13 +133,13 @@ class PacedTransport(WrappingTransport):
 
         # Wait no longer than until the first delayed message of either direction is due.
         now = self._clock()
-        soonest = min([now + timeout, *(queue[0][0] for queue in (self._out, self._in) if queue)])
+        wake_at = min([now + timeout, *(queue[0][0] for queue in (self._out, self._in) if queue)])
 
         # A message that arrives now starts to pass the simulated link, behind the earlier ones.
-        passed: list[Arrived] = []
-        for sender, frames in self._inner.receive(max(0.0, soonest - now)):
+        delivered: list[Arrived] = []
+        for sender, frames in self._inner.receive(max(0.0, wake_at - now)):
             if sender == self._exempt:
-                passed.append((sender, frames))
+                delivered.append((sender, frames))
                 continue
             self._in_free = self._completion_time(self._in_free, frames)
             self._in.append((self._in_free, (sender, frames)))
@@ -147,8 +147,8 @@ class PacedTransport(WrappingTransport):
         # More messages may have become due during the wait.
         self._send_due()
         while self._in and self._in[0][0] <= self._clock():
-            passed.append(self._in.popleft()[1])
-        return passed
+            delivered.append(self._in.popleft()[1])
+        return delivered
 
     def close(self, flush: float = 0.0, to: str | None = None) -> None:
         """Send all delayed messages immediately, and close the inner transport."""

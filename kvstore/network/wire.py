@@ -168,18 +168,18 @@ def batched(
     # Each receiver has one open batch: its entries, its frames and their total bytes.
     batches: dict[str, tuple[list[Any], list[Frame], int]] = {}
     for to, entry, frame in chunks:
-        more = frame_bytes(frame)
+        frame_size = frame_bytes(frame)
         if to in batches:
-            entries, frames, size = batches[to]
-            if size + more <= message_bytes and len(entries) < MAX_ENTRIES:
+            entries, frames, batch_size = batches[to]
+            if batch_size + frame_size <= message_bytes and len(entries) < MAX_ENTRIES:
                 entries.append(entry)
                 frames.append(frame)
-                batches[to] = entries, frames, size + more
+                batches[to] = entries, frames, batch_size + frame_size
                 continue
 
             # The batch is full, so this chunk starts the next one.
             yield to, entries, frames
-        batches[to] = [entry], [frame], more
+        batches[to] = [entry], [frame], frame_size
 
     for to, (entries, frames, _) in batches.items():
         yield to, entries, frames
