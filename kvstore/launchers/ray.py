@@ -26,7 +26,10 @@ class RayJobServices:
     """
 
     def __init__(self, workers: int, servers: int, address: str) -> None:
-        """Read the job's settings from the environment. `address` is the one at which workers reach this machine."""
+        """Prepare the job's settings from the environment, with a random secret unless one is set or disabled.
+
+        Nothing is started until the first `enter`. `address` is the one at which workers reach this machine.
+        """
         config = self._config = read_config(os.environ, (), num_workers=workers, num_servers=servers)
 
         # The number of hosts is unknown. It must not be 1, which would mean loopback.
@@ -41,7 +44,7 @@ class RayJobServices:
         }
 
         self._supervised: SupervisorHandle | None = None
-        self._entered: set[int] = set()
+        self._entered: set[int] = set()  # The ranks that have entered the current job.
         self._places: dict[int, tuple[str, int]] = {}  # The machine and the local rank of each rank.
         self._lock = threading.Lock()
 
@@ -58,6 +61,8 @@ class RayJobServices:
                 supervised = self._start_job()
 
             self._entered.add(rank)
+
+            # A replacement may run on another machine, so it first gives up its predecessor's local rank.
             self._places.pop(rank, None)
             local_rank = free_local_rank(number for where, number in self._places.values() if where == machine)
             self._places[rank] = machine, local_rank

@@ -42,11 +42,13 @@ def find_starting_point(directory: str, resume: str) -> StartingPoint:
     if not (directory or resume):
         return StartingPoint()
 
+    # Find the checkpoint that `resume` names. A saved file alone gives the job no checkpoint directory.
     source = find_checkpoint(Path(resume).resolve()) if resume else None
     text = "" if source is None else _resume_text(source)
     if isinstance(source, SavedFile) and not directory:
         return StartingPoint("", text, str(source))
 
+    # Drafts are the temporary files of checkpoints that were never finished.
     path = Path(directory or resume).resolve()
     try:
         path.mkdir(parents=True, exist_ok=True)

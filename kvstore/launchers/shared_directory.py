@@ -53,6 +53,7 @@ def read_marker(job: Job, timeout: float) -> str:
             os.listdir(path.parent)  # noqa: PTH208  # This makes NFS forget that the file did not exist.
             return str(json.loads(path.read_text()))
         time.sleep(RETRY)
+
     raise CheckpointError(
         f"the checkpoint directory {path.parent} on {socket.gethostname()} is not the one that rank 0 sees, so no "
         "checkpoint would be complete: set KVSTORE_CHECKPOINT_DIR to a directory that all machines share",

@@ -23,10 +23,11 @@ _VARIABLES = (
     *("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID", "SLURM_NODEID", "SLURM_STEP_NUM_NODES"),
     "SLURM_STEP_NODELIST",
 )
+"""Slurm's variables for rank, worker count, local rank, machine index, machine count and host list."""
 
 
 class Slurm:
-    """The `Adapter` for the tasks of srun, each of which derives the job's settings from its job step.
+    """The `LauncherAdapter` for the tasks of srun, each of which derives the job's settings from its job step.
 
     `step` identifies this attempt of the job on the cluster.
     """
@@ -46,6 +47,7 @@ class Slurm:
                 f"Slurm runs task 0 on machine {place.host} of the job, but the other tasks look for it on the first "
                 f"machine, {self.place.root}: omit --distribution=arbitrary"
             )
+
         self.step = ".".join(environment.get(f"SLURM_{name}", "0") for name in ("JOB_ID", "STEP_ID", "RESTART_COUNT"))
 
     def new_job(self, config: Config) -> Job:
@@ -79,6 +81,7 @@ class Slurm:
 
 def first_host(hosts: str) -> str:
     """Return the first host of a Slurm host list: 'rack[2-4,7]-gpu[01-16],login' gives 'rack2-gpu01'."""
+    # Replace each bracketed list of ranges by its first number, so that only the commas between hosts remain.
     return re.sub(r"\[(\d+)[^]]*]", r"\1", hosts).partition(",")[0]
 
 

@@ -65,12 +65,15 @@ def launched_job(settings: dict[str, Any], *, gossip: bool = False) -> Iterator[
         yield
         return
 
+    # `until_joined` unwinds when the caller's block ends. `on_failure` unwinds only if that block or the setup raises.
     before = {name: os.environ[name] for name in ENVIRONMENT.values() if name in os.environ}
     with contextlib.ExitStack() as on_failure, contextlib.ExitStack() as until_joined:
         on_failure.callback(_restore, before)
         job = _start(adapter, BESIDE_SEPARATE_JOBS | settings, gossip, on_failure, until_joined)
         place = adapter.place
         os.environ.update(environment_of(**job, worker_id=place.rank, local_rank=place.local_rank))
+
+        # The variables hold the resolved paths, which the caller's own values must not override.
         for name in ("checkpoint_dir", "snapshot_dir", "resume"):
             settings.pop(name, None)
         yield
@@ -114,6 +117,8 @@ def _start(
     place = adapter.place
     config = read_config(os.environ, (), **settings)
     timeout = start_timeout(config)
+
+    # Without a checkpoint directory, a `resume` that is not a file serves as one.
     directory = "" if gossip else config.snapshot_dir or ("" if Path(config.resume).is_file() else config.resume)
     job: Job = {
         "root_uri": scheduler_address(place, config),
@@ -122,6 +127,8 @@ def _start(
         "snapshot_dir": directory and str(Path(directory).resolve()),
         "resume": "" if gossip else config.resume,
     }
+
+    # Rank 0 chooses the job's id, secret and port, and the other ranks learn them through the adapter.
     job |= adapter.find_job(config, job, timeout) if place.rank else adapter.new_job(config)
     if config.secret or (config.insecure and place.rank == 0):
         job["secret"] = config.secret
@@ -131,14 +138,18 @@ def _start(
         scheduler=place.rank == 0, servers=tuple(range(place.host, job["num_servers"], place.hosts))
     )
     if adapter.is_first_on_machine(job, timeout) and (share.scheduler or share.servers):
+        # A machine without the scheduler first checks that it sees rank 0's checkpoint directory.
         if job["snapshot_dir"] and not share.scheduler:
             read_marker(job, timeout)
         supervised = SupervisorHandle({**settings, **job, "checkpoint_dir": None}, share, timeout)
         on_failure.callback(supervised.stop)
         BEFORE_DEATH.append(supervised.begin_grace)  # torchrun signals only its workers.
         on_failure.callback(AtExit(partial(_finish, supervised)).cancel)
+
+        # The scheduler's supervisor has chosen the port and the checkpoint to resume from.
         job |= supervised.settings if share.scheduler else {}
 
+    # The marker must exist before the job is published, since the other ranks then look for it.
     if place.rank == 0:
         if job["snapshot_dir"] and place.workers > 1:
             until_joined.enter_context(marked(job))

@@ -64,6 +64,7 @@ class SupervisorHandle:
         # The modules that import only `SupervisorShare` and `SupervisorReply` do not need this.
         import multiprocessing
 
+        # The child inherits one end of the pipe, and this process closes its own copy of that end.
         self._timeout = timeout
         self._connection, theirs = multiprocessing.Pipe()
         with theirs:
@@ -84,10 +85,14 @@ class SupervisorHandle:
 
     @property
     def running(self) -> bool:
+        """Whether the supervisor process is still alive."""
         return self._process.poll() is None
 
     def replace_worker(self, rank: int) -> bool:
-        """Tell the supervisor that a new process replaces worker `rank`. Return whether the job can continue."""
+        """Tell the supervisor that a new process replaces worker `rank`, and wait for its reply.
+
+        Returns whether the job can continue. A supervisor that has exited or does not answer gives False.
+        """
         try:
             self._connection.send_bytes(str(rank).encode())
             self._receive()

@@ -14,20 +14,22 @@ from kvstore.launchers.attempt import attempt_name
 from kvstore.launchers.place import SHARED, Job, read_place, wait_for_scheduler
 
 _VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GROUP_RANK", "GROUP_WORLD_SIZE", "MASTER_ADDR")
+"""torchrun's variables for rank, worker count, local rank, machine index, machine count and rank 0's host."""
 _STORE: list[Any] = []  # The store is kept open, since some versions of PyTorch host it in rank 0.
 
 
 class Torchrun:
-    """The `Adapter` for torchrun's workers, which agree on the job through torchrun's store."""
+    """The `LauncherAdapter` for torchrun's workers, which agree on the job through torchrun's store."""
 
     MARK = "TORCHELASTIC_RUN_ID"
     """The variable by which a worker of torchrun is recognized."""
 
     def __init__(self, environment: Mapping[str, str]) -> None:
+        """Read this worker's `place` in the job from torchrun's variables, without connecting to the store."""
         self.place = read_place(environment, _VARIABLES)
 
     def new_job(self, config: Config) -> Job:
-        """Return the settings of a new job from `random_job`."""
+        """Return a random job id and secret, and the configured port."""
         return random_job(config)
 
     def publish(self, job: Job, config: Config, timeout: float) -> None:
@@ -62,7 +64,7 @@ class Torchrun:
 
 
 def random_job(config: Config) -> Job:
-    """Return a random job id and secret, and the configured port, as `Adapter.new_job` does.
+    """Return a random job id and secret, and the configured port, as `LauncherAdapter.new_job` does.
 
     This serves the adapters that can send rank 0's choices to the other ranks.
     """
@@ -84,6 +86,8 @@ def open_store(timeout: float) -> Any:
                 f"torchrun's store at MASTER_ADDR and MASTER_PORT did not respond within {timeout:g} s "
                 f"(KVSTORE_JOIN_TIMEOUT): {error}"
             ) from error
+
+        # The store may outlive a restart of the workers, so each attempt gets a key prefix of its own.
         store = PrefixStore("gradkv/torchrun", store)
         _STORE.append(PrefixStore(attempt_name(store, "kvstore.create", rank, size, timeout), store))
     return _STORE[0]

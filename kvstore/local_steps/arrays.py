@@ -60,10 +60,13 @@ def validate(arrays: Mapping[Any, Any], expected: Mapping[Key, Template], *, sub
     With `subset`, some of the expected names may be missing.
     """
     named = flatten(arrays)
+
+    # Unknown names are always an error, and missing names unless `subset` is set.
     if differing := named.keys() - expected.keys() if subset else named.keys() ^ expected.keys():
         listed = ", ".join(sorted(map(str, differing))[:3])
         allowed = f"the names that were passed initially; these differ: {listed}. Call rebind if the model has changed"
         raise wrong_parameter("LocalSteps", "arrays", list(named), allowed)
+
     for key, array in named.items():
         check_match(expected[key], array, key, "call rebind if the model has changed: the array")
     return named
@@ -107,6 +110,7 @@ def write(arrays: Mapping[Any, Any], values: Iterable[tuple[Key, NDArray]]) -> M
             else:
                 write_one(key, value)
 
+    # Both branches write every value: `uploads` writes the other arrays while `copy_all` consumes it.
     if any(map(_is_device_tensor, named.values())):
         from kvstore.values.buckets import copy_all  # This import loads PyTorch.
 
@@ -133,10 +137,12 @@ def broadcast_to_host(kv: KVStore, named: Mapping[Key, Any]) -> dict[Key, NDArra
     converted = {key: rounded(host_view(named[key], key), dtype) for key, dtype in kv.differing_dtypes(named).items()}
     named = {**named, **converted}
 
+    # An immutable array cannot receive it either, so it gets a writable host copy.
     outs = {key: host_view(array, key).copy() if is_immutable(array) else array for key, array in named.items()}
     if outs:
         kv.broadcast(list(named), list(named.values()), out=list(outs.values()))
 
+    # Reuse the store's own copy of each value where it keeps one, instead of making a second.
     borrowed = {key: kv.borrow_pulled_copy(key) for key in outs}
     return {
         key: host_view(out, key).copy() if borrowed[key] is None else borrowed[key].reshape(describe(out, key).shape)

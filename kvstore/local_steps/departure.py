@@ -40,6 +40,7 @@ class Departure:
     """
 
     def __init__(self, kv: KVStore, schedule: Schedule, catch_up: CatchUp) -> None:
+        """Start with no `finish` calls and no rounds in flight, and share `trained_keys` with earlier runs on `kv`."""
         self._kv = kv
         self.schedule = schedule
         self.catch_up = catch_up
@@ -90,6 +91,8 @@ class Departure:
         step = schedule.steps
         may_be_awaited = self._kv.num_workers > 1 and not (self.catch_up.is_behind or self.finishes)
 
+        # Follow the other workers' steps until they stop too. They must not begin a round that this worker has not
+        # begun.
         while may_be_awaited and (furthest := self.wait_for_furthest_step(step, "close")) > step:
             step = furthest
             if any(schedule.last_start(fragment, step) > schedule.steps for fragment in range(schedule.fragments)):
@@ -113,6 +116,7 @@ class Departure:
             with suppress(KVStoreError):  # The result is no longer needed.
                 exchange.wait()
 
+        # A store cannot delete a key, but an empty value frees its memory. Sorting gives all ranks the same order.
         names = sorted(self.trained_keys.difference(keep), key=str)
         empty: dict[Key, NDArray] = {name: np.empty(0, np.float32) for name in names}
         if empty:

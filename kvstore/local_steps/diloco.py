@@ -53,7 +53,7 @@ from kvstore.validation import convert_value
 
 
 def _of_engine(name: str) -> Any:
-    """Return a property that reads and assigns this attribute of the engine."""
+    """Return a property that reads and assigns the attribute `name` of the instance's `_engine`."""
     return property(attrgetter(f"_engine.{name}"), lambda local, value: vars(local._engine).update({name: value}))
 
 
@@ -165,6 +165,7 @@ class LocalSteps(FixedSettings):
         learning_rate: float | None = None,
         momentum: float | None = None,
     ) -> None:
+        # `locals()` holds the arguments, from which the settings are picked by name.
         settings = Settings.parse(settings_among(locals()), Interface.ARRAYS)
         vars(self)["kvstore"] = kv  # `FixedSettings` would refuse a plain assignment.
         # Only a binding can apply `auto_scale` to the inner optimizer without the script's help.
@@ -241,6 +242,7 @@ class LocalSteps(FixedSettings):
 
     @steps.setter
     def steps(self, steps: int) -> None:
+        """Set this worker's step count, without any communication."""
         self._engine.schedule.move_to(steps)
 
     @property
@@ -267,6 +269,7 @@ class LocalSteps(FixedSettings):
 
     @delay.setter
     def delay(self, steps: int) -> None:
+        """Use a fixed delay of `steps` from now on. A delay that the rounds do not allow raises `ParameterError`."""
         self._engine.set_delay(steps)
 
     @property
@@ -276,6 +279,7 @@ class LocalSteps(FixedSettings):
 
     @round_deadline.setter
     def round_deadline(self, duration: float | str | timedelta | None) -> None:
+        """Validate `duration`, and use it as the deadline of this worker's next rounds."""
         self._engine.set_round_deadline(duration)
 
     @property

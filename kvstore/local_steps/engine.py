@@ -92,6 +92,7 @@ class Engine:
             label: Returns a context manager that names a stage of a round for a profiler.
             export_bytes: The size of the files that the binding saves under TMPDIR for `gradkv export`.
         """
+        # Check the arguments before the store is changed.
         check_store(kv)
         keys = list(flatten(arrays))
         settings.check_codec()
@@ -106,12 +107,15 @@ class Engine:
         self.catch_ups = 0
         self.times_left_out = 0
         self.recovery = "Reset its inner optimizer's state, which may be corrupt too, when `times_left_out` rises"
+
+        # Set up the clock, the profiler's labels and the store's interface for periodic checkpoints.
         self._times = source_for(kv.timings, kv.rank, kv.num_workers)
         self.clock = self._times.now
         self._label = label
         self._checkpoints = kv.checkpoints.steps
-        self._attached: list[Piggyback] = []
+        self._attached: list[Piggyback] = []  # The caller's piggybacks: small tables that each round sums.
 
+        # A run is one training of the script, such as one fold of a cross-validation.
         self._current_run = run or begin_run(kv, settings.run_name)
         self._begin(arrays)
         kv.checkpoints.after_load(self._follow_store_load)
@@ -133,6 +137,8 @@ class Engine:
         templates = [describe(array, key) for key, array in named.items()]
         parameters = sum(math.prod(one.shape) for one in templates)
         itemsize = sum(math.prod(one.shape) * one.dtype.itemsize for one in templates) / max(parameters, 1)
+
+        # With `may_split`, the job may split the model into fragments later.
         has_fragments = settings.may_split or (settings.fragments or 1) > 1
         export_copy = export_bytes if placement.exports_through_memory() else 0
         needs = Footprint(
@@ -157,6 +163,8 @@ class Engine:
         kv = self.kvstore
         settings = self.settings
         named = flatten(arrays)
+
+        # The token shows later whether a newer `LocalSteps` has taken over the store.
         self._token = take_over(kv, settings.outer, settings.compression_params)
         self.schedule = schedule = Schedule(settings, kv.rank, kv.num_workers, self.clock())
         self._reports = ScheduleReporter(kv, schedule, settings)
@@ -172,6 +180,8 @@ class Engine:
                 device = device_weights(kv, named, settings.compression_params, schedule.max_delay > 0)
             self._partition = Partition(kv, named, schedule, settings.outlier_factor, device)
             self._set_up_scaling()
+
+            # A time source that is a piggyback has a small table of its own, which is sent with the rounds.
             if isinstance(self._times, Piggyback):
                 self._partition.attach(self._times, is_resumed=False)
 
@@ -232,6 +242,8 @@ class Engine:
         # Free the old copies of the model before `_begin` allocates new ones.
         del self._partition, self._periodic, self._catch_up
         self._begin(arrays)
+
+        # The new partition lacks the caller's piggybacks, and the new schedule lacks the step count.
         self._partition.attach(*self._attached, is_resumed=self.steps > 0)
         self.schedule.move_to(steps)
         self._partition.follow_schedule()
@@ -251,6 +263,9 @@ class Engine:
     def _check_new(self, piggyback: Piggyback) -> None:
         """Raise `ConfigError` if training has begun, or a piggyback of the same name is already attached."""
         attached = self._partition.first.piggybacks
+
+        # A worker announces its step count to the servers in its first step, so `has_announced` means that training has
+        # begun.
         if self._catch_up.has_announced or any(piggyback.name == other.name for other in attached):
             raise ConfigError(f"LocalSteps takes one {piggyback.name}, which must be created before the first step")
 
@@ -268,6 +283,7 @@ class Engine:
 
     @property
     def steps(self) -> int:
+        """The current step count, as the schedule holds it."""
         return self.schedule.steps
 
     @property
@@ -298,11 +314,13 @@ class Engine:
         check_owner(self.kvstore, self._token)
         self._current_run.has_trained = True
 
+        # A joiner, or a worker that has missed a deadline, first moves to the job's weights and step count.
         if self._catch_up.is_behind:
             caught_up = self._enter_rounds(arrays)
             if caught_up is not None:
                 return caught_up
 
+        # Before its first step counts, a worker tells the servers from which step it trains.
         self._periodic.before_step()
         if not self._catch_up.has_announced:
             self._catch_up.announce([], self.steps)
@@ -315,11 +333,14 @@ class Engine:
 
         self._count_step(weights)
         self._reports.after_step()
+
+        # A step makes the workers' weights differ, unless it starts a round that synchronizes all of them.
         self._synced = bool(starting) and self.schedule.rounds_synchronize_all
         if not (starting or ending):
             self._partition.follow_schedule()
             return arrays
 
+        # The time of the rounds must not count as training.
         with self.schedule.time.blocking(self.clock):
             return self._run_rounds(starting, ending, arrays, weights)
 
@@ -351,6 +372,7 @@ class Engine:
         if self._phase is ResumePhase.RESUMING_WITHOUT_STORE:
             self.set_weights(weights)
 
+        # An idle step only advances the step count, without training. It adds nothing to a pseudo-gradient.
         for fragment in self._partition:
             if self.steps == 0:
                 fragment.observe_first_step(weights)
@@ -377,6 +399,8 @@ class Engine:
                 arrays = self._end_rounds(ending, arrays, weights)
             return self._after_rounds(starting, ending, arrays)
         finally:
+            # Even after an error, record whether training overlaps with a round, and keep the fragments in line with
+            # the schedule.
             self.schedule.time.is_overlapped = any(fragment.pending for fragment in self._partition)
             self._partition.follow_schedule()
 
@@ -408,6 +432,7 @@ class Engine:
             clock=self.clock,
         )
 
+        # Only a job with periodic checkpoints shows this stage to the profiler.
         if starting:
             label = self._label if self._checkpoints.enabled else nullcontext
             with label("gradkv::checkpoint"), self.schedule.time.waiting(self.clock):
@@ -427,6 +452,7 @@ class Engine:
             announced = self.steps if is_final else max(fragment.last_start(self.steps) for fragment in fragments)
             self._catch_up.announce(fragments, announced, is_final)
 
+            # Each round's stopwatch is told the fragment's share of the model.
             for fragment in fragments:
                 size = sum(array.size for array in fragment.global_weights.values())
                 stopwatch = self._times.stopwatch(self.steps, size / max(self._partition.size, 1))
@@ -447,6 +473,8 @@ class Engine:
         schedule = self.schedule
         if not is_default_codec(self.settings.compression_params) or schedule.fragments > 1:
             return None
+
+        # Modelled `timings` may give a model size that replaces the real one.
         parameters = kv.timings.parameters or self._partition.size
         return bits_for(schedule.grid.length(self.steps - 1), self._planned_end, parameters, len(kv.workers))
 
@@ -459,6 +487,7 @@ class Engine:
         if not fragments:
             return arrays
 
+        # Wait for all results before any is applied. An aborted round leaves the workers with different weights.
         try:
             with self._label("gradkv::wait"), self.schedule.time.waiting(self.clock):
                 for fragment in fragments:
@@ -469,6 +498,7 @@ class Engine:
                 self._synced = False
             raise
 
+        # `left_out` is the servers' reason if they have rejected this worker's push as faulty.
         reasons = [fragment.left_out for fragment in fragments if fragment.left_out]
         with self._label("gradkv::apply"):
             if reasons:
@@ -478,6 +508,7 @@ class Engine:
                 results = (pair for fragment in fragments for pair in fragment.result(weights))
                 arrays = write(arrays, results)
 
+        # The schedule adapts to the measured times. The results also show whether this worker has missed a deadline.
         for fragment in fragments:
             if fragment.pending is not None:
                 self.schedule.note_round(flights[fragment])
@@ -520,6 +551,7 @@ class Engine:
             while self.steps < last_step:
                 arrays = self.step(arrays)
 
+        # End the delayed rounds that are still in flight. They may show that this worker was late.
         with self._synchronizing():
             pending = [fragment for fragment in self._partition if fragment.pending is not None]
             arrays = self._end_rounds(pending, arrays, self._validate(arrays))
@@ -528,10 +560,13 @@ class Engine:
             # In this case the others have finished without this worker, and have continued to train.
             if self.steps > last_step:
                 return arrays
+
+            # No final round is needed, but the servers must still learn that this worker has finished.
             if self._synced:
                 self._catch_up.announce([], self.steps, final=True)
                 return arrays
 
+            # Run the final round. The previous checkpoint must be complete before any push.
             weights = self._validate(arrays)
             self._periodic.complete()
             self._phase = ResumePhase.TRAINING
@@ -599,6 +634,8 @@ class Engine:
         self._validate(arrays)
         self._checkpoints.discard()
 
+        # Catching up is not training time, and Ctrl-C must not leave it half done. `parts` is the number of parts into
+        # which the gradient accumulation is divided, before the step count moves.
         schedule = self.schedule
         clock = self.clock
         parts = schedule.parts_at(self.steps)
@@ -609,14 +646,19 @@ class Engine:
             schedule.time.waiting(clock),
         ):
             entry = self._catch_up.enter(self.steps, schedule.length_adapts)
+
+            # At its first catch-up, a replacement checks that the job is in the same training run of the script.
             if self.kvstore.replaces and self.catch_ups == 0:
                 check_job_is_at(self.kvstore, self._current_run)
 
+            # Adopt the job's position.
             self.catch_ups += 1
             schedule.move_to(entry.steps)
             self._catch_up.entered_at_finish = entry.is_final
             self._phase = ResumePhase.TRAINING
             self._partition.follow_schedule()
+
+            # The workers' weights are equal only after a final round, or at a round that synchronizes all of them.
             self._synced = entry.is_final or (schedule.is_at_round and schedule.rounds_synchronize_all)
             if schedule.balancer is not None:
                 schedule.balancer.after_catch_up(entry.keeps_step, parts)
@@ -637,6 +679,8 @@ class Engine:
         if self._phase is ResumePhase.RESUMING:
             return
         self._partition.add_external_updates(weights)
+
+        # Once all arrays are replaced, the next step need not send them as an external update again.
         if len(weights) == len(self._partition.templates):
             self._phase = ResumePhase.TRAINING
 
@@ -665,7 +709,7 @@ class Engine:
         self._checkpoints.discard()
         self._partition.pull()
         self.schedule.move_to(state["steps"])
-        self._catch_up.has_announced = False
+        self._catch_up.has_announced = False  # The next step announces the new step count.
 
         # Find out whether the store has loaded the same checkpoint.
         dtypes = self._partition.dtypes_checksum()

@@ -65,7 +65,10 @@ class Footprint:
 
     @property
     def disk(self) -> float:
-        """The bytes that periodic checkpoints take in this machine's folder at most, or 0 if the job has none."""
+        """The bytes that periodic checkpoints take in this machine's folder at most, or 0 if the job has none.
+
+        This counts the checkpoints that are kept, and one more that is being written.
+        """
         place = self.placement
         if place.folder is None:
             return 0
@@ -75,6 +78,7 @@ class Footprint:
             return (
                 KEPT_ROUNDS + 1
             ) * place.workers * self._worker_file + place.keeps_copy * MAX_COPIES_ON_DISK * self._weights
+
         checkpoint = place.workers * self._worker_file + place.servers * self._server_state
 
         # The last term is for the final weights.
@@ -92,6 +96,7 @@ class Footprint:
         if free is None or (needed := self.memory + files) <= free.size:
             return None
 
+        # Each remedy is offered only if its value is true.
         place = self.placement
         remedies = {
             f"point {self._folder_option} to a disk, since the checkpoints in {place.folder} take memory": files,
@@ -148,9 +153,11 @@ class Footprint:
 
         It holds the optimizer's state and, with fragments, the unsent progress.
         """
+        # AdamW's two moments each have the size of the weights.
         return 2 * self._weights + self.has_fragments * self._wide_weights if self.placement.folder else 0
 
     @property
     def _server_state(self) -> float:
         """The bytes of the servers' master weights and outer momentum, plus a copy in the workers' dtype if 16-bit."""
+        # Weights and momentum make two wide arrays. An item size below 4 bytes means 16-bit weights.
         return 2 * self._wide_weights + self._weights * (self.itemsize < 4)

@@ -15,6 +15,7 @@ from kvstore.local_steps.settings import Interface, Settings
 from kvstore.wording import OPTION
 
 DEFAULTS = {"sync_every": "auto", "delay": "auto", "share_data": True}
+"""The callback's settings under `launch --local-steps`, unless an option overrides them."""
 
 
 def encode_options(options: Iterable[str]) -> str:
@@ -29,6 +30,7 @@ def encode_options(options: Iterable[str]) -> str:
             raise ConfigError(f"{OPTION} {option!r} has no value: write NAME=VALUE, such as sync_every=50")
         given[name.strip().replace("-", "_")] = _read_value(text.strip())
 
+    # This only validates. The JSON holds the settings as the user gave them, without the defaults.
     _checked(given)
     return json.dumps(given, separators=(",", ":"))
 
