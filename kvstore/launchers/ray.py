@@ -64,7 +64,8 @@ class RayJobServices:
 
             # A replacement may run on another machine, so it first gives up its predecessor's local rank.
             self._places.pop(rank, None)
-            local_rank = free_local_rank(number for where, number in self._places.values() if where == machine)
+            taken = (taken_rank for host, taken_rank in self._places.values() if host == machine)
+            local_rank = free_local_rank(taken)
             self._places[rank] = machine, local_rank
             return environment_of(**self._job | supervised.settings, worker_id=rank, local_rank=local_rank)
 
@@ -88,9 +89,9 @@ class RayJobServices:
         self._entered.clear()
 
         config = self._config
-        restarts = MAX_RESTARTS if config.max_restarts is None else config.max_restarts
+        max_restarts = MAX_RESTARTS if config.max_restarts is None else config.max_restarts
         self._supervised = SupervisorHandle(
-            {**self._job, "job": secrets.token_hex(8), "max_restarts": restarts},
+            {**self._job, "job": secrets.token_hex(8), "max_restarts": max_restarts},
             SupervisorShare(scheduler=True, servers=tuple(range(config.num_servers))),
             start_timeout(config),
         )

@@ -44,31 +44,31 @@ def find_starting_point(directory: str, resume: str) -> StartingPoint:
 
     # Find the checkpoint that `resume` names. A saved file alone gives the job no checkpoint directory.
     source = find_checkpoint(Path(resume).resolve()) if resume else None
-    text = "" if source is None else _resume_text(source)
+    resume_value = "" if source is None else _resume_text(source)
     if isinstance(source, SavedFile) and not directory:
-        return StartingPoint("", text, str(source))
+        return StartingPoint("", resume_value, str(source))
 
     # Drafts are the temporary files of checkpoints that were never finished.
     path = Path(directory or resume).resolve()
     try:
         path.mkdir(parents=True, exist_ok=True)
         remove_drafts(path)
-        is_used = bool(complete(parts_in(path)))
+        has_checkpoint = bool(complete(parts_in(path)))
     except OSError as error:
         raise CheckpointError(f"the checkpoint directory {path} cannot be used: {error}", path=str(path)) from error
 
     # The directory's own checkpoint wins over `resume`, but it must continue that one.
-    if is_used and (source is None or isinstance(source, SavedFile) or source.folder != path):
+    if has_checkpoint and (source is None or isinstance(source, SavedFile) or source.folder != path):
         latest = latest_whole(path)
-        if source is not None and (run_of(latest) != jobs_resumed(text)[0] or latest.round < source.round):
+        if source is not None and (run_of(latest) != jobs_resumed(resume_value)[0] or latest.round < source.round):
             raise ConfigError(
                 f"the checkpoint directory {path} holds round {latest.round} of a run that does not continue "
                 f"{source}: choose an empty --checkpoint-dir, or omit --resume to continue that run"
             )
         source = latest
-        text = resume_text(latest)
+        resume_value = resume_text(latest)
 
-    return StartingPoint(str(path), text, "" if source is None else str(source))
+    return StartingPoint(str(path), resume_value, "" if source is None else str(source))
 
 
 def _resume_text(source: Source) -> str:

@@ -31,8 +31,8 @@ def marked(job: Job) -> Iterator[None]:
     try:
         path.write_text(json.dumps(job["resume"]))
     except OSError as error:
-        text = f"the checkpoint directory {path.parent} is not writable: {error}"
-        raise CheckpointError(text, path=str(path.parent)) from error
+        message = f"the checkpoint directory {path.parent} is not writable: {error}"
+        raise CheckpointError(message, path=str(path.parent)) from error
 
     try:
         yield

@@ -55,9 +55,10 @@ class Slurm:
 
         The secret also depends on the user's stored secret. It is "" if `config` has its own secret or is insecure.
         """
-        name = _digest(self.step)
+        job_id = _digest(self.step)
         secret = "" if config.secret or config.insecure else _digest(f"{self.step} {user_secret()}")
-        return {"job": name, "secret": secret, "root_port": config.root_port or FIRST_PORT + int(name, 16) % PORTS}
+        port = config.root_port or FIRST_PORT + int(job_id, 16) % PORTS
+        return {"job": job_id, "secret": secret, "root_port": port}
 
     def publish(self, job: Job, config: Config, timeout: float) -> None:
         """Do nothing, since the other ranks derive the job's settings themselves."""

@@ -55,20 +55,20 @@ def launched_job(settings: dict[str, Any], *, gossip: bool = False) -> Iterator[
         JoinError: The scheduler did not start, or was not found in time.
     """
     adapter = find_adapter(os.environ)
-    (_, processes) = rank_and_size() or (0, 0)
+    (_, group_size) = rank_and_size() or (0, 0)
 
     # The process group wins if it is larger than the launcher's job: Lightning and `spawn` start their own processes.
-    if processes > (0 if adapter is None else adapter.place.workers):
+    if group_size > (0 if adapter is None else adapter.place.workers):
         timeout = start_timeout(read_config(os.environ, (), **settings))
-        adapter = ProcessGroupAdapter(introduce(timeout), range(processes), timeout)
+        adapter = ProcessGroupAdapter(introduce(timeout), range(group_size), timeout)
     if adapter is None:
         yield
         return
 
     # `until_joined` unwinds when the caller's block ends. `on_failure` unwinds only if that block or the setup raises.
-    before = {name: os.environ[name] for name in ENVIRONMENT.values() if name in os.environ}
+    saved_environment = {name: os.environ[name] for name in ENVIRONMENT.values() if name in os.environ}
     with contextlib.ExitStack() as on_failure, contextlib.ExitStack() as until_joined:
-        on_failure.callback(_restore, before)
+        on_failure.callback(_restore, saved_environment)
         job = _start(adapter, BESIDE_SEPARATE_JOBS | settings, gossip, on_failure, until_joined)
         place = adapter.place
         os.environ.update(environment_of(**job, worker_id=place.rank, local_rank=place.local_rank))
@@ -134,20 +134,19 @@ def _start(
         job["secret"] = config.secret
 
     # The servers are dealt out to the machines in turn.
-    share = SupervisorShare(
-        scheduler=place.rank == 0, servers=tuple(range(place.host, job["num_servers"], place.hosts))
-    )
+    server_ranks = tuple(range(place.host, job["num_servers"], place.hosts))
+    share = SupervisorShare(scheduler=place.rank == 0, servers=server_ranks)
     if adapter.is_first_on_machine(job, timeout) and (share.scheduler or share.servers):
         # A machine without the scheduler first checks that it sees rank 0's checkpoint directory.
         if job["snapshot_dir"] and not share.scheduler:
             read_marker(job, timeout)
-        supervised = SupervisorHandle({**settings, **job, "checkpoint_dir": None}, share, timeout)
-        on_failure.callback(supervised.stop)
-        BEFORE_DEATH.append(supervised.begin_grace)  # torchrun signals only its workers.
-        on_failure.callback(AtExit(partial(_finish, supervised)).cancel)
+        supervisor = SupervisorHandle({**settings, **job, "checkpoint_dir": None}, share, timeout)
+        on_failure.callback(supervisor.stop)
+        BEFORE_DEATH.append(supervisor.begin_grace)  # torchrun signals only its workers.
+        on_failure.callback(AtExit(partial(_finish, supervisor)).cancel)
 
         # The scheduler's supervisor has chosen the port and the checkpoint to resume from.
-        job |= supervised.settings if share.scheduler else {}
+        job |= supervisor.settings if share.scheduler else {}
 
     # The marker must exist before the job is published, since the other ranks then look for it.
     if place.rank == 0:
@@ -157,22 +156,22 @@ def _start(
     return job
 
 
-def _finish(supervised: SupervisorHandle, failed: bool) -> None:
+def _finish(supervisor: SupervisorHandle, failed: bool) -> None:
     """At the worker's exit, wait for its supervisor to end, which it does when all workers have left.
 
     The supervisor is stopped instead if this worker has `failed`, or after `SAY_AFTER` seconds if it exits in the
     middle of training.
     """
     if failed:
-        supervised.stop()
-    elif supervised.wait(SAY_AFTER):
+        supervisor.stop()
+    elif supervisor.wait(SAY_AFTER):
         return
     elif TRAINING_UNFINISHED.is_set():
         _log.warning("this worker exits in the middle of training, and stops its machine's scheduler or servers")
-        supervised.stop()
+        supervisor.stop()
     else:
         inform("this worker has finished, and keeps its machine's scheduler or servers running for the other workers")
-        supervised.wait()
+        supervisor.wait()
 
 
 def _restore(before: Mapping[str, str]) -> None:

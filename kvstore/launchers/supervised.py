@@ -66,14 +66,14 @@ class SupervisorHandle:
 
         # The child inherits one end of the pipe, and this process closes its own copy of that end.
         self._timeout = timeout
-        self._connection, theirs = multiprocessing.Pipe()
-        with theirs:
-            arguments = str(theirs.fileno()), msgspec.json.encode(share).decode()
+        self._connection, child_end = multiprocessing.Pipe()
+        with child_end:
+            arguments = str(child_end.fileno()), msgspec.json.encode(share).decode()
             self._process = subprocess.Popen(
                 [sys.executable, "-m", "kvstore.server.launch.external", *arguments],
                 env={**os.environ, **environment_of(**settings)},
                 stdin=subprocess.DEVNULL,
-                pass_fds=[theirs.fileno()],
+                pass_fds=[child_end.fileno()],
                 start_new_session=True,  # Ctrl-C is for the workers.
             )
 
@@ -137,10 +137,10 @@ class SupervisorHandle:
             )
 
         try:
-            answer = msgspec.json.decode(self._connection.recv_bytes(), type=SupervisorReply)
+            reply = msgspec.json.decode(self._connection.recv_bytes(), type=SupervisorReply)
         except (EOFError, OSError) as error:
             raise JoinError("the scheduler or a server did not start: see the messages above") from error
 
-        if answer.failure is not None:
-            raise answer.failure.to_error()
-        return answer
+        if reply.failure is not None:
+            raise reply.failure.to_error()
+        return reply

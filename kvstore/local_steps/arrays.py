@@ -63,8 +63,10 @@ def validate(arrays: Mapping[Any, Any], expected: Mapping[Key, Template], *, sub
 
     # Unknown names are always an error, and missing names unless `subset` is set.
     if differing := named.keys() - expected.keys() if subset else named.keys() ^ expected.keys():
-        listed = ", ".join(sorted(map(str, differing))[:3])
-        allowed = f"the names that were passed initially; these differ: {listed}. Call rebind if the model has changed"
+        examples = ", ".join(sorted(map(str, differing))[:3])
+        allowed = (
+            f"the names that were passed initially; these differ: {examples}. Call rebind if the model has changed"
+        )
         raise wrong_parameter("LocalSteps", "arrays", list(named), allowed)
 
     for key, array in named.items():

@@ -65,10 +65,10 @@ class Departure:
 
         advice = remedy(script="Call finish() on every rank", command="See that worker's output")
         try:
-            steps = kv.group_at_round(deadline).all_gather(step, f"{LAST_STEP_TOPIC}{step} ({call})", int)
+            steps_by_rank = kv.group_at_round(deadline).all_gather(step, f"{LAST_STEP_TOPIC}{step} ({call})", int)
         except OperationTimeoutError as error:
             raise OperationTimeoutError(f"{error}. {advice}", **error.facts) from None
-        return int(max([step, *steps.values()]))
+        return int(max([step, *steps_by_rank.values()]))
 
     def forget_finish(self) -> None:
         """Reset the count of `finish` calls, and withdraw the step and exception time that this worker reports.
@@ -95,7 +95,10 @@ class Departure:
         # begun.
         while may_be_awaited and (furthest := self.wait_for_furthest_step(step, "close")) > step:
             step = furthest
-            if any(schedule.last_start(fragment, step) > schedule.steps for fragment in range(schedule.fragments)):
+            new_round_began = any(
+                schedule.last_start(fragment, step) > schedule.steps for fragment in range(schedule.fragments)
+            )
+            if new_round_began:
                 raise ConfigError(
                     f"worker {self._kv.rank} has given up its training at step {schedule.steps} to begin another, but "
                     "the other workers train on, so it has to leave the job. If it ran out of memory, as under "

@@ -135,13 +135,14 @@ class Engine:
         settings = self.settings
         placement = self.kvstore.checkpoints.placement()
         templates = [describe(array, key) for key, array in named.items()]
-        parameters = sum(math.prod(one.shape) for one in templates)
-        itemsize = sum(math.prod(one.shape) * one.dtype.itemsize for one in templates) / max(parameters, 1)
+        parameters = sum(math.prod(template.shape) for template in templates)
+        weight_bytes = sum(math.prod(template.shape) * template.dtype.itemsize for template in templates)
+        itemsize = weight_bytes / max(parameters, 1)
 
         # With `may_split`, the job may split the model into fragments later.
         has_fragments = settings.may_split or (settings.fragments or 1) > 1
         export_copy = export_bytes if placement.exports_through_memory() else 0
-        needs = Footprint(
+        footprint = Footprint(
             parameters=parameters,
             itemsize=itemsize,
             placement=placement,
@@ -150,8 +151,8 @@ class Engine:
             export_copy=export_copy,
         )
 
-        of_memory = needs.memory_warning(free_memory(), placement.stored_in_memory())
-        for text in filter(None, [of_memory, needs.disk_warning(placement.room_on_disk())]):
+        memory_warning = footprint.memory_warning(free_memory(), placement.stored_in_memory())
+        for text in filter(None, [memory_warning, footprint.disk_warning(placement.room_on_disk())]):
             log.warning("%s", text)
 
     def _begin(self, arrays: Arrays) -> None:
@@ -266,7 +267,9 @@ class Engine:
 
         # A worker announces its step count to the servers in its first step, so `has_announced` means that training has
         # begun.
-        if self._catch_up.has_announced or any(piggyback.name == other.name for other in attached):
+        if self._catch_up.has_announced or any(
+            piggyback.name == piggyback_before.name for piggyback_before in attached
+        ):
             raise ConfigError(f"LocalSteps takes one {piggyback.name}, which must be created before the first step")
 
     def set_delay(self, steps: int) -> None:
@@ -449,13 +452,14 @@ class Engine:
         borrow = is_final or self.schedule.max_delay == 0
         with self._label("gradkv::send"):
             # With `balance`, this step may have passed the step count at which the fragments' rounds begin.
-            announced = self.steps if is_final else max(fragment.last_start(self.steps) for fragment in fragments)
-            self._catch_up.announce(fragments, announced, is_final)
+            announced_step = self.steps if is_final else max(fragment.last_start(self.steps) for fragment in fragments)
+            self._catch_up.announce(fragments, announced_step, is_final)
 
             # Each round's stopwatch is told the fragment's share of the model.
             for fragment in fragments:
-                size = sum(array.size for array in fragment.global_weights.values())
-                stopwatch = self._times.stopwatch(self.steps, size / max(self._partition.size, 1))
+                fragment_size = sum(array.size for array in fragment.global_weights.values())
+                model_share = fragment_size / max(self._partition.size, 1)
+                stopwatch = self._times.stopwatch(self.steps, model_share)
                 fragment.start_round(
                     weights, self.steps, self.frozen, stopwatch, borrow=borrow, bits=self._bits_for_round()
                 )
@@ -476,7 +480,8 @@ class Engine:
 
         # Modelled `timings` may give a model size that replaces the real one.
         parameters = kv.timings.parameters or self._partition.size
-        return bits_for(schedule.grid.length(self.steps - 1), self._planned_end, parameters, len(kv.workers))
+        round_length = schedule.grid.length(self.steps - 1)
+        return bits_for(round_length, self._planned_end, parameters, len(kv.workers))
 
     def _end_rounds(self, fragments: list[Fragment], arrays: Arrays, weights: Mapping[Key, Any]) -> Arrays:
         """Wait for the pending rounds of `fragments`, write their results into `arrays`, and return the arrays.
@@ -492,7 +497,7 @@ class Engine:
             with self._label("gradkv::wait"), self.schedule.time.waiting(self.clock):
                 for fragment in fragments:
                     fragment.wait()
-                flights = {one: one.pending.stopwatch.flight() for one in fragments if one.pending is not None}
+                flight_times = {one: one.pending.stopwatch.flight() for one in fragments if one.pending is not None}
         except KVStoreError as error:
             if is_aborted(error):
                 self._synced = False
@@ -511,7 +516,7 @@ class Engine:
         # The schedule adapts to the measured times. The results also show whether this worker has missed a deadline.
         for fragment in fragments:
             if fragment.pending is not None:
-                self.schedule.note_round(flights[fragment])
+                self.schedule.note_round(flight_times[fragment])
             fragment.end_round()
         self._catch_up.after_round(fragments)
         return arrays
@@ -611,8 +616,8 @@ class Engine:
         self.times_left_out += 1
         self._checkpoints.discard(own_only=True)  # The copy of this worker's optimizer state may be corrupt too.
 
-        text = "worker %d was left out of a round at step %d, and continues from the global weights: %s. %s"
-        log.warning(text, self.kvstore.rank, self.steps, reason, self.recovery)
+        message = "worker %d was left out of a round at step %d, and continues from the global weights: %s. %s"
+        log.warning(message, self.kvstore.rank, self.steps, reason, self.recovery)
         return arrays
 
     def catch_up(self, arrays: Arrays) -> Arrays:
@@ -712,8 +717,8 @@ class Engine:
         self._catch_up.has_announced = False  # The next step announces the new step count.
 
         # Find out whether the store has loaded the same checkpoint.
-        dtypes = self._partition.dtypes_checksum()
-        if "checksum" in state and state.get("dtypes", dtypes) == dtypes:
+        dtypes_checksum = self._partition.dtypes_checksum()
+        if "checksum" in state and state.get("dtypes", dtypes_checksum) == dtypes_checksum:
             store_matches = state["checksum"] == self._partition.checksum()
         else:  # An earlier version wrote the state, or `kv.load` has converted the global weights.
             store_matches = self.kvstore.round > 0 or self.steps < self.schedule.length
@@ -762,6 +767,7 @@ class Engine:
             return
 
         # A load keeps the entries that the checkpoint lacks, so a stale round length has to be deleted.
-        if not LibraryState(checkpoint.extra.get(USER_STATE, {})).round_length:
+        saved_state = LibraryState(checkpoint.extra.get(USER_STATE, {}))
+        if not saved_state.round_length:
             del self.kvstore.checkpoints.library_state.round_length
         self.follow_checkpoint()

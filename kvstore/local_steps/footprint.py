@@ -55,7 +55,8 @@ class Footprint:
         With periodic checkpoints the state counts three times: one more copy is in reserve, and another is being
         written.
         """
-        return (3 if self.placement.folder else 1) * self._server_state + SERVER_BUFFERS * self.parameters
+        state_copies = 3 if self.placement.folder else 1
+        return state_copies * self._server_state + SERVER_BUFFERS * self.parameters
 
     @property
     def memory(self) -> float:
@@ -75,14 +76,13 @@ class Footprint:
 
         # A joined machine keeps only its workers' files, and perhaps copies of the global weights for a takeover.
         if place.has_joined:
-            return (
-                KEPT_ROUNDS + 1
-            ) * place.workers * self._worker_file + place.keeps_copy * MAX_COPIES_ON_DISK * self._weights
+            worker_files = (KEPT_ROUNDS + 1) * place.workers * self._worker_file
+            return worker_files + place.keeps_copy * MAX_COPIES_ON_DISK * self._weights
 
-        checkpoint = place.workers * self._worker_file + place.servers * self._server_state
+        checkpoint_bytes = place.workers * self._worker_file + place.servers * self._server_state
 
         # The last term is for the final weights.
-        return (KEPT_CHECKPOINTS + 1) * checkpoint + place.servers * self._weights
+        return (KEPT_CHECKPOINTS + 1) * checkpoint_bytes + place.servers * self._weights
 
     def memory_warning(self, free: FreeMemory | None, stored: int | None = None) -> str | None:
         """Return a warning with remedies if the job needs more than the `free` memory, and otherwise None.
@@ -92,21 +92,21 @@ class Footprint:
             stored: The bytes of earlier checkpoints if the checkpoint folder is in memory, and otherwise None. The
                 remaining checkpoint files then count as memory too.
         """
-        files = 0 if stored is None else max(self.disk - stored, 0)
-        if free is None or (needed := self.memory + files) <= free.size:
+        file_bytes = 0 if stored is None else max(self.disk - stored, 0)
+        if free is None or (needed := self.memory + file_bytes) <= free.size:
             return None
 
         # Each remedy is offered only if its value is true.
         place = self.placement
         remedies = {
-            f"point {self._folder_option} to a disk, since the checkpoints in {place.folder} take memory": files,
+            f"point {self._folder_option} to a disk, since the checkpoints in {place.folder} take memory": file_bytes,
             "point TMPDIR to a disk, since the model is saved there for `gradkv export`": self.export_copy,
             "raise the container's limit" if free.is_container_limit else "choose a machine with more memory": True,
             "launch the job on another machine and join from this one": place.servers and not place.has_joined,
             f"set {setting('delay', 0)}": self.has_delay,
         }
-        limit = " within its container's limit" * free.is_container_limit
-        return self._warning("memory", needed, f"{describe_size(free.size)} are free{limit}", remedies)
+        limit_note = " within its container's limit" * free.is_container_limit
+        return self._warning("memory", needed, f"{describe_size(free.size)} are free{limit_note}", remedies)
 
     def disk_warning(self, free: int | None) -> str | None:
         """Return a warning with remedies if the checkpoints need more than `free` bytes, and otherwise None.
