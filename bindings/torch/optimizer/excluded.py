@@ -1,6 +1,7 @@
 """Splits an optimizer's state for checkpoints into the part that all ranks share and that of excluded parameters.
 
-Entries are keyed by name, since ranks may differ in their number of excluded parameters.
+An excluded parameter is not averaged, so each rank has its own value. Entries are keyed by name, since ranks may differ
+in their number of excluded parameters.
 """
 
 from __future__ import annotations
@@ -50,9 +51,11 @@ class ExcludedState:
         self._values = NamedTensors(lambda: parameters.excluded)
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the values of the excluded tensors, and under "state" the optimizer's state for them, by name."""
         return {"state": _state_of(self._optimizer, self._parameters.excluded), **self._values.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Load the excluded tensors' values and optimizer state. Other parameters keep their state."""
         self._values.load_state_dict(state)
         _load_state_of(self._optimizer, self._parameters.excluded, state["state"])
 

@@ -28,8 +28,11 @@ class MeanLoss:
     """
 
     def __init__(self, keys: BindingKeys) -> None:
+        """Create the key on the store, by a broadcast of zeros that all ranks take part in."""
         self._store = keys.store
         self._key = f"closure/{keys.prefix}loss"
+
+        # A row has 9 integers: 1 if the rank has a loss, and then the loss's 8 bytes.
         self._shape = (self._store.num_workers, 9)
         self._store.broadcast(self._key, np.zeros(self._shape, np.int32))
 
@@ -41,6 +44,7 @@ class MeanLoss:
         value = loss.detach() if isinstance(loss, Tensor) and loss.numel() == 1 else None
         number = loss if isinstance(loss, int | float) else value
 
+        # Each rank fills only its own row, so the servers' sum is a table of all losses.
         rows = np.zeros(self._shape, np.int32)
         if number is not None:
             rows[self._store.rank] = [1, *np.float64(float(number)).tobytes()]
@@ -49,6 +53,8 @@ class MeanLoss:
 
         if number is None:
             return loss
+
+        # Reassemble the float64 of each row whose flag is set.
         losses = rows[rows[:, 0] > 0, 1:].astype(np.uint8).view(np.float64).ravel().tolist()
         mean = sum(losses) / len(losses)
         return mean if value is None else torch.full_like(value, mean)

@@ -96,6 +96,8 @@ class OptimizerStepHooks:
         sparse.define(parameters, parameters.tensors)
         with followed_by_masters(parameters, optimizer):
             self.keys.broadcast(parameters.tensors, parameters.sparse)
+
+        # Tensors that are neither averaged nor excluded, such as frozen parameters, are broadcast too.
         settled = {*parameters.names, *map(id, parameters.excluded.values())}
         others = {name: tensor for name, tensor in named if id(tensor) not in settled}
         broadcast_tensors(store, others)
@@ -108,6 +110,8 @@ class OptimizerStepHooks:
         if excludes:
             self.registered_state.add_per_rank("the excluded parameters", ExcludedState(optimizer, parameters))
 
+        # `WeightSync` makes the ranks' weights equal again after an edit by the script, or a step that some ranks
+        # skipped.
         self._frozen = {name: tensor for name, tensor in others.items() if not tensor.requires_grad}
         self._weight_sync = WeightSync(store, parameters, self._frozen, shared, detect_edits)
         self.exchange = self._new_exchange()
@@ -126,7 +130,11 @@ class OptimizerStepHooks:
         self.keys.compress(self._suited(params))
 
     def restart(self) -> None:
-        """Begin a new step. If Ctrl-C interrupted a step that the other workers can complete, complete it first."""
+        """Reset the gradient exchange for a new step.
+
+        If Ctrl-C interrupted a step that the other workers can complete, the optimizer first takes that step. An error
+        that says that its round was aborted is ignored.
+        """
         if self._interrupted:
             self._interrupted = False
             if self.exchange.complete:
@@ -146,9 +154,12 @@ class OptimizerStepHooks:
             raise ConfigError("add_param_group: gradients are being exchanged; call it before backward or after step")
         self.optimizer.add_param_group(param_group)
 
+        # Tensors without a name are named by their position.
         known = {id(tensor) for _, tensor in self._named}
         added = [tensor for _, tensor in named_tensors(self.optimizer.param_groups) if id(tensor) not in known]
         self._named += [(f"parameter.{place}", tensor) for place, tensor in enumerate(added, len(self._named))]
+
+        # `change.defined` holds the parameters that need a new key. They start from rank 0's values.
         if change := self._parameters.refresh(_trained(self.optimizer, self._named)):
             self._sparse.define(self._parameters, change.defined)
             with followed_by_masters(self._parameters, self.optimizer):
@@ -159,6 +170,7 @@ class OptimizerStepHooks:
             self.exchange = self._new_exchange()
 
     def _new_exchange(self) -> GradientExchange:
+        """Return a new `GradientExchange` for the current parameters and keys."""
         return GradientExchange(
             parameters=self._parameters,
             keys=self.keys,
@@ -169,16 +181,20 @@ class OptimizerStepHooks:
         )
 
     def _before_step(self, optimizer: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """The optimizer's pre-hook: wait for the mean gradients, or else return the arguments with a wrapped closure.
+        """Wait for the mean gradients and return None, or else return the step's arguments with a wrapped closure.
 
-        A closure's gradients exist only after it has run, so its wrapper does the waiting.
+        This is the optimizer's pre-hook. A closure's gradients exist only after it has run, so its wrapper does the
+        waiting. Under `skip_synchronize` nothing is awaited, and gradients that are still in flight raise ConfigError.
         """
         self._weight_sync.before_step(self.optimizer)
+
+        # The closure may be a keyword, or the first argument after the optimizer itself.
         if kwargs.get("closure") is not None:
             return args, {**kwargs, "closure": self._averaging(kwargs["closure"])}
         if len(args) > 1 and callable(args[1]):
             return (args[0], self._averaging(args[1]), *args[2:]), kwargs
 
+        # `synchronizes` is False within `skip_synchronize`. `restart` reads `_interrupted` to complete the step.
         if self.synchronizes:
             self._interrupted = False
             try:
@@ -198,7 +214,11 @@ class OptimizerStepHooks:
         self.exchange.restart()
 
     def _averaging(self, closure: Callable[..., Any]) -> Callable[..., Any]:
-        """Return a closure that leaves mean gradients, and returns the mean loss if the optimizer may read it."""
+        """Return a closure that leaves mean gradients, and returns the mean loss if the optimizer may read it.
+
+        This call first finishes an exchange that is in flight, and creates the key for the loss when it is first
+        needed.
+        """
         if self.exchange.in_flight:  # Backward ran before `step`, and the optimizer may use these gradients first.
             self.exchange.finish()
         if self._mean_loss is None and self.keys.store.num_workers > 1 and may_read_loss(self.optimizer):
@@ -209,7 +229,10 @@ class OptimizerStepHooks:
         def averaging(*args: Any, **kwargs: Any) -> Any:
             """Run the closure, wait for the mean gradients, and return the loss, averaged if that is needed."""
             nonlocal evaluated
-            if evaluated:  # Not the first time, when the closure may add to the gradients of earlier passes.
+
+            # An optimizer such as L-BFGS evaluates the closure repeatedly, and each evaluation needs a new exchange.
+            # The first does not, because the closure may add to the gradients of earlier passes.
+            if evaluated:
                 self.exchange.restart()
             evaluated = True
 
@@ -242,6 +265,8 @@ def _trained(optimizer: torch.optim.Optimizer, named: list[tuple[str, Tensor]]) 
     """
     trained = dict(named_tensors(optimizer.param_groups))
     wanted = {id(tensor): name for name, tensor in trained.items()}
+
+    # Each match is removed, so a tensor with several names is listed once, and only the unnamed ones remain.
     found = [(name, tensor) for name, tensor in named if wanted.pop(id(tensor), None)]
     if wanted:
         unnamed = next(iter(wanted.values()))

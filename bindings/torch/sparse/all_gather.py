@@ -23,7 +23,8 @@ from torch import Tensor
 def mean_of_rows(name: str, gradient: Tensor, channel: BaseChannel) -> Steps[Tensor]:
     """Return the mean of all ranks' COO gradients, coalesced. Every rank must call this for the same parameter.
 
-    Raises MismatchError if the ranks' parameters differ, and PayloadError for an invalid number of rows.
+    This is a generator, which yields the channel's two exchanges and has the mean as its return value. Raises
+    MismatchError if the ranks' parameters differ, and PayloadError for an invalid number of rows.
     """
     template = describe_value(gradient, name)
     count = template.shape[0]
@@ -42,10 +43,12 @@ def mean_of_rows(name: str, gradient: Tensor, channel: BaseChannel) -> Steps[Ten
         if not 0 <= size <= count:
             raise PayloadError(f"rank {rank} announces {size} rows of {name!r}, which has {count}", rank=rank)
 
+    # Send this rank's ids and rows to every rank. Each id takes 4 bytes.
     message = np.concatenate([own.ids.astype("<u4").view(np.uint8), as_bytes_view(own.values.reshape(-1))])
     sizes = [size * (4 + width * template.dtype.itemsize) for size, _ in headers]
     messages = yield from channel.exchange(tag, [torch.from_numpy(message)] * ranks, sizes, max(sizes))
 
+    # Split each rank's message into its ids and its rows.
     parts = []
     for (size, _), received in zip(headers, messages, strict=True):
         data = received.numpy()

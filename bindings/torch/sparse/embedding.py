@@ -108,6 +108,7 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
         device: Any = None,
         dtype: torch.dtype | None = None,
     ) -> None:
+        """Validate the arguments, create the table on the servers, and register for the global optimizer hooks."""
         super().__init__()
         for argument, size in (("num_embeddings", num_embeddings), ("embedding_dim", embedding_dim)):
             if not hasattr(size, "__index__") or size < 1:
@@ -130,13 +131,16 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
         self.scaler = scaler
         self.anchor = nn.Parameter(torch.empty(0, device=device, dtype=dtype))
 
+        # The servers generate the initial values from the seed. `like` only gives them their dtype.
         seed = int(torch.randint(2**62, (), device="cpu")) if seed is None else seed
         like = torch.empty(0, dtype=self.anchor.dtype, device="cpu")
         initial = SeededTable((self.num_embeddings, self.embedding_dim), "normal", init_std, seed, like)
         self._table: ServerTable | None = ServerTable(open_store(kvstore), name, initial, spec)
 
         self._trains = True
+        """Whether this module pushes gradients to the table. It is False in copies and unpickled modules."""
         self._hooked: weakref.ref[Tensor] | None = None
+        """The anchor that has this module's autograd hook, if any."""
         self._computed: dict[int, list[tuple[Tensor, Tensor]]] = {}
         """The row ids and gradients of each running backward pass, until that pass accumulates into the anchor."""
         self._warned: set[str] = set()
@@ -188,6 +192,8 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
         table = self._connected()
         self._follow_zero_grad()
         self._computed.clear()
+
+        # A frozen table is skipped, unless it has collected gradients (`passes` counts them) before it was frozen.
         if self._trains and (self.anchor.requires_grad or table.passes):
             table.push()
 
@@ -224,9 +230,12 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
             given = getattr(ids, "dtype", type(ids).__name__)
             raise ArrayError(f"ids for {table.key!r} must be a tensor of int64 or int32, got {given}", key=table.key)
 
+        # Each row is pulled once, however often its id occurs.
         distinct, positions = ids.unique(return_inverse=True)
         distinct = distinct.to("cpu", torch.int64)
         rows = table.pull(distinct)
+
+        # The padding row reads as zeros, whatever the servers hold.
         padding = None
         if self.padding_idx is not None and (found := (distinct == self.padding_idx).nonzero()).numel():
             padding = int(found)
@@ -254,7 +263,11 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
             self._warn("%r is trained under float16 autocast: if a GradScaler is used, pass it as scaler=")
 
     def _note_gradient(self, ids: Tensor, gradient: Tensor | None) -> None:
-        """Keep the gradient of the rows `ids` until the running backward pass accumulates into the anchor."""
+        """Keep the gradient of the rows `ids` until the running backward pass accumulates into the anchor.
+
+        This is the autograd hook of the pulled rows. It first discards collected gradients that `zero_grad` has
+        cleared. None is ignored.
+        """
         self._follow_zero_grad()
         if gradient is not None:
             self._computed.setdefault(backward_pass_id(), []).append((ids, gradient.detach()))
@@ -263,7 +276,7 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
         """Add the gradients of the running backward pass to the table's next push.
 
         They are moved to the CPU, and the padding row is dropped. With a scaler they are unscaled, and non-finite rows
-        are dropped.
+        are dropped. It warns once if `MAX_GRADIENTS_WITHOUT_STEP` gradients have collected.
         """
         table = self._connected()
         for ids, on_device in self._computed.pop(backward_pass_id(), ()):
@@ -326,6 +339,7 @@ class ServerEmbeddingBag(ServerEmbedding):
     """
 
     def __init__(self, *args: Any, mode: str = "mean", include_last_offset: bool = False, **kwargs: Any) -> None:
+        """Validate `mode`, and create the table on the servers as `ServerEmbedding` does."""
         if mode not in ("sum", "mean", "max"):
             raise refused("mode", repr(mode), "'sum', 'mean' or 'max'")
         super().__init__(*args, **kwargs)
@@ -359,7 +373,7 @@ class ServerEmbeddingBag(ServerEmbedding):
 
 
 def tables_among(tensors: Iterable[Tensor]) -> list[ServerEmbedding]:
-    """Return the modules whose anchors are among these parameters."""
+    """Return the `ServerEmbedding` modules whose anchors, their empty parameters, are among `tensors`, each once."""
     modules = [module for reference in list(_TRAINED) if (module := reference()) is not None]
     anchors = {id(module.anchor): module for module in modules}
     return [anchors.pop(id(tensor)) for tensor in tensors if id(tensor) in anchors] if anchors else []
@@ -383,6 +397,7 @@ def _accumulate(reference: weakref.ref[ServerEmbedding], anchor: Tensor) -> None
 
 
 def _tables_of(optimizer: torch.optim.Optimizer) -> list[ServerEmbedding]:
+    """Return the `ServerEmbedding` modules whose anchors are among the optimizer's parameters."""
     return tables_among(tensor for group in optimizer.param_groups for tensor in group["params"])
 
 

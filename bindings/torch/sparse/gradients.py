@@ -32,6 +32,8 @@ class SparseGradients:
             ParameterError: `declared` has an item that is not in `named`.
         """
         self._model = model if isinstance(model, nn.Module) else None
+
+        # Tensors are matched by identity, so every name of a shared parameter counts as declared.
         named = [*named, *(() if self._model is None else self._model.named_parameters(remove_duplicate=False))]
         chosen = {id(tensor) for tensor in _resolved(declared, dict(named))}
         self._declared = {name for name, tensor in named if id(tensor) in chosen}
@@ -42,6 +44,7 @@ class SparseGradients:
 
         A sparse embedding's weight that another layer shares is tied. Dense parameters are in neither set.
         """
+        # Collect the ids of the sparse embeddings' weights, and of all other layers' parameters.
         in_sparse_layers = set[int]()
         in_other_layers = set[int]()
         for layer in () if self._model is None else self._model.modules():
@@ -49,6 +52,7 @@ class SparseGradients:
             for name, tensor in layer.named_parameters(recurse=False):
                 (in_sparse_layers if sparse and name == "weight" else in_other_layers).add(id(tensor))
 
+        # A name may be defined again, so its earlier choice is forgotten first.
         for name in names:
             parameters.sparse.discard(name)
             parameters.tied.discard(name)
@@ -94,6 +98,8 @@ def _resolved(declared: SparseParameters, named: dict[str, Tensor]) -> list[Tens
         return []
 
     tensors = []
+
+    # `declared` is a collection or a single item. Strings and tensors are iterable, but are single items.
     for item in declared if isinstance(declared, Iterable) and not isinstance(declared, str | Tensor) else [declared]:
         if isinstance(item, str):
             if item not in named:

@@ -52,6 +52,7 @@ class ServerTable:
 
         Servers use a new rate at once, and other workers may still be pushing that round.
         """
+        # A pull waits for the round that this worker last pushed, even if it asks for no rows.
         self.pull(torch.empty(0, dtype=torch.int64))
         self.store.set_learning_rate(learning_rate, keys=[self.key])
 
@@ -77,6 +78,7 @@ class ServerTable:
 
         Without gradients, this takes part in the round with no rows. It does not wait for other workers.
         """
+        # Unless the store averages, the servers only sum the pushes.
         if not self.store.average:
             self.scale(1 / self.store.num_workers)
         parts = self._gradients or [(torch.empty(0, dtype=torch.int64), torch.empty(0, self._shape[1]))]

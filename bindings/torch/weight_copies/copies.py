@@ -1,8 +1,8 @@
 """Keeps the optimizers' weight copies consistent with the weights, in one process. Nothing here communicates.
 
-When gradkv changes a weight, each copy of it moves by the same amount. So a master keeps the bits that the weight
-lacks, and Schedule-Free's `z` keeps its distance. If the old weight is unknown or corrupt, the copy is set to the new
-one.
+A *copy* is a tensor in which an optimizer holds weights of its own. A *master* is a copy in a wider dtype. When gradkv
+changes a weight, each copy of it moves by the same amount. So a master keeps the bits that the weight lacks, and
+Schedule-Free's `z` keeps its distance. If the old weight is unknown or corrupt, the copy is set to the new one.
 
 An optimizer with copies gets one more entry in its `state_dict`, with the weights to which the copies belong. So its
 state can be loaded beside any weights: those of a later round, or of another worker.
@@ -93,7 +93,10 @@ class WeightCopies(StepObserver):
     """
 
     def __init__(self, parameters: Parameters, names: Names = None) -> None:
-        """Start without optimizers. `names` is the argument `weight_copies`, which `NamedCopies` validates."""
+        """Start without optimizers, and take checksums of the weights that are narrower than float32.
+
+        `names` is the argument `weight_copies`, which `NamedCopies` validates.
+        """
         self.named = NamedCopies(names, parameters)
         self._parameters = parameters
         self._known: weakref.WeakKeyDictionary[Any, _OptimizerCopies] = weakref.WeakKeyDictionary()
@@ -102,6 +105,7 @@ class WeightCopies(StepObserver):
         self._hooks: list[Any] = []
         self._is_loading = False
         self._has_stepped_since_search = False
+        """Whether a step has followed the last search. Only then does a differing entry count as rejected."""
         self._before: dict[str, Tensor] = {}
         """Within `following`, the previous values of the parameters that have copies."""
         self._initial = {
@@ -116,6 +120,7 @@ class WeightCopies(StepObserver):
 
     @property
     def optimizers(self) -> list[Any]:
+        """The optimizers that have been added and are still alive."""
         return list(self._known)
 
     def add(self, optimizer: Any) -> bool:
@@ -163,7 +168,7 @@ class WeightCopies(StepObserver):
     def count_step(self, is_round: bool) -> None:
         """Record a step of the model, after which all copies count as aligned. Call this after each step.
 
-        Raises the errors of `NamedCopies.check_entries`.
+        It drops the initial checksums and any loaded entry `SAVED`. Raises the errors of `NamedCopies.check_entries`.
         """
         self.named.check_entries(self.optimizers, is_round)
         self._initial = {}
@@ -179,6 +184,7 @@ class WeightCopies(StepObserver):
         With `at_start`, the script may have loaded the optimizer without the model. So a copy moves only if it is
         nearer to the previous weights than to the new ones.
         """
+        # Keep the current values, on the host, of the weights that have copies.
         self._identify()
         names = {copy.name for copy in self._copies()}
         before = {name: torch.empty_like(self._weight(name), device="cpu") for name in names}
@@ -191,11 +197,15 @@ class WeightCopies(StepObserver):
             before = self._before
             self._before = {}
             copies = [copy for copy in self._copies() if copy.name in before] if before else []
+
+            # `moved` brings each old weight to the device of its copy.
             for copy, old in moved((copy, before[copy.name], copy.tensor.device) for copy in copies):
                 new = self._weight(copy.name)
                 if at_start and _distance(copy.tensor, new) <= _distance(copy.tensor, old):
                     continue
                 _move(copy.tensor, old, new)
+
+                # The copy has moved, so a loaded state no longer says which weight it belongs to.
                 copy.owner.saved = None
 
     def align(self, weights_are_new: bool = False) -> None:
@@ -239,7 +249,7 @@ class WeightCopies(StepObserver):
                 optimizer.eval()
 
     def reset(self) -> None:
-        """Overwrite all copies with the current weights, except the entry `ORIGIN`."""
+        """Overwrite all copies with the current weights, except MADGRAD's initial weights, the entry `ORIGIN`."""
         for copy in self._copies():
             if copy.entry != ORIGIN:
                 copy.tensor.copy_(self._weight(copy.name))
@@ -262,11 +272,13 @@ class WeightCopies(StepObserver):
         saved = copy.owner.saved
         old = dict(saved["weights"]).get(copy.name) if saved else None
         if saved and old is not None and old.shape == weight.shape:
+            # `load_state_dict` restores only the copies within the optimizer's state. The others are set here.
             if copy.entry is None:
                 copy.tensor.copy_(dict(saved["copies"]).get(copy.name, old))
             _move(copy.tensor, old, weight)
             return
 
+        # MADGRAD's initial weights never equal the current ones, so they cannot be compared.
         if copy.entry == ORIGIN:
             return
 
@@ -282,12 +294,15 @@ class WeightCopies(StepObserver):
         """
         search = CopySearch(self._parameters, self._initial)
         for optimizer, known in self._known.items():
+            # Entries that are known to be copies, or that have differed too often, are not read again.
             rejected = {entry for entry, count in known.rejections.items() if count >= MAX_REJECTIONS}
             found, differing = search.entries(optimizer, known.entries | rejected)
             known.entries |= found
             if self._has_stepped_since_search:
                 known.rejections.update(differing)
-            # Masters that were equal, and so were paired by their order, may differ by now.
+
+            # Masters that were equal, and so were paired by their order, may differ by now. So a new pairing of a
+            # tensor replaces its earlier one.
             masters = search.masters(optimizer)
             taken = set(map(id, masters.values()))
             known.masters = {name: one for name, one in known.masters.items() if id(one) not in taken} | masters
@@ -295,6 +310,7 @@ class WeightCopies(StepObserver):
 
     def _copies(self) -> list[_Copy]:
         """Return each known copy once. Its tensor is a view of this process's elements."""
+        # The candidates are state entries, masters, and tensors that the script has named.
         candidates = []
         for optimizer, known in self._known.items():
             for name, state in states_of(optimizer, self._parameters) if known.entries else ():
@@ -302,6 +318,7 @@ class WeightCopies(StepObserver):
             candidates += [_Copy(name, one, None, known) for name, one in self._outside_of_state(optimizer).items()]
         candidates += [_Copy(name, one, None, self._no_optimizer) for name, one in self.named.tensors.items()]
 
+        # Keep the candidates that fit their parameter, and only the first one at each address.
         copies: dict[int, _Copy] = {}
         for copy in candidates:
             parameter = self._parameters.tensors.get(copy.name)
@@ -321,6 +338,7 @@ class WeightCopies(StepObserver):
         if not self.named.tensors:
             return masters
 
+        # If a named tensor was also found as a master, the script's name for it takes precedence.
         held = set(map(id, held_by(optimizer)))
         trained = self._parameters.tensors
         named = {name: one for name, one in self.named.tensors.items() if held & {id(one), id(trained.get(name))}}
@@ -362,7 +380,11 @@ class WeightCopies(StepObserver):
         }
 
     def _on_load(self, optimizer: Any, state_dict: dict[str, Any]) -> None:
-        """Take the entry `SAVED` from a state that is being loaded, and mark the optimizer's copies as unaligned."""
+        """Record the entry `SAVED` of a state that is being loaded, and mark the optimizer's copies as unaligned.
+
+        The entries and masters that it lists become known copies. No tensor changes until `align`. An unsupported
+        format version raises an error.
+        """
         known = self._known[optimizer]
         saved = state_dict.get(SAVED)
         if saved is not None:
@@ -409,6 +431,8 @@ def _move(copy: Tensor, old: Tensor, new: Tensor) -> None:
     # A smaller weight has a finer spacing, which the master's remainder may exceed.
     stops_rounding = (copy.to(old.dtype) == old) & (result.to(new.dtype) != new)
     result = torch.where(stops_rounding | ~result.isfinite(), new.to(copy.dtype), result)
+
+    # Where the weight has not changed, the copy keeps its exact value.
     copy.copy_(torch.where(new == old, copy, result))
 
 

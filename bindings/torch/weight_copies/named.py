@@ -36,6 +36,8 @@ class NamedCopies:
         self.entries: set[str] = set()
         self.tensors: dict[str, Tensor] = {}
 
+        # The argument is a collection or a single item. Strings, mappings and tensors are iterable, but are single
+        # items.
         items: list[Any] = []
         if isinstance(names, Iterable) and not isinstance(names, str | Mapping | Tensor):
             items = list(names)
@@ -51,11 +53,13 @@ class NamedCopies:
             else:
                 raise refused(_ARGUMENT, f"a {type(item).__name__}", _ALLOWED)
         self._unchecked = set(self.entries)
+        """The named entries that have not yet appeared in an optimizer's state."""
 
     def check_entries(self, optimizers: list[Any], is_round: bool) -> None:
         """Raise ParameterError if a named state entry does not fit its parameter, or is still missing at a round.
 
-        Optimizers create their state in their first step, so each entry is checked only once it exists.
+        Optimizers create their state in their first step, so each entry is checked when it first exists, and not again.
+        At a round, it is also an error to have named entries but no optimizer.
         """
         if not self._unchecked:
             return
@@ -76,6 +80,8 @@ class NamedCopies:
 
     def _add_tensors(self, copies: Mapping[Any, Any]) -> None:
         """Validate a mapping from parameters, or their names, to copies, and add the copies to `tensors`."""
+        # A key may be a name, with or without DDP's prefix "module.", or the parameter itself, which is found by its
+        # id.
         tensors = self._all_tensors()
         names: dict[str | int, str] = {name.removeprefix("module."): name for name in tensors}
         for name, tensor in tensors.items():

@@ -57,6 +57,7 @@ def is_plain(optimizer: Any, parameters: Parameters) -> bool:
     if not type(optimizer).__module__.startswith("torch.optim."):
         return False
     for name, state in states_of(optimizer, parameters):
+        # Scalars, such as a step count, do not count.
         if any(value.dim() for value in state.values() if is_wider(value, parameters.tensors[name])):
             return False
     return True
@@ -65,7 +66,8 @@ def is_plain(optimizer: Any, parameters: Parameters) -> bool:
 def is_in_eval_mode(optimizer: Any) -> bool:
     """Return whether this is a Schedule-Free optimizer that has put its evaluation weights into the model.
 
-    Such optimizers also begin in eval mode, but do not change the weights while they have no state.
+    Such optimizers also begin in eval mode, but do not change the weights while they have no state, so that gives
+    False.
     """
     is_off = any(group.get("train_mode") is False for group in optimizer.param_groups)
     return is_off and _is_schedule_free(optimizer) and any(optimizer.state.values())
@@ -94,6 +96,7 @@ class CopySearch:
         majority of elements decides for all parameters, since a moment may equal one small parameter by chance, and the
         script may have clipped another. The values of `known` entries are not read.
         """
+        # Recognize entries by name, and collect those that may be masters (copies in a wider dtype).
         found: set[str] = set()
         is_schedule_free = _is_schedule_free(optimizer)
         candidates = []
@@ -114,6 +117,7 @@ class CopySearch:
         candidates = [candidate for index, candidate in enumerate(candidates) if is_nonzero[index]]
         matches = self.matches([(value, [name]) for name, _, value in candidates])
 
+        # Count each entry's elements, and those in tensors that round to their parameter. More than half must.
         wider: Counter[str] = Counter()
         equal: Counter[str] = Counter()
         for (_, entry, value), names in zip(candidates, matches, strict=True):
@@ -128,17 +132,20 @@ class CopySearch:
         Groups may reorder them, so they are paired by value, and equal ones by order. Return {} unless most elements
         can be paired.
         """
+        # Only the optimizer's parameters that are not the model's can be masters.
         trained = self._parameters.tensors
         of_model = {*self._parameters.names, *map(id, (self._parameters.frozen | self._parameters.excluded).values())}
         own = [tensor for tensor in held_by(optimizer) if id(tensor) not in of_model]
         if not own:
             return {}
 
+        # A tensor may be the master of any parameter of its shape in a narrower dtype.
         by_shape: dict[torch.Size, list[str]] = defaultdict(list)
         for name, parameter in trained.items():
             by_shape[parameter.shape].append(name)
         candidates = [(one, [name for name in by_shape[one.shape] if is_wider(one, trained[name])]) for one in own]
 
+        # Give each tensor the first matching parameter that has no master yet.
         masters: dict[str, Tensor] = {}
         for tensor, names in zip(own, self.matches(candidates), strict=True):
             match = next((name for name in names if name not in masters), None)
@@ -152,12 +159,15 @@ class CopySearch:
 
     def matches(self, candidates: Sequence[tuple[Tensor, list[str]]]) -> list[list[str]]:
         """For each pair of a tensor and parameter names, return the names of the parameters that it rounds to."""
+        # Compute each parameter's checksum once per search. Its earlier checksum is accepted too.
         needed = dict.fromkeys(name for _, names in candidates for name in names)
         parameters = {name: as_stored(self._parameters.tensors[name]) for name in needed}
         unread = [name for name in parameters if name not in self._checksums]
         self._checksums.update(zip(unread, checksums(parameters[name] for name in unread), strict=True))
         accepted = {name: (self._checksums[name], self._earlier.get(name)) for name in parameters}
 
+        # Round each tensor once for each *form*, a device and dtype, that its parameters have, and compare the
+        # checksums.
         forms = {name: (parameter.device, parameter.dtype) for name, parameter in parameters.items()}
         roundings = {(id(tensor), forms[name]): tensor for tensor, names in candidates for name in names}
         found = checksums(as_stored(tensor).to(*form) for (_, form), tensor in roundings.items())

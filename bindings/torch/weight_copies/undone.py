@@ -68,9 +68,12 @@ class Evidence(NamedTuple):
     @property
     def is_undone(self) -> bool:
         """Whether the step after the round has reversed most of its change, although training moves gradually."""
+        # The fields are squared distances, so the thresholds are squared too.
         if not self.is_enough or self.progress <= GRADUAL**2 * self.early_step:
             return False
-        kept = (self.from_before + self.change - self.step) / (2 * self.change)  # A projection, by the law of cosines.
+
+        # `kept` is the fraction of the round's change that is left: a projection onto it, by the law of cosines.
+        kept = (self.from_before + self.change - self.step) / (2 * self.change)
         remaining = min(self.from_before, self.from_extrapolated)
         return kept < KEPT and remaining < REMAINING**2 * self.change
 
@@ -80,7 +83,9 @@ def sample(tensors: Mapping[str, Tensor]) -> Sample:
     samples = {}
     for name, tensor in tensors.items():
         flat = as_stored(tensor).reshape(-1)
-        stride = max(1, math.ceil(len(flat) / SAMPLE)) | 1  # An even stride would meet only a few columns.
+
+        # `| 1` makes the stride odd, because an even stride would meet only a few columns.
+        stride = max(1, math.ceil(len(flat) / SAMPLE)) | 1
         samples[name] = flat[::stride].to(torch.float64 if flat.dtype == torch.float64 else torch.float32, copy=True)
     return samples
 
@@ -100,6 +105,7 @@ def weigh(first: Sample, second: Sample, previous: Sample, before: Sample, after
         dict(on_host(one.items())) for one in (first, second, previous, before, after, now)
     )
 
+    # A parameter counts only if all six samples have it, with the same size.
     for name in names:
         series = [one.get(name) for one in (first, second, previous, before, after, now)]
         if any(one is None or one.shape != now[name].shape for one in series):
@@ -116,6 +122,7 @@ def _weigh_one(first: Tensor, second: Tensor, previous: Tensor, before: Tensor, 
     is_free = (before != 0) & (before > before.min()) & (before < before.max())
     counts = is_free & (after != before)
 
+    # The differences are in the order of the fields of `Evidence`. The ones count the elements.
     extrapolated = before + (before - previous)
     differences = [
         torch.ones_like(now),
