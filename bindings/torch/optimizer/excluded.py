@@ -26,8 +26,10 @@ class SharedState:
     @property
     def param_groups(self) -> list[dict[str, Any]]:
         """Copies of the optimizer's parameter groups, with only the averaged parameters."""
-        shared = self._parameters.names
-        return [{**g, "params": [t for t in g["params"] if id(t) in shared]} for g in self._optimizer.param_groups]
+        averaged_ids = self._parameters.names
+        return [
+            {**g, "params": [t for t in g["params"] if id(t) in averaged_ids]} for g in self._optimizer.param_groups
+        ]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the averaged parameters' optimizer state by name, and each group's settings."""
@@ -63,8 +65,8 @@ class ExcludedState:
 def _indices(optimizer: torch.optim.Optimizer, tensors: Mapping[str, Tensor]) -> dict[str, int]:
     """Return the index in the optimizer's `state_dict` of each of these tensors that it trains, by name."""
     trained = (tensor for group in optimizer.param_groups for tensor in group["params"])
-    numbers = {id(tensor): number for number, tensor in enumerate(trained)}
-    return {name: numbers[id(tensor)] for name, tensor in tensors.items() if id(tensor) in numbers}
+    index_by_id = {id(tensor): index for index, tensor in enumerate(trained)}
+    return {name: index_by_id[id(tensor)] for name, tensor in tensors.items() if id(tensor) in index_by_id}
 
 
 def _state_of(optimizer: torch.optim.Optimizer, tensors: Mapping[str, Tensor]) -> dict[str, Any]:
@@ -75,8 +77,9 @@ def _state_of(optimizer: torch.optim.Optimizer, tensors: Mapping[str, Tensor]) -
 
 def _load_state_of(optimizer: torch.optim.Optimizer, tensors: Mapping[str, Tensor], saved: Mapping[str, Any]) -> None:
     """Replace the optimizer's state for these tensors by `saved`, and keep that of all other parameters."""
-    whole = optimizer.state_dict()
+    state_dict = optimizer.state_dict()
     indices = _indices(optimizer, tensors)
     replaced = set(indices.values())
-    kept = {index: state for index, state in whole["state"].items() if index not in replaced}
-    load_state_dict(optimizer, {**whole, "state": kept | {indices[name]: state for name, state in saved.items()}})
+    kept = {index: state for index, state in state_dict["state"].items() if index not in replaced}
+    loaded = {indices[name]: state for name, state in saved.items()}
+    load_state_dict(optimizer, {**state_dict, "state": kept | loaded})

@@ -41,20 +41,21 @@ class MeanLoss:
 
         A `loss` that is not a single number is returned unchanged.
         """
-        value = loss.detach() if isinstance(loss, Tensor) and loss.numel() == 1 else None
-        number = loss if isinstance(loss, int | float) else value
+        scalar_tensor = loss.detach() if isinstance(loss, Tensor) and loss.numel() == 1 else None
+        number = loss if isinstance(loss, int | float) else scalar_tensor
 
         # Each rank fills only its own row, so the servers' sum is a table of all losses.
         rows = np.zeros(self._shape, np.int32)
         if number is not None:
             rows[self._store.rank] = [1, *np.float64(float(number)).tobytes()]
-        times = len(self._store.workers) if self._store.average else 1  # This cancels an averaging store's division.
-        rows = self._store.pushpull(self._key, rows * times)
+        divisor = len(self._store.workers) if self._store.average else 1  # This cancels an averaging store's division.
+        rows = self._store.pushpull(self._key, rows * divisor)
 
         if number is None:
             return loss
 
         # Reassemble the float64 of each row whose flag is set.
-        losses = rows[rows[:, 0] > 0, 1:].astype(np.uint8).view(np.float64).ravel().tolist()
+        loss_bytes = rows[rows[:, 0] > 0, 1:].astype(np.uint8)
+        losses = loss_bytes.view(np.float64).ravel().tolist()
         mean = sum(losses) / len(losses)
-        return mean if value is None else torch.full_like(value, mean)
+        return mean if scalar_tensor is None else torch.full_like(scalar_tensor, mean)

@@ -98,13 +98,13 @@ class OptimizerStepHooks:
             self.keys.broadcast(parameters.tensors, parameters.sparse)
 
         # Tensors that are neither averaged nor excluded, such as frozen parameters, are broadcast too.
-        settled = {*parameters.names, *map(id, parameters.excluded.values())}
-        others = {name: tensor for name, tensor in named if id(tensor) not in settled}
-        broadcast_tensors(store, others)
+        handled_ids = {*parameters.names, *map(id, parameters.excluded.values())}
+        other_tensors = {name: tensor for name, tensor in named if id(tensor) not in handled_ids}
+        broadcast_tensors(store, other_tensors)
 
         # Register the state for checkpoints.
         self.registered_state = RegisteredState(self.keys, parameters, replicated=True)
-        self.registered_state.add_frozen(others)
+        self.registered_state.add_frozen(other_tensors)
         shared = SharedState(optimizer, parameters) if excludes else optimizer
         self.registered_state.add(shared, *([] if scaler is None else [scaler]))
         if excludes:
@@ -112,7 +112,7 @@ class OptimizerStepHooks:
 
         # `WeightSync` makes the ranks' weights equal again after an edit by the script, or a step that some ranks
         # skipped.
-        self._frozen = {name: tensor for name, tensor in others.items() if not tensor.requires_grad}
+        self._frozen = {name: tensor for name, tensor in other_tensors.items() if not tensor.requires_grad}
         self._weight_sync = WeightSync(store, parameters, self._frozen, shared, detect_edits)
         self.exchange = self._new_exchange()
         self.registered_state.after_load(self._weight_sync.loaded)
@@ -122,8 +122,8 @@ class OptimizerStepHooks:
             hook.remove()
 
         # The user's hooks may read gradients, so this one runs first.
-        before = prepend_step_hook(optimizer, self._before_step)
-        _STEP_HOOKS[optimizer] = (before, optimizer.register_step_post_hook(self._after_step))
+        pre_hook = prepend_step_hook(optimizer, self._before_step)
+        _STEP_HOOKS[optimizer] = (pre_hook, optimizer.register_step_post_hook(self._after_step))
 
     def compress(self, params: Compression | None) -> None:
         """Set the compression of the gradients from the next step on. None means uncompressed."""
@@ -264,18 +264,18 @@ def _trained(optimizer: torch.optim.Optimizer, named: list[tuple[str, Tensor]]) 
     Raises ParameterError if one of them has no name.
     """
     trained = dict(named_tensors(optimizer.param_groups))
-    wanted = {id(tensor): name for name, tensor in trained.items()}
+    unmatched = {id(tensor): name for name, tensor in trained.items()}
 
     # Each match is removed, so a tensor with several names is listed once, and only the unnamed ones remain.
-    found = [(name, tensor) for name, tensor in named if wanted.pop(id(tensor), None)]
-    if wanted:
-        unnamed = next(iter(wanted.values()))
+    ordered = [(name, tensor) for name, tensor in named if unmatched.pop(id(tensor), None)]
+    if unmatched:
+        unnamed = next(iter(unmatched.values()))
         raise refused(
             "named_parameters",
             f"no name for the optimizer's {unnamed}, of shape {tuple(trained[unnamed].shape)}",
             "names for all of the optimizer's parameters, as net.named_parameters() gives them",
         )
-    return found
+    return ordered
 
 
 def _refuse_shards(parameters: Parameters) -> None:

@@ -27,24 +27,26 @@ def mean_of_rows(name: str, gradient: Tensor, channel: BaseChannel) -> Steps[Ten
     MismatchError if the ranks' parameters differ, and PayloadError for an invalid number of rows.
     """
     template = describe_value(gradient, name)
-    count = template.shape[0]
+    table_rows = template.shape[0]
     width = width_of(template.shape)
     ranks = channel.size
-    own = rows_of(template, [gradient], name, "gradient")
+    own_rows = rows_of(template, [gradient], name, "gradient")
 
     # Exchange the numbers of rows, and a checksum of the parameter's name, shape and dtype.
-    form = zlib.crc32(repr((name, template.shape, template.dtype.name)).encode()) >> 1
+    description = repr((name, template.shape, template.dtype.name))
+    checksum = zlib.crc32(description.encode()) >> 1
     tag = channel.tag()
-    headers = yield from channel.exchange_numbers([[own.ids.size, form]] * ranks)
-    for rank, (size, other) in enumerate(headers):
-        if other != form:
+    headers = yield from channel.exchange_numbers([[own_rows.ids.size, checksum]] * ranks)
+    for rank, (size, their_checksum) in enumerate(headers):
+        if their_checksum != checksum:
             text = f"rank {rank} and rank {channel.rank} have different sparse parameters in place of {name!r}"
             raise MismatchError(f"{text}: the model must be the same on every rank", rank=rank)
-        if not 0 <= size <= count:
-            raise PayloadError(f"rank {rank} announces {size} rows of {name!r}, which has {count}", rank=rank)
+        if not 0 <= size <= table_rows:
+            raise PayloadError(f"rank {rank} announces {size} rows of {name!r}, which has {table_rows}", rank=rank)
 
     # Send this rank's ids and rows to every rank. Each id takes 4 bytes.
-    message = np.concatenate([own.ids.astype("<u4").view(np.uint8), as_bytes_view(own.values.reshape(-1))])
+    id_bytes = own_rows.ids.astype("<u4").view(np.uint8)
+    message = np.concatenate([id_bytes, as_bytes_view(own_rows.values.reshape(-1))])
     sizes = [size * (4 + width * template.dtype.itemsize) for size, _ in headers]
     messages = yield from channel.exchange(tag, [torch.from_numpy(message)] * ranks, sizes, max(sizes))
 
@@ -52,7 +54,7 @@ def mean_of_rows(name: str, gradient: Tensor, channel: BaseChannel) -> Steps[Ten
     parts = []
     for (size, _), received in zip(headers, messages, strict=True):
         data = received.numpy()
-        ids = checked_ids(data[: 4 * size].view("<u4"), count, name, "gradient")
+        ids = checked_ids(data[: 4 * size].view("<u4"), table_rows, name, "gradient")
         parts.append(Rows(ids, data[4 * size :].view(template.dtype).reshape(size, width)))
 
     total = summed(parts, template)

@@ -215,8 +215,8 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
     def _look_up(self, ids: Tensor) -> tuple[Tensor, Tensor, int | None]:
         """Return the result of `_pull`, which runs eagerly even within a compiled model."""
         pull = torch.compiler.disable(self._pull) if torch.compiler.is_compiling() else self._pull
-        found: tuple[Tensor, Tensor, int | None] = pull(ids)
-        return found
+        result: tuple[Tensor, Tensor, int | None] = pull(ids)
+        return result
 
     def _pull(self, ids: Tensor) -> tuple[Tensor, Tensor, int | None]:
         """Pull the distinct rows of `ids`, and hook their gradient if the table is being trained.
@@ -237,8 +237,8 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
 
         # The padding row reads as zeros, whatever the servers hold.
         padding = None
-        if self.padding_idx is not None and (found := (distinct == self.padding_idx).nonzero()).numel():
-            padding = int(found)
+        if self.padding_idx is not None and (matches := (distinct == self.padding_idx).nonzero()).numel():
+            padding = int(matches)
             rows[padding] = 0
         rows = rows.to(self.anchor.device, self.anchor.dtype)
 
@@ -280,7 +280,8 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
         """
         table = self._connected()
         for ids, on_device in self._computed.pop(backward_pass_id(), ()):
-            gradient = on_device.to("cpu", torch.promote_types(on_device.dtype, torch.float32))
+            dtype = torch.promote_types(on_device.dtype, torch.float32)
+            gradient = on_device.to("cpu", dtype)
             kept = torch.ones_like(ids, dtype=torch.bool) if self.padding_idx is None else ids != self.padding_idx
             if self.scaler is not None and self.scaler.is_enabled():
                 gradient = gradient / self.scaler.get_scale()

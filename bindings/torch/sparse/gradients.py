@@ -35,8 +35,8 @@ class SparseGradients:
 
         # Tensors are matched by identity, so every name of a shared parameter counts as declared.
         named = [*named, *(() if self._model is None else self._model.named_parameters(remove_duplicate=False))]
-        chosen = {id(tensor) for tensor in _resolved(declared, dict(named))}
-        self._declared = {name for name, tensor in named if id(tensor) in chosen}
+        declared_ids = {id(tensor) for tensor in _resolved(declared, dict(named))}
+        self._declared = {name for name, tensor in named if id(tensor) in declared_ids}
         self._were_dense: set[str] = set()
 
     def define(self, parameters: Parameters, names: Iterable[str]) -> None:
@@ -103,8 +103,8 @@ def _resolved(declared: SparseParameters, named: dict[str, Tensor]) -> list[Tens
     for item in declared if isinstance(declared, Iterable) and not isinstance(declared, str | Tensor) else [declared]:
         if isinstance(item, str):
             if item not in named:
-                near = ", ".join(map(repr, nearest_first(item, list(named))[:3]))
-                raise refused("sparse_parameters", repr(item), f"{allowed}, such as {near}")
+                suggestions = ", ".join(map(repr, nearest_first(item, list(named))[:3]))
+                raise refused("sparse_parameters", repr(item), f"{allowed}, such as {suggestions}")
             tensors.append(named[item])
         elif not isinstance(item, Tensor):
             raise refused("sparse_parameters", type(item).__name__, f"{allowed}, such as [embedding.weight]")

@@ -146,8 +146,8 @@ class WeightCopies(StepObserver):
         """Return the weight copies that are among this optimizer's own parameters."""
         if optimizer not in self._known:
             return []
-        held = set(map(id, held_by(optimizer)))
-        return [tensor for tensor in self._outside_of_state(optimizer).values() if id(tensor) in held]
+        held_ids = set(map(id, held_by(optimizer)))
+        return [tensor for tensor in self._outside_of_state(optimizer).values() if id(tensor) in held_ids]
 
     def accounted_for(self) -> set[str]:
         """Return the names of the parameters that have a known copy, or a plain torch.optim optimizer and so none."""
@@ -173,9 +173,9 @@ class WeightCopies(StepObserver):
         self.named.check_entries(self.optimizers, is_round)
         self._initial = {}
         self._has_stepped_since_search = True
-        for known in (self._no_optimizer, *self._known.values()):
-            known.saved = None
-            known.is_aligned = known.has_trained = True
+        for record in (self._no_optimizer, *self._known.values()):
+            record.saved = None
+            record.is_aligned = record.has_trained = True
 
     @contextmanager
     def following(self, at_start: bool = False) -> Iterator[None]:
@@ -187,19 +187,19 @@ class WeightCopies(StepObserver):
         # Keep the current values, on the host, of the weights that have copies.
         self._identify()
         names = {copy.name for copy in self._copies()}
-        before = {name: torch.empty_like(self._weight(name), device="cpu") for name in names}
-        copy_all((old, self._weight(name)) for name, old in before.items())
-        self._before = before
+        old_weights = {name: torch.empty_like(self._weight(name), device="cpu") for name in names}
+        copy_all((old, self._weight(name)) for name, old in old_weights.items())
+        self._before = old_weights
 
         try:
             yield
         finally:  # A call that fails may have written some weights.
-            before = self._before
+            old_weights = self._before
             self._before = {}
-            copies = [copy for copy in self._copies() if copy.name in before] if before else []
+            copies = [copy for copy in self._copies() if copy.name in old_weights] if old_weights else []
 
             # `moved` brings each old weight to the device of its copy.
-            for copy, old in moved((copy, before[copy.name], copy.tensor.device) for copy in copies):
+            for copy, old in moved((copy, old_weights[copy.name], copy.tensor.device) for copy in copies):
                 new = self._weight(copy.name)
                 if at_start and _distance(copy.tensor, new) <= _distance(copy.tensor, old):
                     continue
@@ -220,9 +220,9 @@ class WeightCopies(StepObserver):
             if weights_are_new or not copy.owner.is_aligned:
                 self._align(copy)
 
-        for known in (self._no_optimizer, *self._known.values()):
-            known.saved = None
-            known.is_aligned = True
+        for record in (self._no_optimizer, *self._known.values()):
+            record.saved = None
+            record.is_aligned = True
 
     @contextmanager
     def loading(self) -> Iterator[None]:
@@ -293,30 +293,34 @@ class WeightCopies(StepObserver):
         Earlier findings are kept, because a copy need not round to its parameter at all times.
         """
         search = CopySearch(self._parameters, self._initial)
-        for optimizer, known in self._known.items():
+        for optimizer, record in self._known.items():
             # Entries that are known to be copies, or that have differed too often, are not read again.
-            rejected = {entry for entry, count in known.rejections.items() if count >= MAX_REJECTIONS}
-            found, differing = search.entries(optimizer, known.entries | rejected)
-            known.entries |= found
+            rejected = {entry for entry, count in record.rejections.items() if count >= MAX_REJECTIONS}
+            copy_entries, differing = search.entries(optimizer, record.entries | rejected)
+            record.entries |= copy_entries
             if self._has_stepped_since_search:
-                known.rejections.update(differing)
+                record.rejections.update(differing)
 
             # Masters that were equal, and so were paired by their order, may differ by now. So a new pairing of a
             # tensor replaces its earlier one.
             masters = search.masters(optimizer)
-            taken = set(map(id, masters.values()))
-            known.masters = {name: one for name, one in known.masters.items() if id(one) not in taken} | masters
+            paired_ids = set(map(id, masters.values()))
+            record.masters = {
+                name: master for name, master in record.masters.items() if id(master) not in paired_ids
+            } | masters
         self._has_stepped_since_search = False
 
     def _copies(self) -> list[_Copy]:
         """Return each known copy once. Its tensor is a view of this process's elements."""
         # The candidates are state entries, masters, and tensors that the script has named.
         candidates = []
-        for optimizer, known in self._known.items():
-            for name, state in states_of(optimizer, self._parameters) if known.entries else ():
-                candidates += [_Copy(name, state.get(entry), entry, known) for entry in sorted(known.entries)]
-            candidates += [_Copy(name, one, None, known) for name, one in self._outside_of_state(optimizer).items()]
-        candidates += [_Copy(name, one, None, self._no_optimizer) for name, one in self.named.tensors.items()]
+        for optimizer, record in self._known.items():
+            for name, state in states_of(optimizer, self._parameters) if record.entries else ():
+                candidates += [_Copy(name, state.get(entry), entry, record) for entry in sorted(record.entries)]
+            candidates += [
+                _Copy(name, tensor, None, record) for name, tensor in self._outside_of_state(optimizer).items()
+            ]
+        candidates += [_Copy(name, tensor, None, self._no_optimizer) for name, tensor in self.named.tensors.items()]
 
         # Keep the candidates that fit their parameter, and only the first one at each address.
         copies: dict[int, _Copy] = {}
@@ -339,11 +343,13 @@ class WeightCopies(StepObserver):
             return masters
 
         # If a named tensor was also found as a master, the script's name for it takes precedence.
-        held = set(map(id, held_by(optimizer)))
+        held_ids = set(map(id, held_by(optimizer)))
         trained = self._parameters.tensors
-        named = {name: one for name, one in self.named.tensors.items() if held & {id(one), id(trained.get(name))}}
-        taken = set(map(id, self.named.tensors.values()))
-        return {name: one for name, one in masters.items() if id(one) not in taken} | named
+        named = {
+            name: copy for name, copy in self.named.tensors.items() if held_ids & {id(copy), id(trained.get(name))}
+        }
+        named_ids = set(map(id, self.named.tensors.values()))
+        return {name: copy for name, copy in masters.items() if id(copy) not in named_ids} | named
 
     def _in_eval_mode(self) -> list[Any]:
         """Return the known Schedule-Free optimizers that are in eval mode."""
@@ -359,13 +365,13 @@ class WeightCopies(StepObserver):
         A periodic checkpoint reads the state within a round, before the copies have moved, so it gets the earlier
         weights.
         """
-        known = self._known[optimizer]
-        if self._is_loading and known.saved is not None:
+        record = self._known[optimizer]
+        if self._is_loading and record.saved is not None:
             # A leader passes the loaded state on to its followers before its own copies have been aligned.
-            state_dict[SAVED] = known.saved
+            state_dict[SAVED] = record.saved
             return
 
-        copies = [copy for copy in self._copies() if copy.owner is known]
+        copies = [copy for copy in self._copies() if copy.owner is record]
         if not copies:
             return
 
@@ -373,10 +379,10 @@ class WeightCopies(StepObserver):
         weights = {copy.name: self._before.get(copy.name, self._weight(copy.name)) for copy in copies}
         state_dict[SAVED] = {
             "version": VERSION,
-            "entries": sorted(known.entries),
+            "entries": sorted(record.entries),
             "weights": list(weights.items()),
             "copies": [(copy.name, copy.tensor) for copy in copies if copy.entry is None],
-            "places": [(name, places[id(one)]) for name, one in known.masters.items() if id(one) in places],
+            "places": [(name, places[id(master)]) for name, master in record.masters.items() if id(master) in places],
         }
 
     def _on_load(self, optimizer: Any, state_dict: dict[str, Any]) -> None:
@@ -385,17 +391,17 @@ class WeightCopies(StepObserver):
         The entries and masters that it lists become known copies. No tensor changes until `align`. An unsupported
         format version raises an error.
         """
-        known = self._known[optimizer]
+        record = self._known[optimizer]
         saved = state_dict.get(SAVED)
         if saved is not None:
             check_version(saved, VERSION, f"the optimizer's entry {SAVED}")
             held = held_by(optimizer)
-            known.entries.update(saved["entries"])
-            known.masters |= {name: held[place] for name, place in saved["places"] if place < len(held)}
+            record.entries.update(saved["entries"])
+            record.masters |= {name: held[place] for name, place in saved["places"] if place < len(held)}
 
-        known.saved = saved
-        known.is_aligned = False
-        known.has_trained = False
+        record.saved = saved
+        record.is_aligned = False
+        record.has_trained = False
 
 
 @contextmanager
@@ -425,8 +431,8 @@ def _move(copy: Tensor, old: Tensor, new: Tensor) -> None:
     """
     old = old.to(copy.device)
     new = new.to(copy.device)
-    wide = torch.promote_types(copy.dtype, torch.float32)
-    result = (new.to(wide) + (copy.to(wide) - old.to(wide))).to(copy.dtype)
+    wide_dtype = torch.promote_types(copy.dtype, torch.float32)
+    result = (new.to(wide_dtype) + (copy.to(wide_dtype) - old.to(wide_dtype))).to(copy.dtype)
 
     # A smaller weight has a finer spacing, which the master's remainder may exceed.
     stops_rounding = (copy.to(old.dtype) == old) & (result.to(new.dtype) != new)

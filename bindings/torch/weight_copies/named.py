@@ -88,23 +88,23 @@ class NamedCopies:
             names[name] = names[id(tensor)] = name
 
         for key, copy in copies.items():
-            found = names.get(key if isinstance(key, str) else id(key))
-            if found is None and isinstance(key, str):
-                near = ", ".join(map(repr, nearest_first(key, list(tensors))[:3]))
-                raise refused(_ARGUMENT, f"the key {key!r}", f"a parameter of the model, such as {near}")
-            if found is None:
+            parameter_name = names.get(key if isinstance(key, str) else id(key))
+            if parameter_name is None and isinstance(key, str):
+                suggestions = ", ".join(map(repr, nearest_first(key, list(tensors))[:3]))
+                raise refused(_ARGUMENT, f"the key {key!r}", f"a parameter of the model, such as {suggestions}")
+            if parameter_name is None:
                 raise refused(_ARGUMENT, f"a key that is a {type(key).__name__} outside of the model", _ALLOWED)
-            self._check_fits(copy, found, "the copy")
-            self.tensors[found] = copy
+            self._check_fits(copy, parameter_name, "the copy")
+            self.tensors[parameter_name] = copy
 
     def _check_fits(self, value: object, name: str, what: str) -> None:
         """Raise ParameterError unless `value` can be a copy of parameter `name`. `what` names it in the message."""
         parameter = self._all_tensors()[name]
         if can_be_copy(value, parameter):
             return
-        form = f"{value.dtype} of shape {tuple(value.shape)}" if isinstance(value, Tensor) else type(value).__name__
+        given = f"{value.dtype} of shape {tuple(value.shape)}" if isinstance(value, Tensor) else type(value).__name__
         allowed = f"a floating-point tensor of shape {tuple(parameter.shape)}"
-        raise refused(_ARGUMENT, f"{form} as {what} of {name!r}", allowed)
+        raise refused(_ARGUMENT, f"{given} as {what} of {name!r}", allowed)
 
     def _all_tensors(self) -> dict[str, Tensor]:
         """Return the model's trained, frozen and excluded tensors, by name."""

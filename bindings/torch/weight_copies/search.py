@@ -97,15 +97,15 @@ class CopySearch:
         script may have clipped another. The values of `known` entries are not read.
         """
         # Recognize entries by name, and collect those that may be masters (copies in a wider dtype).
-        found: set[str] = set()
+        copy_entries: set[str] = set()
         is_schedule_free = _is_schedule_free(optimizer)
         candidates = []
         for name, state in states_of(optimizer, self._parameters):
-            found |= _SLOW_WEIGHTS & state.keys()
+            copy_entries |= _SLOW_WEIGHTS & state.keys()
             if is_schedule_free:  # Its reference implementations keep all three sequences.
-                found |= {"x", "y", "z"} & state.keys()
+                copy_entries |= {"x", "y", "z"} & state.keys()
             if "grad_sum_sq" in state:  # MADGRAD has the first, and its mirror-descent variant the second.
-                found |= {ORIGIN, "z"} & state.keys()
+                copy_entries |= {ORIGIN, "z"} & state.keys()
 
             parameter = self._parameters.tensors[name]
             for entry, value in state.items():
@@ -118,13 +118,13 @@ class CopySearch:
         matches = self.matches([(value, [name]) for name, _, value in candidates])
 
         # Count each entry's elements, and those in tensors that round to their parameter. More than half must.
-        wider: Counter[str] = Counter()
-        equal: Counter[str] = Counter()
+        total_elements: Counter[str] = Counter()
+        equal_elements: Counter[str] = Counter()
         for (_, entry, value), names in zip(candidates, matches, strict=True):
-            wider[entry] += value.numel()
-            equal[entry] += value.numel() if names else 0
-        found |= {entry for entry in wider if 2 * equal[entry] > wider[entry]}
-        return found, wider.keys() - found
+            total_elements[entry] += value.numel()
+            equal_elements[entry] += value.numel() if names else 0
+        copy_entries |= {entry for entry in total_elements if 2 * equal_elements[entry] > total_elements[entry]}
+        return copy_entries, total_elements.keys() - copy_entries
 
     def masters(self, optimizer: Any) -> dict[str, Tensor]:
         """Return the optimizer's own parameters that are masters of the model's, by the model parameter's name.
@@ -134,28 +134,28 @@ class CopySearch:
         """
         # Only the optimizer's parameters that are not the model's can be masters.
         trained = self._parameters.tensors
-        of_model = {*self._parameters.names, *map(id, (self._parameters.frozen | self._parameters.excluded).values())}
-        own = [tensor for tensor in held_by(optimizer) if id(tensor) not in of_model]
-        if not own:
+        model_ids = {*self._parameters.names, *map(id, (self._parameters.frozen | self._parameters.excluded).values())}
+        extra = [tensor for tensor in held_by(optimizer) if id(tensor) not in model_ids]
+        if not extra:
             return {}
 
         # A tensor may be the master of any parameter of its shape in a narrower dtype.
         by_shape: dict[torch.Size, list[str]] = defaultdict(list)
         for name, parameter in trained.items():
             by_shape[parameter.shape].append(name)
-        candidates = [(one, [name for name in by_shape[one.shape] if is_wider(one, trained[name])]) for one in own]
+        candidates = [(one, [name for name in by_shape[one.shape] if is_wider(one, trained[name])]) for one in extra]
 
         # Give each tensor the first matching parameter that has no master yet.
         masters: dict[str, Tensor] = {}
-        for tensor, names in zip(own, self.matches(candidates), strict=True):
+        for tensor, names in zip(extra, self.matches(candidates), strict=True):
             match = next((name for name in names if name not in masters), None)
             if match is not None:
                 masters[match] = tensor
 
         # Require a majority, because another network's constant vectors, such as those of a new LayerNorm, match too.
-        paired = sum(tensor.numel() for tensor in masters.values())
-        possible = min(sum(tensor.numel() for tensor in tensors) for tensors in (own, trained.values()))
-        return masters if 2 * paired > possible else {}
+        paired_size = sum(tensor.numel() for tensor in masters.values())
+        possible_size = min(sum(tensor.numel() for tensor in tensors) for tensors in (extra, trained.values()))
+        return masters if 2 * paired_size > possible_size else {}
 
     def matches(self, candidates: Sequence[tuple[Tensor, list[str]]]) -> list[list[str]]:
         """For each pair of a tensor and parameter names, return the names of the parameters that it rounds to."""
@@ -170,9 +170,9 @@ class CopySearch:
         # checksums.
         forms = {name: (parameter.device, parameter.dtype) for name, parameter in parameters.items()}
         roundings = {(id(tensor), forms[name]): tensor for tensor, names in candidates for name in names}
-        found = checksums(as_stored(tensor).to(*form) for (_, form), tensor in roundings.items())
-        rounded = dict(zip(roundings, found, strict=True))
+        results = checksums(as_stored(tensor).to(*form) for (_, form), tensor in roundings.items())
+        rounded_checksums = dict(zip(roundings, results, strict=True))
         return [
-            [name for name in names if rounded[id(tensor), forms[name]] in accepted[name]]
+            [name for name in names if rounded_checksums[id(tensor), forms[name]] in accepted[name]]
             for tensor, names in candidates
         ]

@@ -86,7 +86,8 @@ def sample(tensors: Mapping[str, Tensor]) -> Sample:
 
         # `| 1` makes the stride odd, because an even stride would meet only a few columns.
         stride = max(1, math.ceil(len(flat) / SAMPLE)) | 1
-        samples[name] = flat[::stride].to(torch.float64 if flat.dtype == torch.float64 else torch.float32, copy=True)
+        dtype = torch.float64 if flat.dtype == torch.float64 else torch.float32
+        samples[name] = flat[::stride].to(dtype, copy=True)
     return samples
 
 
@@ -102,17 +103,17 @@ def weigh(first: Sample, second: Sample, previous: Sample, before: Sample, after
     total = torch.zeros(len(Evidence._fields), dtype=torch.float64, device="cpu")
     names = list(now)
     first, second, previous, before, after, now = (
-        dict(on_host(one.items())) for one in (first, second, previous, before, after, now)
+        dict(on_host(item.items())) for item in (first, second, previous, before, after, now)
     )
 
     # A parameter counts only if all six samples have it, with the same size.
     for name in names:
-        series = [one.get(name) for one in (first, second, previous, before, after, now)]
-        if any(one is None or one.shape != now[name].shape for one in series):
+        series = [item.get(name) for item in (first, second, previous, before, after, now)]
+        if any(item is None or item.shape != now[name].shape for item in series):
             continue
         if torch.equal(now[name], after[name]):  # The step has skipped it, as after an overflow.
             continue
-        total += _weigh_one(*(one.double() for one in series if one is not None))
+        total += _weigh_one(*(item.double() for item in series if item is not None))
     return Evidence(*total.tolist())
 
 
@@ -120,7 +121,7 @@ def _weigh_one(first: Tensor, second: Tensor, previous: Tensor, before: Tensor, 
     """Return the fields of `Evidence` for one parameter, as a tensor. The arguments are those of `weigh`."""
     # Leave out weights at a bound or at zero, because clipping and masks put them back there.
     is_free = (before != 0) & (before > before.min()) & (before < before.max())
-    counts = is_free & (after != before)
+    is_counted = is_free & (after != before)
 
     # The differences are in the order of the fields of `Evidence`. The ones count the elements.
     extrapolated = before + (before - previous)
@@ -133,4 +134,4 @@ def _weigh_one(first: Tensor, second: Tensor, previous: Tensor, before: Tensor, 
         before - first,
         now - after,
     ]
-    return torch.stack([difference[counts].square().sum() for difference in differences])
+    return torch.stack([difference[is_counted].square().sum() for difference in differences])
