@@ -132,6 +132,11 @@ class SharedLoader:
     def __init__(
         self, loader: DataLoader[Any], data: Data, settings: DataSettings, samples: Samples, link: WorkerLink
     ) -> None:
+        """Build the inner `DataLoader`, which is like `loader` but reads only the samples assigned to this process.
+
+        If it has worker processes, its `prefetch_factor` is capped at about an epoch and about a round. No batch is
+        loaded yet.
+        """
         self.dataset = loader.dataset
         self.batch_size = loader.batch_size
         self._settings = settings
@@ -141,6 +146,7 @@ class SharedLoader:
         self.before_step: Callable[[], None] = lambda: None
         """A callback that runs before the first batch of each step is loaded, for the framework bindings."""
 
+        # The inner loader gets this process's part of the data: a stream's items, whole batches, or single samples.
         if isinstance(samples, StreamSamples):
             self._loader = samples.loader_like(loader)
         elif isinstance(data, SharedBatches):
@@ -151,8 +157,9 @@ class SharedLoader:
             self._loader = loader_like(loader, batch_size=batch_size, sampler=_Sampler(samples.indices))
 
         if self._loader.num_workers:
-            # A deeper queue would fill with later epochs, and the job would train on those before it ends this one.
-            # A joiner owns only two rounds of samples until its first round.
+            # Limit the prefetch queue, which counts batches per loader worker. A deeper queue would fill with later
+            # epochs, and the job would train on those before it ends this one. A joiner owns only two rounds of samples
+            # until its first round.
             per_step = Fraction(settings.accumulation_steps, loader.num_workers)
             of_epoch = max(int(samples.fewest_steps_per_epoch * per_step), 1)
             of_round = max(int(link.status.sync_every * per_step * samples.share), _DEFAULT_PREFETCH)
@@ -269,6 +276,7 @@ class SharedLoader:
             if batches is None:  # An empty pass starts no worker processes.
                 batches = iter(self._loader)
 
+            # `count` is less than the script's accumulation while the machines divide it among themselves.
             step = self.steps_taken
             count = self.accumulation_steps
             for _ in range(count):
@@ -292,6 +300,7 @@ class SharedLoader:
         )
 
     def __iter__(self) -> Iterator[Any]:
+        """Start a new pass, and return an iterator over this process's batches in it."""
         return self._passes.new_pass()
 
     def __len__(self) -> int:
@@ -338,6 +347,7 @@ def check_loader(
         allowed = "a number: give the loader a batch_size, or a batch_sampler"
         raise wrong_parameter(_OWNER, "loader.batch_size", None, allowed)
 
+    # A stream is divided by its shards. With a round deadline, it keeps uncounted samples for a late worker to reread.
     if isinstance(loader.dataset, IterableDataset):
         if settings.epochs is not None:
             allowed = "None for a stream, whose length is unknown: pass `steps`, or set the framework's `max_steps`"
@@ -351,8 +361,11 @@ def check_loader(
         allowed = "a dataset with a length, or an IterableDataset with shards"
         raise wrong_parameter(_OWNER, "loader.dataset", type(loader.dataset).__name__, allowed)
 
+    # The job forms the batches itself where it may, and otherwise divides the loader's own batches.
     if _only_shuffles(loader):
         return len(loader.dataset), loader.batch_sampler.batch_size
+
+    # Batches that are read in order can be regrouped, so this process's batch is a fraction of the job's.
     if isinstance(loader.batch_sampler, InOrder):
         own_size = loader.batch_sampler.batch_size
         job_size = job_batch_size(own_size)
@@ -365,10 +378,13 @@ def _only_shuffles(loader: DataLoader[Any]) -> bool:
 
     Batch sizes may then differ between machines.
     """
+    # A batch sampler with its own `__iter__` may choose which samples share a batch.
     if type(loader.batch_sampler).__iter__ is not BatchSampler.__iter__:
         return False
 
     sampler = loader.batch_sampler.sampler
+
+    # A random sampler qualifies only if it yields every sample exactly once.
     if isinstance(sampler, RandomSampler):
         return not sampler.replacement and len(sampler) == len(loader.dataset)
 

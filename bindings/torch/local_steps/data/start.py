@@ -28,7 +28,8 @@ _BATCH_SIZE = "the job's batch size"
 def job_batch_size(replica: Replica, link: WorkerLink, own: int) -> int:
     """Return the batch size by which the job counts batches: its checkpoint's, or else its first worker's.
 
-    The leader warns if that differs from its `own`.
+    This is a collective of all processes. The replica's leader warns if the result differs from `own`, this process's
+    batch size.
     """
     size: int = replica.leader_value(link.run(lambda worker: _agree_on_batch_size(worker.kvstore, own)))
     if size != own and replica.position == 0:
@@ -42,7 +43,10 @@ def job_batch_size(replica: Replica, link: WorkerLink, own: int) -> int:
 
 
 def _agree_on_batch_size(store: KVStore, own: int) -> int:
-    """Return the first worker's batch size on all workers. That is the checkpoint's if it has one, or else `own`."""
+    """Return the first worker's batch size on all workers, through an all-gather.
+
+    Each worker proposes the size in the job's checkpoint if there is one, and otherwise `own_size`.
+    """
     saved = decode(store.checkpoints.library_state.description).get(Subject.DATA, Part())
     size = int(saved.settings.get(_BATCH_SIZE, own))
     # A worker that joins later has missed the first call. The scheduler repeats agreed settings to it.
@@ -58,6 +62,7 @@ def compare_data(replica: Replica, link: WorkerLink, loader: DataLoader[Any], da
     A stream is described by its shards and seed, and other data by its length and some samples. Shared batches add
     their number and checksum.
     """
+    # A `Part` is one subject's section of the description by which the processes check that they run the same job.
     part = Part(accepts=accepts_mismatch())
 
     # A stream is not read, because filling its shuffle buffer could take minutes.
@@ -72,6 +77,7 @@ def compare_data(replica: Replica, link: WorkerLink, loader: DataLoader[Any], da
     if isinstance(data, DivisibleBatches):
         part.settings[_BATCH_SIZE] = str(data.size.parts)
 
+    # Compare within the replica first, and then between the workers.
     compare_in(replica, Subject.DATA, part, member="this worker's process")
     link.run(lambda worker: worker.description.compare(Subject.DATA, part))
 
@@ -99,6 +105,7 @@ def start_sharing(
 
     replica.check_settings("ElasticSampler", data_settings(size, seed) | {"samples_per_step": str(per_step)})
 
+    # Only the replica's leader has the ledger, the job's record of who reads which samples.
     ledger = None
     with link.call() as worker:
         if worker is not None and replica.position == 0:

@@ -51,7 +51,10 @@ class Stream:
     """
 
     def __init__(self, dataset: Any, seed: int, keeps_uncounted: bool) -> None:
-        """Check and describe `dataset`. Raises `ParameterError` if it has no shards that partition it."""
+        """Check `dataset`, and derive its shard count, seed and width. No shard is opened yet.
+
+        Raises `ParameterError` if it has no shards that partition it.
+        """
         order = check_stream(dataset)
         self.size = ShardCount(dataset.num_shards)
         self.seed = zlib.crc32(f"{seed} {order}".encode())
@@ -74,8 +77,11 @@ class Stream:
         if sample in self._items:
             return True
 
+        # A cursor packs the shard's epoch and the offset within that epoch into one number.
         shard, cursor = sample
         epoch, offset = divmod(cursor, LENGTH)
+
+        # An iterator only moves forward, so an earlier sample needs a new one. Then skip ahead to the sample.
         opened = self._open.pop((shard, epoch), None)
         if opened is None or opened.offset > offset:
             opened = _OpenShard(iter(self._shard(shard, epoch)))
@@ -83,6 +89,7 @@ class Stream:
         if item is _END:
             return False
 
+        # Inserting the shard again makes it the last entry, so the first entry is the least recently read.
         self._items[sample] = item
         opened.offset = offset + 1
         self._open[shard, epoch] = opened
@@ -137,6 +144,7 @@ class StreamSamples(Samples):
         per_step: int | Fraction,
         stream: Stream,
     ) -> None:
+        """Set up `Samples` with a `StreamReader`, and keep `stream` as the source of the items. Nothing is read yet."""
         super().__init__(replica, link, ledger, per_step)
         self._stream = stream
         self._warned_of_padding = False
@@ -153,6 +161,7 @@ class StreamSamples(Samples):
 
     def items(self) -> Iterator[Any]:
         """Yield this process's items of the stream without end."""
+        # A place is an index into the samples that the whole replica has drawn.
         for place in self._places():
             self._draw_until(place + 1)
             yield self._stream.item(self._reader.drawn[place])
@@ -174,6 +183,7 @@ class StreamSamples(Samples):
         """Read the stream until `count` samples are drawn, and warn once if padding had to replace empty shards."""
         padding = self._reader.padding
         self._reader.read_until(count, self._stream.exists, self._stream.width)
+
         if self._reader.padding != padding and not self._warned_of_padding and self._replica.position == 0:
             self._warned_of_padding = True
             log.warning(
@@ -189,4 +199,5 @@ class _Items(IterableDataset[Any]):  # type: ignore[misc]  # torch is not read b
         self._samples = samples
 
     def __iter__(self) -> Iterator[Any]:
+        """Return a new, endless iterator over this process's items of the stream."""
         return self._samples.items()

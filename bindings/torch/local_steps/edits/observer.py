@@ -51,7 +51,10 @@ class EditObserver:
     def __init__(
         self, worker: LocalStepsWorker, parameters: Parameters, edits: ProcessEdits, gathered: GatheredParameters | None
     ) -> None:
-        """Observe the model of `worker`. `gathered` is None unless the worker acts for a sharded model."""
+        """Create the observer of frozen parameters, and have `worker` run `detect` before it builds a state dict.
+
+        `gathered` is None unless the worker acts for a sharded model.
+        """
         self._worker = worker
         self._parameters = parameters
         self._edits = edits
@@ -77,6 +80,7 @@ class EditObserver:
         if gathered is None or not gathered.requests.are_served:
             return
 
+        # Bring the shards up to date with the worker's own writes, before any of them is gathered.
         gathered.scatter(self._worker.take_written())
         with gathered.loaded() as names:
             if names:
@@ -178,6 +182,11 @@ class _FrozenObserver:
         edits: ProcessEdits,
         in_every_shard: Callable[..., list[Any]],
     ) -> None:
+        """Start without a pending edit, and reset the worker's facts about frozen edits.
+
+        Facts are small numbers that each round carries to all workers. A worker that has joined later abstains from the
+        start. `in_every_shard` calls a method of `edits` in each process that holds a part of the model.
+        """
         self._worker = worker
         self._frozen = parameters.frozen
         self._edits = edits
@@ -201,16 +210,18 @@ class _FrozenObserver:
         if self._edited or not self._worker.engine.sends_tables_next:
             return
 
+        # A parameter counts as edited if any of its shards is.
         edited = set[str]().union(*self._in_every_shard(self._edits.edited_frozen))
         edited -= self._worker.untrained.take_settled()
         was_restored = self._was_restored
         self._was_restored = False
 
-        # Such a worker cannot distinguish a new edit from a teacher's changes.
+        # A stale or just restored worker cannot distinguish a new edit from an EMA teacher's changes.
         if not self._abstains and (is_stale or was_restored):
             self.abstain()
             return
 
+        # The names are listed in the model's order, so that equal edits give equal checksums on all workers.
         self._edited = [name for name in self._frozen if name in edited]
         if self._edited:
             self._worker.facts.set(Fact.FROZEN_EDIT, zlib.crc32(repr(self._edited).encode()) or 1)  # 0 means no edit
@@ -231,12 +242,14 @@ class _FrozenObserver:
         if self.accept_restored():
             self._was_restored = True
 
+        # Both map each rank to the value that it sent with the last completed round.
         received, abstains = map(self._worker.facts.received, (Fact.FROZEN_EDIT, Fact.ABSTAINS))
         if not (received.get(store.rank) or abstains.get(store.rank)):
             return  # No completed round has carried an edit of this worker.
         if not received.keys() >= set(store.workers):
             return  # A late worker would miss the collective, so the next round decides.
 
+        # Equalize if all workers that do not abstain sent the same checksum, and it is not 0, which means no edit.
         edits = {rank: edit for rank, edit in received.items() if not abstains[rank]}
         edited = self._edited
         self._forget_edit()

@@ -51,6 +51,8 @@ class ProcessEdits:
         self._report = report
         self._edits = EditDetector(parameters, resumed=resumed, enabled=enabled)
         self._frozen_edits = FrozenEdits(parameters.frozen, enabled and watches_frozen, parameters)
+
+        # The counter holds the calls of `LocalSteps.step` since an observed optimizer last stepped this model.
         self._steps_since_optimizer = 0
         self._warned_of_untracked = False
         self._warns_of_unobserved = enabled
@@ -61,6 +63,7 @@ class ProcessEdits:
 
         The optimizers of other models are ignored, since they may be stepping in another thread.
         """
+        # An optimizer trains the model directly, or through master copies of its weights.
         if self._parameters.names_in(optimizer) or self._optimizers.copies.masters_of(optimizer):
             self._steps_since_optimizer = 0
             self._edits.before_step(optimizer)

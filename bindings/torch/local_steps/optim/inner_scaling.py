@@ -52,8 +52,11 @@ class InnerScaling:
     """
 
     def __init__(self, scaling: Callable[[], Scaling], before_hooking: Callable[[Optimizer], None]) -> None:
+        """Start without optimizers, and create `close`, a finalizer that also runs if this object is freed."""
         self._scaling = scaling
         self._before_hooking = before_hooking
+
+        # An optimizer that is not an Adam maps to None, and is then the `obstacle`.
         self._optimizers: weakref.WeakKeyDictionary[Optimizer, _ScaledAdam | None] = weakref.WeakKeyDictionary()
         self.close = weakref.finalize(self, _remove_hooks, self._optimizers)
 
@@ -67,6 +70,8 @@ class InnerScaling:
                 self._before_hooking(optimizer)
                 if optimizer in _HOOKED:
                     _HOOKED[optimizer].close()
+
+                # The hooks hold this object weakly, so that its finalizer can remove them.
                 self._optimizers[optimizer] = _HOOKED[optimizer] = _ScaledAdam(optimizer, weakref.proxy(self))
 
         self.order_hooks()
@@ -88,6 +93,8 @@ class InnerScaling:
         for optimizer, scaled in self._optimizers.items():
             if scaled is None:
                 name = type(optimizer).__name__
+
+                # Name the module too, or the message would contradict itself.
                 if name in ("Adam", "AdamW"):
                     name = f"the {name} of {type(optimizer).__module__}"
                 return f"it covers Adam and AdamW, but the inner optimizer is {name}"
@@ -133,6 +140,8 @@ class _BiasCorrection:
         """Return the factor for the next learning rate that compensates for `excess`, or 1 if that is negligible."""
         if abs(self.excess) < _NEGLIGIBLE:
             return 1.0
+
+        # Adam will divide by `assumed_sum`, but the true sum of the weights also contains the decayed excess.
         assumed = 1 - beta1 ** (self.power * (self.step + 1))
         return assumed / (assumed + self.excess * beta1**self.power)
 
@@ -147,10 +156,16 @@ class _ScaledAdam:
     """The hooks of one Adam optimizer, which scale its learning rates and beta1 only for the duration of a step."""
 
     def __init__(self, optimizer: Optimizer, owner: InnerScaling) -> None:
+        """Register the hooks around the optimizer's step, and those for saving and loading its state dict.
+
+        Loading a state dict clears the bias corrections. `owner` supplies the factors for each step.
+        """
         self._owner = owner
         self._corrections: dict[int, _BiasCorrection] = {}
         self._replaced: list[tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = []
         """During a step: each parameter group, with the script's values and the scaled ones."""
+
+        # `order_hooks` relies on the two step hooks coming first.
         self._handles = [
             optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)),
             optimizer.register_step_post_hook(torch.compiler.disable(self._after_step)),
@@ -197,6 +212,7 @@ class _ScaledAdam:
             self._scale(optimizer)
             return loss
 
+        # The wrapper takes the closure's place, whether that was passed by position or by keyword.
         if len(args) > 1:
             return (args[0], closure_then_scale, *args[2:]), kwargs
         return args, kwargs | {"closure": closure_then_scale}
@@ -218,6 +234,8 @@ class _ScaledAdam:
 
         for index, group in enumerate(optimizer.param_groups):
             beta1, *other_betas = group["betas"]
+
+            # Each group has a correction for the error that a change of beta1 causes in Adam's bias correction.
             correction = self._corrections.setdefault(index, _BiasCorrection(scaling.beta1_power))
             if correction.power != scaling.beta1_power:
                 correction.change_power(scaling.beta1_power, float(beta1), _steps_of(optimizer, group))

@@ -33,6 +33,7 @@ log = logging.getLogger("kvstore")
 
 _TOPIC = "the checkpoint's optimizer settings"
 _ADOPTED = ("weight_decay", "eps", "max_lr", "min_lr")
+"""The settings, besides the learning rate and `_MOMENTA`, that an optimizer takes from the job's checkpoint."""
 _MOMENTA = ("betas", "momentum")
 
 
@@ -70,6 +71,10 @@ class OptimizerSettings:
     """
 
     def __init__(self, replica: Replica, link: WorkerLink, schedules: Schedules) -> None:
+        """Start without optimizers, and set `are_due` if the worker has joined later or the job is resuming.
+
+        The leader decides that for its replica, so every process of the replica must call this.
+        """
         self._replica = replica
         self._link = link
         self._schedules = schedules
@@ -94,6 +99,7 @@ class OptimizerSettings:
         groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
         values: list[float] = []
         for group in groups[:GROUPS]:
+            # The padding with None covers a group that has a single momentum instead of two betas.
             beta1, beta2, *_ = *_as_tuple(group.get("betas", group.get("momentum"))), None, None
             values += map(_number, (group.get("lr"), beta1, beta2, group.get("weight_decay")))
         return values
@@ -108,6 +114,7 @@ class OptimizerSettings:
             return
         self.are_due = False
 
+        # Offer the settings of each optimizer that has loaded the checkpoint, and None for each that has not.
         own: list[_Loaded | None] = []
         for optimizer, watched in self._optimizers.items():
             has_loaded = watched.had_state or optimizer.param_groups is not watched.groups
@@ -117,6 +124,7 @@ class OptimizerSettings:
             own.append(loaded if has_loaded and not self.lack_checkpoint else None)
         self.lack_checkpoint = False
 
+        # The worker asks the other workers, and the replica's leader passes the answer to its followers.
         adopted = self._link.run(lambda worker: msgspec.to_builtins(_to_adopt(worker.kvstore, own)))
         adopted = msgspec.convert(self._replica.leader_value(adopted), list[_Loaded | None])
         for optimizer, of_job in zip(self._optimizers, adopted, strict=False):
@@ -139,6 +147,7 @@ class OptimizerSettings:
         """
         was_scaled = False
         for group, betas in zip(optimizer.param_groups, script_betas, strict=False):
+            # A group with `max_momentum` has a scheduler that cycles beta1, so a different beta1 proves nothing there.
             if betas and "max_momentum" not in group and _is_power(_number(group["betas"][0]), _number(betas[0])):
                 group["betas"] = (betas[0], *group["betas"][1:])
                 was_scaled = True
@@ -162,9 +171,10 @@ class OptimizerSettings:
 
 
 def _to_adopt(store: KVStore, own: list[_Loaded | None]) -> list[_Loaded | None]:
-    """Return the job's settings for each optimizer whose entry in `own` is None, and None for the others.
+    """Return the job's settings for each optimizer whose entry in `offered` is None, and None for the others.
 
-    The job's settings are those of the first worker that has loaded any. All workers must call this.
+    The job's settings are those of the first worker that has loaded any. The list is empty if no worker has. All
+    workers must call this, since it all-gathers.
     """
     by_rank = store.group.all_gather(own, _TOPIC, list[_Loaded | None])
     job: list[_Loaded | None] = next((loaded for loaded in by_rank.values() if any(loaded)), [])
@@ -179,6 +189,8 @@ def _read(group: dict[str, Any]) -> dict[str, float | tuple[float, ...]]:
     # A group with `max_momentum` has a scheduler that cycles its momenta.
     names = _ADOPTED if "max_momentum" in group else _ADOPTED + _MOMENTA
     values = {"lr": group.get("initial_lr", group.get("lr"))} | {name: group.get(name) for name in names}
+
+    # Keep only the values that are a finite number, or a sequence of them.
     settings: dict[str, float | tuple[float, ...]] = {}
     for name, value in values.items():
         if all(isinstance(one, float | int | Tensor) for one in _as_tuple(value)):
@@ -189,6 +201,7 @@ def _read(group: dict[str, Any]) -> dict[str, float | tuple[float, ...]]:
 
 
 def _as_tuple(value: Any) -> tuple[Any, ...]:
+    """Return a tuple or list as a tuple, and wrap any other value, including None, in a tuple of one."""
     return tuple(value) if isinstance(value, tuple | list) else (value,)
 
 

@@ -51,6 +51,8 @@ class InnerOptimizers:
         If an object is not an optimizer, this raises `ParameterError` and changes nothing.
         """
         optimizers = list(optimizers)
+
+        # `unwrap` raises for an object that is not an optimizer, so it must run before anything changes.
         self.given.update(dict.fromkeys(map(unwrap, optimizers)))
         self.are_given = True
         self._global_hooks.close()
@@ -83,6 +85,7 @@ class InnerOptimizers:
 
         If no optimizers were given, all optimizers of the process are searched.
         """
+        # Master copies are the optimizer's own copies of weights, such as float32 ones, and may hold the state instead.
         trained = {id(tensor) for tensor in (parameters.tensors | parameters.excluded).values()}
         optimizers = list(self.given) if self.are_given else discovery.find_optimizers()
         trained.update(id(master) for optimizer in optimizers for master in self.copies.masters_of(optimizer))

@@ -47,6 +47,11 @@ class RoundCheck:
         sync_every: int,
         fragments: int | None,
     ) -> None:
+        """Set the number of rounds to examine, from `fragments`. No weights are sampled yet.
+
+        The check is off from the start if the script has declared that there are no weight copies, or `sync_every` is
+        below `MIN_CHECKED_ROUND_STEPS`.
+        """
         self._replica = replica
         self._link = link
         self._parameters = parameters
@@ -60,6 +65,7 @@ class RoundCheck:
         """
         self._steps = 0
         self._early: list[Sample] = []
+        """The weights after each of the first two optimizer steps."""
         self._previous: Sample | None = None
         """The weights one step before the next round."""
         self._around_round: list[Sample] = []
@@ -74,11 +80,15 @@ class RoundCheck:
             return
 
         self._steps += 1
+
+        # The optimizer has stepped once since the sampled round, so the weights show whether it has undone that round.
         if self._around_round:
             self._decide()
 
         if len(self._early) < 2:
             self._early.append(self._sample())
+
+        # `_decide` may just have ended the check. Otherwise, begin to watch the round that this step runs.
         if self._tries and self._previous is not None and self._link.status.syncs_next:
             self._around_round = [self._previous, self._sample()]
 
@@ -90,6 +100,8 @@ class RoundCheck:
         status = self._link.status
         if self._around_round:
             self._around_round.append(self._sample())
+
+        # A sample from one step before the round shows how far an ordinary step moves the weights.
         is_due = len(status.workers) > 1 and self._steps + 1 >= MIN_STEPS_BEFORE_CHECK and status.syncs_next
         self._previous = self._sample() if is_due else None
 
@@ -118,6 +130,8 @@ class RoundCheck:
             after=samples[2],
             now=self._sample(),
         )
+
+        # Sum each field over the replica's processes, so that all reach the same decision.
         by_process = self._replica.run_on_all_ranks(lambda: list(own))
         evidence = Evidence(*(sum(values) for values in zip(*by_process, strict=True)))
 

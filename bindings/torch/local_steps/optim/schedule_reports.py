@@ -26,12 +26,13 @@ class SchedulerReport(NamedTuple):
 
 
 class ScheduleReports(Piggyback):
-    """A piggyback whose table has a `SchedulerReport` for each worker and scheduler.
+    """A piggyback, which is a small table sent with each round, of a `SchedulerReport` for each worker and scheduler.
 
     Rounds begin after step 0, so a row of zeros means that there is no report.
     """
 
     def __init__(self, store: KVStore) -> None:
+        """Define the piggyback "schedules", with room for `MAX_SCHEDULERS` reports from each worker of `store`."""
         super().__init__("schedules", (store.num_workers, MAX_SCHEDULERS, len(SchedulerReport._fields)))
         self._rank = store.rank
         self._pushed_step = 0
@@ -58,6 +59,7 @@ class ScheduleReports(Piggyback):
         if index >= MAX_SCHEDULERS:
             return None, None
 
+        # `result` is the sum of all workers' tables, indexed by rank, scheduler and field. Step 0 means no report.
         reports = {}
         for rank, (step, position, is_stale, is_per_step, first_step) in enumerate(self.result[:, index].tolist()):
             if step:

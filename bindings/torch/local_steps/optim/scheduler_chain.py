@@ -28,10 +28,13 @@ class SchedulerChain:
     """
 
     def __init__(self, optimizer: Any) -> None:
+        """Start an empty chain for `optimizer`, with no saved state yet."""
         self.optimizer = optimizer
         self._schedulers: list[Any] = []
         self._initial = _State([], [], [])
+        """The state of each scheduler when it was added."""
         self._latest: _State | None = None
+        """The state after the last `move_to`, or None. Returning to it saves a replay from the start."""
 
     def add(self, scheduler: Any) -> None:
         """Append `scheduler`, and save its current state as the earliest one that it can return to.
@@ -45,6 +48,8 @@ class SchedulerChain:
             rates = LRScheduler.get_last_lr(scheduler)  # A subclass may return something else.
         except AttributeError:  # It has a `step` of its own, which does not record the rates.
             rates = None
+
+        # Extend the initial snapshot by this scheduler.
         self._initial = _State(
             [*self._initial.positions, scheduler.last_epoch],
             [*self._initial.state_dicts, copy.deepcopy(scheduler.state_dict())],
@@ -64,6 +69,7 @@ class SchedulerChain:
                     self._restore(_with_base_rates(state, self._base_rates()))
                     break
 
+        # Step forward to the targets, and save the result as the next state to return to.
         for scheduler, position in zip(self._schedulers, wanted, strict=True):
             _advance(scheduler, position - scheduler.last_epoch)
         state_dicts = [copy.deepcopy(scheduler.state_dict()) for scheduler in self._schedulers]
@@ -84,12 +90,15 @@ class SchedulerChain:
         self.move_to(positions)
 
     def _base_rates(self) -> list[float]:
+        """Return the first `base_lrs` among the schedulers, one rate per parameter group, or an empty list."""
         return _base_rates_in([scheduler.state_dict() for scheduler in self._schedulers])
 
     def _positions(self) -> list[int]:
+        """Return each scheduler's `last_epoch`, in the order in which they were added."""
         return [scheduler.last_epoch for scheduler in self._schedulers]
 
     def _learning_rates(self) -> list[float]:
+        """Return the current learning rate of each of the optimizer's parameter groups."""
         return [float(group["lr"]) for group in self.optimizer.param_groups]
 
     def _restore(self, state: _State) -> None:
@@ -123,7 +132,10 @@ def _with_base_rates(state: _State, new: Sequence[float]) -> _State:
     if old == list(new) or not len(old) == len(new) == len(state.learning_rates):
         return state
 
+    # A base rate of 0 gives no proportion, so the learning rate then becomes the new base rate.
     rates = [rate / was * now if was else now for rate, was, now in zip(state.learning_rates, old, new, strict=True)]
+
+    # A scheduler such as `SequentialLR` contains others, whose states need the new rates too.
     state_dicts = copy.deepcopy(state.state_dicts)
     for part in with_inner_states(state_dicts):
         for name, values in (("base_lrs", new), (LAST_RATES, rates)):

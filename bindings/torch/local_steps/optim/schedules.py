@@ -52,6 +52,7 @@ class _Entry:
     was_stepped: bool | None = None
     """Whether the script stepped it in the last training step. None before the first."""
     last_position: int = 0
+    """The scheduler's position when it was last observed or moved."""
     is_stale: bool = False
     """Whether the worker has skipped steps for which it was not corrected."""
     followed_step: int = 0
@@ -81,7 +82,7 @@ class _Entry:
         """Correct the scheduler by the job's report of a round. A report that was already followed is ignored.
 
         A scheduler that steps in every training step only takes over `first_step`. Any other moves to the reported
-        position, plus its own advance since its report `own`. It stays stale if the step count has jumped, at
+        position, plus its advance since this worker's report `own`. It stays stale if the step count has jumped, at
         `last_jump`, after the report.
         """
         if of_job.step == self.followed_step:
@@ -108,6 +109,10 @@ class Schedules(StepObserver):
     """
 
     def __init__(self, layout: Layout, link: WorkerLink) -> None:
+        """Start without schedulers, and read the scheduler reports in the checkpoint that the job has resumed from.
+
+        The leader shares those with its replica, so every process of the replica must call this.
+        """
         self._layout = layout
         self._link = link
         self._entries: dict[Any, _Entry] = {}
@@ -134,10 +139,13 @@ class Schedules(StepObserver):
         before = [entry.scheduler.last_epoch for entry in entries]
         yield
 
+        # An unhandled jump of the step count means that this worker has skipped steps, as a joiner has.
         is_new_to_job = self._link.status.step_jumps > self._step_jumps
         for entry, position in zip(entries, before, strict=True):
             entry.last_position = entry.scheduler.last_epoch
             loaded_nothing = entry.last_position == position and self._link.steps > 0
+
+            # The checkpoint's reports are matched to the schedulers by the order of registration.
             recorded = dict(zip(self._entries, self._recorded, strict=False)).get(entry.scheduler)
             if recorded is not None and (is_new_to_job or loaded_nothing):
                 # The first step of a resumed job counts, so its learning rate must not wait for an observation.
@@ -180,6 +188,7 @@ class Schedules(StepObserver):
         """
         for entry in self._registered_only():
             if entry.steps_later is None:
+                # A scheduler that has not moved by the first `local.step()` may be stepped after it.
                 entry.steps_later = entry.scheduler.last_epoch == entry.last_position
             if not entry.steps_later:
                 entry.observe()
@@ -205,6 +214,7 @@ class Schedules(StepObserver):
         if is_round and self._last_jump is not None and self._registered_only():
             self._follow_reports(self._last_jump)
 
+        # The schedulers that the script steps later are corrected in `before_update`.
         for entry in self._registered_only():
             if not entry.steps_later:
                 self._catch_up(entry)
@@ -246,12 +256,13 @@ class Schedules(StepObserver):
                     self._catch_up(entry)
 
     def before_step(self, optimizer: Optimizer) -> None:
-        """Correct the late schedulers, and move the driven schedulers of `optimizer` to their current positions.
+        """Run `before_update`, and move the schedulers of `optimizer` that `drive` controls to their positions.
 
         This is the optimizers' pre-hook.
         """
         self.before_update()
 
+        # The schedulers of one optimizer share a chain, which moves them together.
         positions = {}
         chain = None
         for entry in self._entries.values():
@@ -268,6 +279,7 @@ class Schedules(StepObserver):
     def _entry(self, scheduler: Any) -> _Entry:
         """Return the entry of `scheduler`. A new one joins its optimizer's chain, and that optimizer is hooked."""
         if scheduler not in self._entries:
+            # The schedulers of one optimizer share a chain.
             chains = (entry.chain for entry in self._entries.values())
             chain = next((chain for chain in chains if chain.optimizer is scheduler.optimizer), None)
             if chain is None:
@@ -298,6 +310,8 @@ class Schedules(StepObserver):
         worker = self._link.worker
         if worker is None:
             return
+
+        # The current step is not counted yet, so the round is at the next step count.
         reports = [entry.report(self._link.steps + 1) for entry in self._entries.values()]
         worker.schedule_reports.send(reports)
         worker.kvstore.checkpoints.library_state.schedulers = json.dumps(reports)
@@ -307,11 +321,13 @@ class Schedules(StepObserver):
 
         This is a collective of the replica.
         """
+        # Only a worker receives the reports, so the leader passes them to its followers.
         worker = self._link.worker
         indices = range(len(self._entries))
         received = self._layout.replica.leader_value(worker and list(map(worker.schedule_reports.received, indices)))
         pairs = msgspec.convert(received, list[tuple[SchedulerReport | None, SchedulerReport | None]])
 
+        # If no worker is up to date, nothing tells where a scheduler belongs that does not step in every step.
         for entry, (of_job, own) in zip(self._entries.values(), pairs, strict=False):
             if not entry.is_stale or entry.position is not None:
                 continue
