@@ -96,7 +96,8 @@ class DataSettings:
         if self.epochs is None:
             assert self.steps is not None
             return self.steps
-        return math.ceil(self.epochs * math.ceil(len(loader) / self.accumulation_steps))
+        steps_per_epoch = math.ceil(len(loader) / self.accumulation_steps)
+        return math.ceil(self.epochs * steps_per_epoch)
 
 
 class SharedLoader:
@@ -160,10 +161,10 @@ class SharedLoader:
             # Limit the prefetch queue, which counts batches per loader worker. A deeper queue would fill with later
             # epochs, and the job would train on those before it ends this one. A joiner owns only two rounds of samples
             # until its first round.
-            per_step = Fraction(settings.accumulation_steps, loader.num_workers)
-            of_epoch = max(int(samples.fewest_steps_per_epoch * per_step), 1)
-            of_round = max(int(link.status.sync_every * per_step * samples.share), _DEFAULT_PREFETCH)
-            self._loader.prefetch_factor = min(loader.prefetch_factor, of_epoch, of_round)
+            batches_per_step = Fraction(settings.accumulation_steps, loader.num_workers)
+            epoch_batches = max(int(samples.fewest_steps_per_epoch * batches_per_step), 1)
+            round_batches = max(int(link.status.sync_every * batches_per_step * samples.share), _DEFAULT_PREFETCH)
+            self._loader.prefetch_factor = min(loader.prefetch_factor, epoch_batches, round_batches)
 
     @property
     def epoch(self) -> float:
@@ -220,9 +221,9 @@ class SharedLoader:
             if not self.ends_by_data:
                 return self._link.steps
             plan = self._samples.plan
-            exact = schedule_steps * plan.samples_at(self._link.steps) / plan.end_samples
+            exact_position = schedule_steps * plan.samples_at(self._link.steps) / plan.end_samples
             # As in a single process, the last optimizer step precedes the last position, whose rate is often 0.
-            return min(round(exact), schedule_steps - 1)
+            return min(round(exact_position), schedule_steps - 1)
 
         return position
 
@@ -277,13 +278,13 @@ class SharedLoader:
                 batches = iter(self._loader)
 
             # `count` is less than the script's accumulation while the machines divide it among themselves.
-            step = self.steps_taken
+            steps_before = self.steps_taken
             count = self.accumulation_steps
             for _ in range(count):
                 yield next(batches)
 
             # If the loop has not stepped after the divided number of batches, it needs its full accumulation.
-            if count < self._settings.accumulation_steps and self.steps_taken == step:
+            if count < self._settings.accumulation_steps and self.steps_taken == steps_before:
                 self._keep_accumulation(count)
                 for _ in range(count, self._settings.accumulation_steps):
                     yield next(batches)

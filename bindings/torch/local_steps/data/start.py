@@ -42,13 +42,13 @@ def job_batch_size(replica: Replica, link: WorkerLink, own: int) -> int:
     return size
 
 
-def _agree_on_batch_size(store: KVStore, own: int) -> int:
+def _agree_on_batch_size(store: KVStore, own_size: int) -> int:
     """Return the first worker's batch size on all workers, through an all-gather.
 
     Each worker proposes the size in the job's checkpoint if there is one, and otherwise `own_size`.
     """
-    saved = decode(store.checkpoints.library_state.description).get(Subject.DATA, Part())
-    size = int(saved.settings.get(_BATCH_SIZE, own))
+    saved_data = decode(store.checkpoints.library_state.description).get(Subject.DATA, Part())
+    size = int(saved_data.settings.get(_BATCH_SIZE, own_size))
     # A worker that joins later has missed the first call. The scheduler repeats agreed settings to it.
     for topic in (_BATCH_SIZE, SETTINGS_TOPIC + _BATCH_SIZE):
         if sizes := store.group.all_gather(size, topic, int):
@@ -112,9 +112,11 @@ def start_sharing(
             divides = settings is not None and bool(settings.divides)
             ledger = worker.engine.share_samples(size, seed, job_runs_loop, divides)
             if settings is not None:
-                offered = settings.accumulation_steps if settings.may_divide else 1
-                samples = per_step * replica.size
-                ledger.plan_job(settings.epochs, settings.steps, samples, offered, settings.ends_by_data)
+                offered_accumulation = settings.accumulation_steps if settings.may_divide else 1
+                replica_samples = per_step * replica.size
+                ledger.plan_job(
+                    settings.epochs, settings.steps, replica_samples, offered_accumulation, settings.ends_by_data
+                )
 
     if stream is not None:
         return StreamSamples(replica, link, ledger, per_step, stream)

@@ -85,7 +85,8 @@ class Stream:
         opened = self._open.pop((shard, epoch), None)
         if opened is None or opened.offset > offset:
             opened = _OpenShard(iter(self._shard(shard, epoch)))
-        item = next(islice(opened.items, offset - opened.offset, None), _END)
+        to_skip = offset - opened.offset
+        item = next(islice(opened.items, to_skip, None), _END)
         if item is _END:
             return False
 
@@ -181,10 +182,10 @@ class StreamSamples(Samples):
 
     def _draw_until(self, count: int) -> None:
         """Read the stream until `count` samples are drawn, and warn once if padding had to replace empty shards."""
-        padding = self._reader.padding
+        padding_before = self._reader.padding
         self._reader.read_until(count, self._stream.exists, self._stream.width)
 
-        if self._reader.padding != padding and not self._warned_of_padding and self._replica.position == 0:
+        if self._reader.padding != padding_before and not self._warned_of_padding and self._replica.position == 0:
             self._warned_of_padding = True
             log.warning(
                 "share_data: all shards of this worker are empty, so it repeats samples of other workers until a "

@@ -243,25 +243,26 @@ class _FrozenObserver:
             self._was_restored = True
 
         # Both map each rank to the value that it sent with the last completed round.
-        received, abstains = map(self._worker.facts.received, (Fact.FROZEN_EDIT, Fact.ABSTAINS))
-        if not (received.get(store.rank) or abstains.get(store.rank)):
+        checksums, abstains = map(self._worker.facts.received, (Fact.FROZEN_EDIT, Fact.ABSTAINS))
+        if not (checksums.get(store.rank) or abstains.get(store.rank)):
             return  # No completed round has carried an edit of this worker.
-        if not received.keys() >= set(store.workers):
+        if not checksums.keys() >= set(store.workers):
             return  # A late worker would miss the collective, so the next round decides.
 
         # Equalize if all workers that do not abstain sent the same checksum, and it is not 0, which means no edit.
-        edits = {rank: edit for rank, edit in received.items() if not abstains[rank]}
-        edited = self._edited
+        votes = {rank: edit for rank, edit in checksums.items() if not abstains[rank]}
+        edited_names = self._edited
         self._forget_edit()
-        if len(set(edits.values())) == 1 and all(edits.values()):
-            self._equalize(edited)
-        elif store.rank in edits and not (self._abstains or self._worker.untrained.is_stale):
-            other = next(rank for rank in edits if edits[rank] != edits[store.rank])
+        is_same_edit = len(set(votes.values())) == 1 and all(votes.values())
+        if is_same_edit:
+            self._equalize(edited_names)
+        elif store.rank in votes and not (self._abstains or self._worker.untrained.is_stale):
+            other_rank = next(rank for rank in votes if votes[rank] != votes[store.rank])
             raise ConfigError(
-                f"worker {store.rank} changed the frozen parameter {edited[0]!r}, but worker {other} did not "
+                f"worker {store.rank} changed the frozen parameter {edited_names[0]!r}, but worker {other_rank} did not "
                 "change the same ones: make the change on every worker, or exclude those that each has for itself, "
-                f"as with {setting('exclude', [edited[0]])}",
-                key=edited[0],
+                f"as with {setting('exclude', [edited_names[0]])}",
+                key=edited_names[0],
                 rank=store.rank,
             )
 
@@ -287,8 +288,8 @@ class _FrozenObserver:
     def _equalize(self, edited: list[str]) -> None:
         """Gather the workers' `edited` names, and equalize the parameters in the first list that is not empty."""
         edited_by_rank = self._worker.kvstore.group_at_round().all_gather(edited, "the names of edited parameters")
-        first: list[str] = next(filter(None, edited_by_rank.values()), [])  # A worker that abstains has none.
-        names = [name for name in first if name in self._frozen]
+        first_names: list[str] = next(filter(None, edited_by_rank.values()), [])  # A worker that abstains has none.
+        names = [name for name in first_names if name in self._frozen]
         self._worker.equalize_frozen(names)
         self.accept(names)
 

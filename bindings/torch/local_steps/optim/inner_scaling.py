@@ -31,11 +31,11 @@ def is_adam(optimizer: Optimizer) -> bool:
 
     The check is by class, because many other optimizers have `betas` too.
     """
-    for parent in type(optimizer).__mro__:
-        package = parent.__module__.partition(".")[0]
+    for base_class in type(optimizer).__mro__:
+        package = base_class.__module__.partition(".")[0]
         if package == "bitsandbytes":
             return getattr(optimizer, "optimizer_name", None) == "adam"
-        if package == "torchao" and parent.__name__ in _TORCHAO_ADAMS:
+        if package == "torchao" and base_class.__name__ in _TORCHAO_ADAMS:
             return True
     return isinstance(optimizer, torch.optim.Adam | torch.optim.AdamW)
 
@@ -81,17 +81,17 @@ class InnerScaling:
 
         Call this when other hooks may have been added. A hook that saw scaled values could save them, or build on them.
         """
-        for optimizer, scaled in self._optimizers.items():
-            if scaled is not None:
-                scaled.order_hooks(optimizer)
+        for optimizer, adam_hooks in self._optimizers.items():
+            if adam_hooks is not None:
+                adam_hooks.order_hooks(optimizer)
 
     @property
     def obstacle(self) -> str | None:
         """The reason why `auto_scale` cannot be applied, such as no optimizer or one that is not Adam, or else None."""
         if not self._optimizers:
             return "LocalSteps was not given the inner optimizer. Pass it as optimizer="
-        for optimizer, scaled in self._optimizers.items():
-            if scaled is None:
+        for optimizer, adam_hooks in self._optimizers.items():
+            if adam_hooks is None:
                 name = type(optimizer).__name__
 
                 # Name the module too, or the message would contradict itself.
@@ -107,14 +107,14 @@ class InnerScaling:
 
     def restore(self) -> None:
         """Restore the script's learning rates and betas after a step has raised, for which PyTorch has no hook."""
-        for scaled in filter(None, self._optimizers.values()):
-            scaled.restore()
+        for adam_hooks in filter(None, self._optimizers.values()):
+            adam_hooks.restore()
 
 
 def _remove_hooks(optimizers: weakref.WeakKeyDictionary[Optimizer, _ScaledAdam | None]) -> None:
     """Restore the script's values in each hooked optimizer, and remove its scaling hooks."""
-    for scaled in filter(None, optimizers.values()):
-        scaled.close()
+    for adam_hooks in filter(None, optimizers.values()):
+        adam_hooks.close()
 
 
 @dataclass
@@ -142,8 +142,8 @@ class _BiasCorrection:
             return 1.0
 
         # Adam will divide by `assumed_sum`, but the true sum of the weights also contains the decayed excess.
-        assumed = 1 - beta1 ** (self.power * (self.step + 1))
-        return assumed / (assumed + self.excess * beta1**self.power)
+        assumed_sum = 1 - beta1 ** (self.power * (self.step + 1))
+        return assumed_sum / (assumed_sum + self.excess * beta1**self.power)
 
     def count_step(self, beta1: float) -> None:
         """Advance by one optimizer step and decay `excess`, unless it is already negligible."""
@@ -244,7 +244,8 @@ class _ScaledAdam:
                 "lr": group["lr"] * (scaling.lr_factor * correction.factor(beta1)),
                 "betas": (beta1**scaling.beta1_power, *other_betas),
             }
-            self._replaced.append((group, {name: group[name] for name in scaled}, scaled))
+            original = {name: group[name] for name in scaled}
+            self._replaced.append((group, original, scaled))
             group.update(scaled)
 
     def _unscale_state_dict(self, optimizer: Optimizer, state_dict: dict[str, Any]) -> None:

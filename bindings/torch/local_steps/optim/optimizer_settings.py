@@ -115,21 +115,25 @@ class OptimizerSettings:
         self.are_due = False
 
         # Offer the settings of each optimizer that has loaded the checkpoint, and None for each that has not.
-        own: list[_Loaded | None] = []
+        offered: list[_Loaded | None] = []
         for optimizer, watched in self._optimizers.items():
             has_loaded = watched.had_state or optimizer.param_groups is not watched.groups
             if has_loaded:
                 self._repair(optimizer, watched.betas)
-            loaded = _Loaded(kind_of(optimizer), list(map(_read, optimizer.param_groups)))
-            own.append(loaded if has_loaded and not self.lack_checkpoint else None)
+            settings = _Loaded(kind_of(optimizer), list(map(_read, optimizer.param_groups)))
+            offered.append(settings if has_loaded and not self.lack_checkpoint else None)
         self.lack_checkpoint = False
 
         # The worker asks the other workers, and the replica's leader passes the answer to its followers.
-        adopted = self._link.run(lambda worker: msgspec.to_builtins(_to_adopt(worker.kvstore, own)))
+        adopted = self._link.run(lambda worker: msgspec.to_builtins(_to_adopt(worker.kvstore, offered)))
         adopted = msgspec.convert(self._replica.leader_value(adopted), list[_Loaded | None])
-        for optimizer, of_job in zip(self._optimizers, adopted, strict=False):
-            if of_job and of_job.kind == kind_of(optimizer) and len(of_job.groups) == len(optimizer.param_groups):
-                self._adopt(optimizer, of_job)
+        for optimizer, job_settings in zip(self._optimizers, adopted, strict=False):
+            if (
+                job_settings
+                and job_settings.kind == kind_of(optimizer)
+                and len(job_settings.groups) == len(optimizer.param_groups)
+            ):
+                self._adopt(optimizer, job_settings)
                 self._optimizers[optimizer].has_adopted = True
         self.update_schedules()
 
@@ -161,27 +165,28 @@ class OptimizerSettings:
         """
         changes = {}
         for group, settings in zip(optimizer.param_groups, loaded.groups, strict=True):
-            own = _read(group)
-            for name in sorted(own.keys() & settings.keys()):
-                if own[name] != settings[name]:
-                    changes[name] = f"{name}={settings[name]} in place of {own[name]}"
-                    set_setting(group, "initial_lr" if name == "lr" and "initial_lr" in group else name, settings[name])
+            current = _read(group)
+            for name in sorted(current.keys() & settings.keys()):
+                if current[name] != settings[name]:
+                    changes[name] = f"{name}={settings[name]} in place of {current[name]}"
+                    target = "initial_lr" if name == "lr" and "initial_lr" in group else name
+                    set_setting(group, target, settings[name])
         if changes and self._replica.position == 0:
             log.warning("this machine takes the settings of the job's checkpoint: %s", ", ".join(changes.values()))
 
 
-def _to_adopt(store: KVStore, own: list[_Loaded | None]) -> list[_Loaded | None]:
+def _to_adopt(store: KVStore, offered: list[_Loaded | None]) -> list[_Loaded | None]:
     """Return the job's settings for each optimizer whose entry in `offered` is None, and None for the others.
 
     The job's settings are those of the first worker that has loaded any. The list is empty if no worker has. All
     workers must call this, since it all-gathers.
     """
-    by_rank = store.group.all_gather(own, _TOPIC, list[_Loaded | None])
-    job: list[_Loaded | None] = next((loaded for loaded in by_rank.values() if any(loaded)), [])
+    by_rank = store.group.all_gather(offered, _TOPIC, list[_Loaded | None])
+    job_settings: list[_Loaded | None] = next((loaded for loaded in by_rank.values() if any(loaded)), [])
     # A worker that joins later has missed that call. The scheduler repeats agreed settings to it.
-    if agreed := store.group.all_gather(job, SETTINGS_TOPIC + _TOPIC, list[_Loaded | None]):
-        job = agreed[agreed.root]
-    return [None if mine else loaded for mine, loaded in zip(own, job, strict=False)]
+    if agreed := store.group.all_gather(job_settings, SETTINGS_TOPIC + _TOPIC, list[_Loaded | None]):
+        job_settings = agreed[agreed.root]
+    return [None if offer else loaded for offer, loaded in zip(offered, job_settings, strict=False)]
 
 
 def _read(group: dict[str, Any]) -> dict[str, float | tuple[float, ...]]:
@@ -193,7 +198,7 @@ def _read(group: dict[str, Any]) -> dict[str, float | tuple[float, ...]]:
     # Keep only the values that are a finite number, or a sequence of them.
     settings: dict[str, float | tuple[float, ...]] = {}
     for name, value in values.items():
-        if all(isinstance(one, float | int | Tensor) for one in _as_tuple(value)):
+        if all(isinstance(element, float | int | Tensor) for element in _as_tuple(value)):
             numbers = tuple(map(float, _as_tuple(value)))
             if all(map(math.isfinite, numbers)):
                 settings[name] = numbers if isinstance(value, tuple | list) else numbers[0]

@@ -86,10 +86,12 @@ class InnerOptimizers:
         If no optimizers were given, all optimizers of the process are searched.
         """
         # Master copies are the optimizer's own copies of weights, such as float32 ones, and may hold the state instead.
-        trained = {id(tensor) for tensor in (parameters.tensors | parameters.excluded).values()}
+        tensor_ids = {id(tensor) for tensor in (parameters.tensors | parameters.excluded).values()}
         optimizers = list(self.given) if self.are_given else discovery.find_optimizers()
-        trained.update(id(master) for optimizer in optimizers for master in self.copies.masters_of(optimizer))
-        return [(optimizer, tensor) for optimizer in optimizers for tensor in optimizer.state if id(tensor) in trained]
+        tensor_ids.update(id(master) for optimizer in optimizers for master in self.copies.masters_of(optimizer))
+        return [
+            (optimizer, tensor) for optimizer in optimizers for tensor in optimizer.state if id(tensor) in tensor_ids
+        ]
 
     def close(self) -> None:
         """Remove all hooks, and close `copies`."""

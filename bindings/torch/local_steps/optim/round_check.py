@@ -56,9 +56,8 @@ class RoundCheck:
         self._link = link
         self._parameters = parameters
         self._copies = copies
-        self._tries = (
-            0 if copies.named.denies_copies or sync_every < MIN_CHECKED_ROUND_STEPS else 2 * (fragments or 1) + 2
-        )
+        is_off = copies.named.denies_copies or sync_every < MIN_CHECKED_ROUND_STEPS
+        self._tries = 0 if is_off else 2 * (fragments or 1) + 2
         """The number of rounds left to examine, or 0 once the check is over.
 
         It allows for a delay, with which the steps that begin rounds write nothing.
@@ -122,7 +121,7 @@ class RoundCheck:
         if len(samples) < 3:  # The round has failed.
             return
 
-        own = weigh(
+        local_evidence = weigh(
             first=self._early[0],
             second=self._early[1],
             previous=samples[0],
@@ -132,7 +131,7 @@ class RoundCheck:
         )
 
         # Sum each field over the replica's processes, so that all reach the same decision.
-        by_process = self._replica.run_on_all_ranks(lambda: list(own))
+        by_process = self._replica.run_on_all_ranks(lambda: list(local_evidence))
         evidence = Evidence(*(sum(values) for values in zip(*by_process, strict=True)))
 
         self._tries = 0 if evidence.is_enough else self._tries - 1
@@ -143,5 +142,5 @@ class RoundCheck:
 
     def _sample(self) -> Sample:
         """Return a sample of the trained weights, except those whose copies in the optimizer are already handled."""
-        safe = self._copies.accounted_for()
-        return sample({name: tensor for name, tensor in self._parameters.tensors.items() if name not in safe})
+        handled_names = self._copies.accounted_for()
+        return sample({name: tensor for name, tensor in self._parameters.tensors.items() if name not in handled_names})

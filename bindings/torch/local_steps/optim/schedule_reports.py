@@ -65,11 +65,13 @@ class ScheduleReports(Piggyback):
             if step:
                 reports[rank] = SchedulerReport(step, position, bool(is_stale), bool(is_per_step), first_step)
 
-        of_job = next((report for report in reports.values() if not report.is_stale), None)
-        if of_job is None:  # Skipped steps only ever leave a scheduler behind.
-            of_job = max(reports.values(), key=lambda report: report.position, default=None)
+        job_report = next((report for report in reports.values() if not report.is_stale), None)
+        if job_report is None:  # Skipped steps only ever leave a scheduler behind.
+            job_report = max(reports.values(), key=lambda report: report.position, default=None)
 
-        own = reports.get(self._rank)
-        if own is not None and own.step != self._pushed_step:  # It is from the worker that had this rank before.
-            own = None
-        return of_job, own
+        own_report = reports.get(self._rank)
+        if (
+            own_report is not None and own_report.step != self._pushed_step
+        ):  # It is from the worker that had this rank before.
+            own_report = None
+        return job_report, own_report

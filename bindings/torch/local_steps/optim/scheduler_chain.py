@@ -119,8 +119,8 @@ def set_setting(group: dict[str, Any], name: str, value: Any) -> None:
 
 def _base_rates_in(state_dicts: Sequence[dict[str, Any]]) -> list[float]:
     """Return the first `base_lrs` in these schedulers' state dicts or their inner ones, or an empty list."""
-    found = (part["base_lrs"] for part in with_inner_states(state_dicts) if "base_lrs" in part)
-    return [float(rate) for rate in next(found, ())]
+    base_rate_lists = (part["base_lrs"] for part in with_inner_states(state_dicts) if "base_lrs" in part)
+    return [float(rate) for rate in next(base_rate_lists, ())]
 
 
 def _with_base_rates(state: _State, new: Sequence[float]) -> _State:

@@ -136,17 +136,18 @@ class Schedules(StepObserver):
         position that the job's checkpoint records.
         """
         entries = [self._entry(scheduler) for scheduler in filter(is_schedule, stateful_objects)]
-        before = [entry.scheduler.last_epoch for entry in entries]
+        positions_before = [entry.scheduler.last_epoch for entry in entries]
         yield
 
         # An unhandled jump of the step count means that this worker has skipped steps, as a joiner has.
         is_new_to_job = self._link.status.step_jumps > self._step_jumps
-        for entry, position in zip(entries, before, strict=True):
+        for entry, position_before in zip(entries, positions_before, strict=True):
             entry.last_position = entry.scheduler.last_epoch
-            loaded_nothing = entry.last_position == position and self._link.steps > 0
+            loaded_nothing = entry.last_position == position_before and self._link.steps > 0
 
             # The checkpoint's reports are matched to the schedulers by the order of registration.
-            recorded = dict(zip(self._entries, self._recorded, strict=False)).get(entry.scheduler)
+            recorded_reports = dict(zip(self._entries, self._recorded, strict=False))
+            recorded = recorded_reports.get(entry.scheduler)
             if recorded is not None and (is_new_to_job or loaded_nothing):
                 # The first step of a resumed job counts, so its learning rate must not wait for an observation.
                 entry.is_stale = True
@@ -328,12 +329,12 @@ class Schedules(StepObserver):
         pairs = msgspec.convert(received, list[tuple[SchedulerReport | None, SchedulerReport | None]])
 
         # If no worker is up to date, nothing tells where a scheduler belongs that does not step in every step.
-        for entry, (of_job, own) in zip(self._entries.values(), pairs, strict=False):
+        for entry, (job_report, own_report) in zip(self._entries.values(), pairs, strict=False):
             if not entry.is_stale or entry.position is not None:
                 continue
-            if of_job is not None:
-                entry.follow(of_job, own, last_jump)
-            if not entry.is_per_step and (of_job is None or of_job.is_stale):
+            if job_report is not None:
+                entry.follow(job_report, own_report, last_jump)
+            if not entry.is_per_step and (job_report is None or job_report.is_stale):
                 self._warn(entry)
 
     def _warn(self, entry: _Entry) -> None:
