@@ -53,7 +53,10 @@ class Adam(ElementwiseRule[AdamParams]):
         return self.params.beta1**step, self.params.beta2**step
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
-        """Return the values after one Adam step, with the weight decay added to the gradient."""
+        """Return the values after one Adam step, with the weight decay added to the gradient.
+
+        Update the moments in `state`, and overwrite `grad`.
+        """
         return value - self.direction(self.rescale_with_decay(value, grad, rates.wd), state, rates)
 
     def direction(self, grad: Array, state: State, rates: Rates) -> Any:
@@ -73,6 +76,8 @@ class Adam(ElementwiseRule[AdamParams]):
         var *= beta2
         var += grad * (number(1) - beta2) * grad
 
+        # The bias correction is folded into the learning rate. A worker that repeats a server's update gets the
+        # server's powers in `rates`, because their last bit may depend on the machine.
         power1, power2 = rates.powers or self._powers(rates.step)
         correction = float(np.sqrt(1 - power2))
         rate = rates.lr * correction / (1 - power1)
@@ -88,7 +93,10 @@ class AdamW(Adam):
     """
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
-        """Return the values after one Adam step, minus the decoupled weight decay lr * wd * value."""
+        """Return the values after one Adam step, minus the decoupled weight decay lr * wd * value.
+
+        Update the moments in `state`, and overwrite `grad`.
+        """
         new = value - self.direction(self.rescale(grad), state, rates)
         if rates.wd:
             new -= value * value.dtype.type(rates.lr * rates.wd)
@@ -192,6 +200,7 @@ class RmsProp(ElementwiseRule[RmsPropParams]):
         squares *= gamma1
         squares += share * grad
 
+        # Rounding can push the variance below 0, where the square root would be NaN.
         variance = np.maximum(squares - mean * mean, number(0))
         delta *= number(self.params.gamma2)
         delta -= grad * number(rates.lr) / np.sqrt(variance + number(self.params.epsilon))

@@ -32,7 +32,7 @@ REPLAYED: dict[str, type[ElementwiseRule[Any]]] = {
 
 
 def is_replayable(rule: Optimizer[Any]) -> TypeGuard[ElementwiseRule[Any]]:
-    """Return whether workers can repeat the updates of this rule."""
+    """Return whether workers can repeat this rule's updates: its class is exactly the built-in one of its name."""
     return type(rule) is REPLAYED.get(rule.spec.name)
 
 
@@ -66,4 +66,5 @@ def checksum(value: Array) -> int:
 
 def has_standard_arithmetic() -> bool:
     """Return False if this thread flushes subnormal numbers to zero, as after `torch.set_flush_denormal(True)`."""
+    # Half of the smallest normal number is subnormal, so it survives only if subnormal numbers are kept.
     return sys.float_info.min / 2 * 2 == sys.float_info.min

@@ -45,6 +45,7 @@ class ElementwiseRule(Optimizer[P]):
     buffers: tuple[str, ...] = ()
 
     def create_state(self, n: int, dtype: np.dtype[Any]) -> State:
+        """Return an array of `n` zeros for each name in `buffers`."""
         return {name: np.zeros(n, dtype) for name in self.buffers}
 
     def update(
@@ -82,7 +83,7 @@ class ElementwiseRule(Optimizer[P]):
         return self.clip(grad)
 
     def clip(self, grad: Array) -> Array:
-        """Clip `grad` in place to plus or minus `clip_gradient`."""
+        """Clip `grad` in place to plus or minus `clip_gradient`, if that is set, and return it."""
         if self.params.clip_gradient is not None:
             limit = grad.dtype.type(self.params.clip_gradient)
             np.clip(grad, -limit, limit, out=grad)
@@ -102,6 +103,7 @@ class MomentumRule(ElementwiseRule[M]):
     """A rule whose only state is the momentum."""
 
     def create_state(self, n: int, dtype: np.dtype[Any]) -> State:
+        """Return `n` zeros under 'momentum', or an empty state if the momentum parameter is 0."""
         return {"momentum": np.zeros(n, dtype)} if self.params.momentum else {}
 
 
@@ -116,6 +118,8 @@ class Sgd(MomentumRule[MomentumParams]):
         lr = number(rates.lr)
         wd = number(rates.wd)
 
+        # Turn `grad` into lr * g. Without clipping, the two factors are multiplied first, which is MXNet's order of
+        # rounding.
         if self.params.clip_gradient is None:
             grad *= lr * number(self.params.rescale_grad)
         else:
@@ -154,6 +158,7 @@ class Nag(Sgd):
         factor = number(self.params.momentum)
         momentum = state["momentum"]
 
+        # Build w' = w - m + (momentum + 1) * (m - lr * (g + wd * w)) in one array, where m is the decayed momentum.
         momentum *= factor
         self.rescale(grad)
         ahead = (value * wd + grad) * lr
@@ -161,6 +166,7 @@ class Nag(Sgd):
         ahead *= factor + number(1)
         ahead += value - momentum
 
+        # The weight decay uses the new value here, as in MXNet 1.9.1.
         momentum -= (ahead * wd + grad) * lr
         return ahead
 
@@ -193,6 +199,9 @@ class Signum(MomentumRule[SignumParams]):
         shrink = number(self.params.wd_lh)
 
         self.rescale(grad)
+
+        # The momentum averages the negative gradient, so its sign is the direction of the step. Without momentum, `wd`
+        # shrinks the value directly, as `wd_lh` does.
         if self.params.momentum:
             factor = number(self.params.momentum)
             momentum = state["momentum"]
@@ -213,4 +222,5 @@ class Test(ElementwiseRule[OptimizerParams]):
     __test__ = False  # not a pytest class
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
+        """Return value + rescale_grad * grad as a new array, ignoring `state` and `rates`."""
         return value + grad * grad.dtype.type(self.params.rescale_grad)

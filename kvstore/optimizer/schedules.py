@@ -35,7 +35,10 @@ class _Schedule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     warmup_final_lr: Rate | msgspec.UnsetType = msgspec.UNSET  # Files have it only if it is set.
 
     def rate(self, base: float, update: int) -> float:
-        """Return the learning rate of the `update`-th update (from 1), where `base` is the optimizer's rate."""
+        """Return the learning rate of the `update`-th update (from 1), where `base` is the optimizer's rate.
+
+        Below `warmup_steps` it is the warm-up's rate, and from then on the result of `decayed`.
+        """
         if update >= self.warmup_steps:
             return self.decayed(base, update)
         if self.warmup_mode == "constant":
@@ -79,6 +82,7 @@ class MultiFactor(_Schedule, frozen=True, kw_only=True, tag="multi_factor"):
     factor: Fraction = 1.0
 
     def __post_init__(self) -> None:
+        """Raise ParameterError unless the update numbers in `step` are strictly increasing."""
         if any(later <= earlier for earlier, later in zip(self.step, self.step[1:], strict=False)):
             raise self.refusal("step", "increasing update numbers")
 
@@ -96,6 +100,7 @@ class _UntilMaximum(_Schedule, frozen=True, kw_only=True):
     final_lr: Rate = 0.0
 
     def __post_init__(self) -> None:
+        """Raise ParameterError unless `max_update` is greater than `warmup_steps`."""
         if self.max_update <= self.warmup_steps:
             raise self.refusal("max_update", f"more than warmup_steps ({self.warmup_steps})")
 
@@ -105,7 +110,10 @@ class _UntilMaximum(_Schedule, frozen=True, kw_only=True):
         return self.final_lr + (base - self.final_lr) * self.remaining(progress)
 
     def remaining(self, progress: float) -> float:
-        """Return the fraction of the decay that is still ahead, from 1 at `progress` 0 to 0 at `progress` 1."""
+        """Return the fraction of the decay that is still ahead, from 1 at `progress` 0 to 0 at `progress` 1.
+
+        Subclasses implement it. This base raises NotImplementedError.
+        """
         raise NotImplementedError
 
 
@@ -141,6 +149,7 @@ def make_schedule(schedule: Mapping[str, object] | Schedule) -> Schedule:
         UnknownNameError: The name is missing or is not in `SCHEDULES`.
         ParameterError: A parameter is invalid, or `schedule` is not a mapping.
     """
+    # A schedule object is converted to a mapping, so that its fields are validated too.
     plain = msgspec.to_builtins(schedule) if isinstance(schedule, msgspec.Struct) else schedule
     if not isinstance(plain, Mapping):
         allowed = "a mapping such as {'name': 'cosine', 'max_update': 1000}"

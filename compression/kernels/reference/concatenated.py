@@ -39,6 +39,7 @@ def quantise_keys(
     codes = np.empty(sum(map(packed_size, elements)), np.uint8)
     thresholds = []
     for key, (span, packed) in enumerate(_spans(elements)):
+        # `threshold_for` gives 0 if no element would be sent, but a threshold must be positive.
         threshold = fixed or threshold_for(gradients[span], residuals[key], rounds[key]) or 1.0
         quantise2(gradients[span], residuals[key], threshold, fixed or threshold / 2, codes[packed])
         thresholds.append(threshold)

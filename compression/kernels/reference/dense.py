@@ -88,6 +88,8 @@ def block_scales(x: Floats, block: int, top: float, scales: Floats) -> None:
     largest = np.abs(_rows(x, block)).max(axis=1, initial=0)
     with np.errstate(over="ignore", under="ignore"):
         scale = largest / np.float32(top)
+
+        # The division may have rounded up, so that the largest code would decode to infinity.
         over = np.isinf(scale * np.float32(top))
     scale = np.where(over, np.nextafter(scale, np.float32(0)), scale)
     scales[:] = np.where(scale < SMALLEST, np.float32(0), scale)
@@ -148,6 +150,7 @@ def encode_signs(x: Floats, residual: Floats, bucket: int, means: int, scales: F
     else:
         pairs = np.repeat(_mean(sums[0] + sums[1], size)[:, None], 2, axis=1)
 
+    # `side_means` has two columns even if both sides share a mean. Each element is sent as its side's mean.
     scales[:] = pairs[:, :means].reshape(-1)
     residual -= np.where(up, _spread(pairs[:, 0], bucket, n), -_spread(pairs[:, 1], bucket, n))
     bits[:] = np.packbits(up)
@@ -172,6 +175,8 @@ def lane_sums(rows: NDArray[Any], count: int = LANES) -> NDArray[Any]:
     total = lanes[:, 0].copy()
     for step in range(1, lanes.shape[1]):
         total += lanes[:, step]
+
+    # Fold the lanes in halves, until one sum per row remains.
     while total.shape[1] > 1:
         half = total.shape[1] // 2
         total = total[:, :half] + total[:, half:]

@@ -97,6 +97,8 @@ def encode(
     """
     levels = levels_of(bits, whole).astype(np.float64)
     bounds = bounds_of(levels_of(bits, whole))
+
+    # A *plane* has one bit per element, in 32-bit words, so each block is viewed as (bit of the word, word).
     for which, part, padded, width in _groups(x.size, block):
         rows = np.zeros_like(x, shape=(padded.stop - padded.start,))
         rows[: part.stop - part.start] = x[part]
@@ -106,6 +108,8 @@ def encode(
         squared_norms = _sum(np.square(rows, dtype=np.float64))
         with np.errstate(divide="ignore"):
             factors = np.minimum(1 / np.sqrt(squared_norms), FLOAT32_MAX).astype(np.float32)
+
+        # Rotate: negate random elements, then apply the Walsh-Hadamard transform.
         signs = _signs(x, key, chunk, padded, width)
         y = transform(_negated(rows * factors[:, None, None], signs).reshape(-1, width)).reshape(rows.shape)
         magnitudes = np.abs(y)
@@ -120,9 +124,12 @@ def encode(
             products += (levels[i] - levels[i - 1]) * _sum(np.where(large, magnitudes, np.float32(0)))
             squares += (levels[i] * levels[i] - levels[i - 1] * levels[i - 1]) * large.sum(axis=(1, 2))
 
+        # Choose the scale of least error or the unbiased one. A block of zeros gets the scale 0.
         with np.errstate(divide="ignore", invalid="ignore"):
             found = products / factors / (width * squares) if scaled else squared_norms * factors / products
         scales[which] = np.where(products > 0, np.minimum(found, largest_scale(bits, block)), 0)
+
+        # Write the plane of signs, then one plane for each bit of the level's index.
         planes = [np.signbit(y), *(index >> bit & 1 for bit in range(bits - 1))]
         codes[_words(padded, bits)] = np.stack([_packed(plane) for plane in planes], axis=1).reshape(-1)
 
@@ -136,6 +143,7 @@ def decode(
     """
     levels = moved_to(out, levels_of(bits, whole))
     for which, part, padded, width in _groups(out.size, block):
+        # A block's codes are *planes* of one bit per element: the signs, then the bits of the level's index.
         planes = codes[_words(padded, bits)].reshape(-1, bits, width // 32)
         index = np.zeros_like(planes, shape=(planes.shape[0], 32, width // 32))
         for bit in range(bits - 1):
@@ -183,14 +191,14 @@ def _groups(n: int, block: int) -> Iterator[tuple[slice, slice, slice, int]]:
 
 
 def _words(padded: slice, planes: int) -> slice:
-    """Return the range of words that holds this range of elements, at `planes` bits each."""
+    """Return the range of 32-bit words that holds the `padded` range of elements, at `planes` bits each."""
     return slice(padded.start // 32 * planes, padded.stop // 32 * planes)
 
 
 def _signs(like: Array, key: int, chunk: int, padded: slice, width: int) -> Array:
-    """Return the planes of the rotation's random signs for the `padded` range, on the device of `like`.
+    """Return the rotation's random signs for the `padded` range, packed in words on the device of `like`.
 
-    The shape is (blocks, width // 32). A set bit negates its element.
+    `key` and `chunk` select the Philox stream. The shape is (blocks, width // 32). A set bit negates its element.
     """
     drawn = words(key, chunk, padded.stop // 32)[padded.start // 32 :]
     return moved_to(like, drawn).reshape(-1, width // 32)
@@ -209,7 +217,7 @@ def _packed(bits: Array) -> Array:
 
 
 def _negated(rows: Array, plane: Array) -> Array:
-    """Negate the elements of `rows`, of shape (m, 32, words), whose bit is set in the plane."""
+    """Return a copy of `rows`, of shape (m, 32, words), negated where the packed words `plane` have a set bit."""
     return np.where(_unpacked(plane) == 1, -rows, rows)
 
 

@@ -38,6 +38,7 @@ def quantise(x: Floats, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple
         size = np.abs(x[start : start + d])
         norms[number] = _l2(size) if l2 else size.max()
         if norms[number]:
+            # Round up with a probability equal to the fractional part. `dither` is uniform in 0..65535.
             a = np.minimum(size / norms[number] * np.float32(s), np.float32(s))
             low = np.floor(a)
             up = dither[start : start + d] < (a - low) * np.float32(65536)
@@ -70,6 +71,8 @@ def decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, add
 
     Every bit pattern must be a level, and with 4 bits the bucket size `d` must be even.
     """
+    # With 4 bits, the high half of a byte comes first. A code's top bit is its sign, and the other bits are its
+    # magnitude, so the number of levels `s` is also their mask.
     codes = data if bits == 8 else np.stack([data >> 4, data & 15], axis=1).reshape(-1)
     s = (1 << (bits - 1)) - 1
     sizes = (codes & s).astype(np.int16)

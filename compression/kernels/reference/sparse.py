@@ -22,11 +22,13 @@ def select_largest(x: Floats, k: int) -> Indices:
 
     Ties go to the lowest index. Zeros are never selected, so there may be fewer than `k`.
     """
+    # Without its sign bit, a float32 sorts as an integer in the order of its magnitude.
     size = x.view(np.uint32) & MAGNITUDE
     k = min(k, int((size > 0).sum()))
     if k == 0:
         return np.zeros_like(x, np.int64, shape=(0,))
 
+    # Take everything above the k-th largest magnitude, and fill up with the first elements that equal it.
     least = np.partition(size, x.size - k)[x.size - k]
     above = np.flatnonzero(size > least)
     equal = np.flatnonzero(size == least)
@@ -43,7 +45,7 @@ def gaps_of(indices: Indices, largest: int) -> Indices:
     if gaps.max(initial=0) < largest:
         return gaps
 
-    # Each long gap becomes `jumps` escape codes, followed by the remainder.
+    # Each long gap becomes `escapes` escape codes, followed by its remainder.
     jumps, rest = np.divmod(gaps, largest)
     gaps = np.full(indices.size + int(jumps.sum()), largest)
     gaps[np.cumsum(jumps + 1) - 1] = rest
@@ -51,7 +53,11 @@ def gaps_of(indices: Indices, largest: int) -> Indices:
 
 
 def indices_of(gaps: NDArray[Any], largest: int) -> Indices | None:
-    """Return the indices that `gaps_of` encoded with the escape code `largest`, or None if the last gap is one."""
+    """Return the ascending indices that `gaps_of` encoded with the escape code `largest`.
+
+    Return None if `gaps` ends with an escape code, which leaves its last gap unfinished.
+    """
+    # An escape code only skips elements. Any other number ends a gap, and also steps over the selected element.
     ends = gaps < largest
     indices: Indices = np.cumsum(gaps + ends, dtype=np.int64)
     indices -= 1

@@ -32,6 +32,8 @@ def gram_matrices(blocks: Array) -> Array:
     for row in range(height):
         # NumPy adds in order here, because the axis is not the last one.
         sums = np.add.reduce(parts[:, row, None] * parts, axis=2, initial=0)
+
+        # Fold the `PARTS` partial sums in halves.
         while half := sums.shape[2] // 2:
             sums = sums[..., :half] + sums[..., half:]
         grams[:, row, :height] = sums[..., 0]
@@ -58,6 +60,9 @@ def inverse_fourth_roots(grams: Array, product: Callable[[Array, Array], Array] 
     directions that hold only noise. `product` is the backend's matrix product.
     """
     identity = np.eye(*grams.shape[1:], dtype=np.float32)
+
+    # After each step, `rest` is G times the fourth power of `roots`, and approaches the identity. The last step does
+    # not need to update it.
     roots = rest = grams
     for number, (a, b) in enumerate(STEPS):
         step = a * identity - b * rest

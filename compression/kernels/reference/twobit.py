@@ -56,6 +56,7 @@ def quantise2(gradient: Floats, residual: Floats, threshold: float, least: float
             np.subtract(r, t, out=r, where=up)
             np.add(r, t, out=r, where=down)
 
+        # Pack four codes into each byte: 3 (0b11) for +t and 2 (0b10) for -t. A partial byte is padded with zeros.
         codes = np.zeros(4 * -(-r.size // 4), np.uint8)
         codes[: r.size] = up * np.uint8(3) + down * np.uint8(2)
         packed = np.bitwise_or.reduce(codes.reshape(-1, 4) << _SHIFTS, axis=1)
@@ -70,10 +71,14 @@ def best_threshold(values: Floats) -> float:
     t is at least 2**-125, so that t / 2 is a normal number.
     """
     magnitudes = np.abs(values)
+
+    # The exponent field lies above the 23 mantissa bits of a float32.
     exponents = (magnitudes.view(np.uint32) >> np.uint32(23)).astype(np.intp)
 
     # For each exponent, count and sum the magnitudes with that exponent or a higher one.
     count, total = (np.bincount(exponents, weights, 256)[::-1].cumsum()[::-1] for weights in (None, magnitudes))
+
+    # A candidate's gain is its reduction of the squared error. Candidate i sends the exponent fields from i + 1 on.
     gains = _THRESHOLDS * (2 * total[1:254] - _THRESHOLDS * count[1:254])
     best = int(gains.argmax())
     return float(_THRESHOLDS[best]) if gains[best] > 0 else 0.0

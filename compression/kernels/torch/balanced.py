@@ -57,6 +57,8 @@ class _Tables(NamedTuple):
 @cache
 def _tables(device: torch.device, float64: bool) -> _Tables:
     """Build and cache the `_Tables` of a device. Without `float64`, the bounds apply to root mean squares."""
+    # Index 0 is for a line of zeros. From index 2 on, the bound is the geometric mean of two neighbouring squared
+    # scales.
     index = np.arange(LAST + 1)
     squares = np.ldexp(1 / ROOT_TWO, index[2:] - ONE)
     if float64:
@@ -64,8 +66,12 @@ def _tables(device: torch.device, float64: bool) -> _Tables:
     else:  # Use bounds of the root, since squares leave the range of float32.
         bounds = np.concatenate([[np.finfo(np.float32).tiny], np.sqrt(squares)]).astype(np.float32)
 
+    # The tables have a row for each top, the largest index of a chunk. A code is the index minus the base, which makes
+    # the top fit in a byte. Code 0 is reserved for lines of zeros, so other codes are at least 1.
     base = np.maximum(index - 255, 0)[:, None]
     codes = np.maximum(index - base, index > 0).clip(max=255)
+
+    # The decoder's table has a row for each base and a column for each code.
     every_byte = np.arange(256)
     scales = SCALES[(every_byte[:, None] + every_byte).clip(max=LAST) * (every_byte > 0)]
     arrays = bounds, base[:, 0].astype(np.uint8), codes.astype(np.uint8), INVERSES[(base + codes) * (codes > 0)], scales
@@ -82,6 +88,7 @@ class RunIndex:
     """
 
     def __init__(self, firsts: Any, lengths: Any, step: int, device: torch.device) -> None:
+        """Upload each run's position, and the jump to its first entry from the end of the previous run."""
         lasts = firsts + step * (lengths - 1)
         self._starts = upload(np.cumsum(lengths) - lengths, device, np.int64)
         self._jumps = upload(firsts - np.concatenate([[0], lasts[:-1]]), device, np.int32)
@@ -99,6 +106,7 @@ class LineScaler:
     """
 
     def __init__(self, pieces: Sequence[MatrixPiece], device: torch.device, *, by_columns: bool) -> None:
+        """Number the rows of all `pieces`, or their columns with `by_columns`, and upload the index tensors."""
         self._device = device
         self._lines = [piece.columns if by_columns else piece.rows for piece in pieces]
 
@@ -114,6 +122,7 @@ class LineScaler:
             counts = lengths
             first_lines = np.arange(lengths.size)
 
+        # Along a row, the column number rises by 1, while the row number stays the same.
         self._line_of_elements = RunIndex(first_lines, lengths, int(by_columns), device)
         self._counts = upload(counts, device, widest_float(device))
         self._piece_of_line = upload(np.repeat(np.arange(len(pieces)), self._lines), device, np.int64)
@@ -132,7 +141,8 @@ class LineScaler:
         found = self._mean_squares(x, line) if has_float64(self._device) else self._roots(x, line)
         index = torch.bucketize(found, tables.bounds, right=True)  # int64, or each lookup would convert it.
 
-        # Each chunk's largest index decides its base.
+        # A chunk's *top*, its largest index into `SCALES` but at least 255, decides its base. Codes are relative to the
+        # base.
         tops = self._least_top.clone().scatter_reduce_(0, self._piece_of_line, index, "amax")
         top = tops.index_select(0, self._piece_of_line)
         bases = tables.base_of_top.index_select(0, tops)
@@ -149,6 +159,7 @@ class LineScaler:
 
         `codes` has each chunk's base byte followed by its codes.
         """
+        # Put all base bytes first, so that a chunk's number indexes its base. The codes of all lines follow.
         numbers = torch.cat([part[:1] for part in codes] + [part[1:] for part in codes]).long()
         base = numbers.index_select(0, self._piece_of_line)
         scales = self._tables.scale_of_base_and_code[base, numbers[len(codes) :]]
@@ -169,6 +180,8 @@ class LineScaler:
         magnitudes = x.abs()
         peaks = self._zero.expand(self._counts.shape).scatter_reduce(0, line.long(), magnitudes, "amax")
         shares = magnitudes.div_(peaks.clamp(min=tiny).index_select(0, line)).square_()
+
+        # Each share is at most 1. Dividing by the line's count before the sum keeps the total within int32.
         shares.mul_((_FIXED_POINT / self._counts).index_select(0, line)).round_()
         sums = torch.zeros_like(peaks, dtype=torch.int32).index_add_(0, line, shares.int())
         roots = (sums / _FIXED_POINT).sqrt_().mul_(peaks)

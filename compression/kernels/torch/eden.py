@@ -43,6 +43,7 @@ class EdenKernels:
     def __init__(
         self, sizes: Sequence[int], block: int, bits: int, scaled: bool, device: torch.device, whole: bool = False
     ) -> None:
+        """Lay out the chunks' blocks as rows of one width, and upload the tables and indices to `device`."""
         self._whole = whole
         self._sizes = sizes
         self._block = block
@@ -68,6 +69,8 @@ class EdenKernels:
         """Normalize, rotate and quantise the float32 chunks, and return each chunk's payload as uint8 fragments."""
         rows = self._gather(chunks)
         norms = self._norms(rows)
+
+        # A row is one block. Scale it to norm 1 and flip random signs in one product, and then transform it.
         factors = torch.reciprocal(norms, out=rows.new_empty(self._rows)).clamp_(max=FLOAT32_MAX)
         y = self._transform(rows.mul_(self._signed(factors, streams)))
         del rows
@@ -88,9 +91,12 @@ class EdenKernels:
         codes = self._unpack(planes)
         rows = self._values.index_select(0, codes.view(-1)).view(codes.shape)
         del codes
+
+        # A short block occupies only some lanes of its row. The other lanes must add nothing to the transform.
         if self._short_rows:
             rows[self._full_rows :].masked_fill_(self._unused_lanes, 0.0)
 
+        # Undo the rotation: transform, then apply the random signs together with the blocks' scales.
         rows = self._transform(rows)
         rows.mul_(self._signed(scales, streams))
         if not signed_zeros:
@@ -118,6 +124,8 @@ class EdenKernels:
         bounds = bounds_of(levels)
         self._bounds = upload(np.concatenate([-bounds, [0], bounds], dtype=np.float32).view(np.int32), device)
         codes = negative + 2 * index
+
+        # Bit p of a class's code goes into byte p of an int32, so that `_pack` can handle all bit planes at once.
         self._byte_per_plane = upload(sum((codes >> p & 1) << 8 * p for p in range(self._bits)), device, np.int32)
         self._values = upload(np.stack([levels, -levels], axis=1).reshape(-1), device)
 
@@ -125,12 +133,15 @@ class EdenKernels:
         reached = (index[:, None] >= np.arange(levels.size)) * (1 - 2 * negative[:, None])
         passes = range(0, levels.size, _LEVELS_AT_ONCE)
         self._reached = [upload(reached[:, i : i + _LEVELS_AT_ONCE], device, np.float32) for i in passes]
+
+        # A row's width is that of its own block, which is smaller for a chunk's short last block.
         widths = np.array([self._width] * self._full_rows + [width for width in self._short_widths if width])
         copies = self._width // widths  # The transform leaves this many copies of a short block's elements.
         self._level_steps = upload(np.diff(levels.astype(np.float64), prepend=0) / copies[:, None], device, wide)
         self._squares = upload(np.square(levels[index], dtype=np.float64), device, wide)
         self._width_per_copy = upload(widths / copies, device, wide)
 
+        # These constants are the operands of `_pack`, `_unpack`, `_signed`, `_transform` and `_fill`.
         self._bit_numbers = upload(np.arange(8)[:, None], device, np.uint8)
         self._to_sign_bit = upload(31 - np.arange(32)[:, None], device, np.int32)
         self._plus_minus = upload([[1], [-1]], device, np.float32)
@@ -143,6 +154,7 @@ class EdenKernels:
         unused = np.ones((self._short_rows, 1, self._lanes), bool)
         short = [(rest, width) for rest, width in zip(self._rests, self._short_widths, strict=True) if rest]
 
+        # A short block takes every `stride`-th place of its row, for its elements and for its 32-bit code words.
         for row, (rest, width) in enumerate(short):
             step = self._width // width
             elements.append(row * self._width + step * np.arange(rest))
@@ -178,6 +190,7 @@ class EdenKernels:
         if self._full_rows:
             torch.cat(full, out=rows[: self._full_rows].view(-1).view(full[0].dtype))
         if self._short_rows:
+            # The appended zero is the item at which the index's unused places point.
             items = torch.cat([*short, self._zero.view(short[0].dtype)]).view(rows.dtype)
             index = self._rows_from_words if words_not_elements else self._rows_from_elements
             torch.index_select(items, 0, index, out=rows[self._full_rows :].view(-1))
@@ -197,6 +210,7 @@ class EdenKernels:
         Unused lanes get a negative sign. The signs are drawn on the host: Philox would take a hundred tensor
         operations, and the upload is only one bit per element.
         """
+        # Start with all bits set, which is the negative sign. Then fill in each chunk's full rows and its short row.
         signs = np.full((self._rows, self._lanes), 2**32 - 1, np.uint32)
         row = 0
         short_row = self._full_rows
@@ -220,6 +234,8 @@ class EdenKernels:
         """
         other = torch.empty_like(rows)
         half = self._width // 2
+
+        # There are log2(width) stages, which alternate between two buffers.
         for _ in range(half.bit_length()):
             first, second = rows.view(-1, 1, half, 2).unbind(3)
             torch.addcmul(first, second, self._plus_minus, out=other.view(-1, 2, half))
@@ -240,6 +256,7 @@ class EdenKernels:
             passes.append(lanes.view(self._rows, self._lanes, -1))
             del magnitudes
 
+        # Fold the lanes in halves, in the reference's order. Weighting each sum by the step to its level gives <y, c>.
         sums = passes[0] if len(passes) == 1 else torch.cat(passes, dim=2)
         while sums.shape[1] > 1:
             sums = torch.add(*sums.chunk(2, dim=1))
@@ -259,6 +276,8 @@ class EdenKernels:
         # elements packs a byte of every plane.
         spread = self._byte_per_plane.index_select(0, classes).view(self._rows, 4, 8, self._lanes)
         packed = spread.bitwise_left_shift_(self._bit_numbers).sum(dim=2, dtype=torch.int32)
+
+        # Reorder the bytes from (row, byte of the word, lane, plane) to (row, plane, lane, byte of the word).
         planes = as_bytes(packed).view(self._rows, 4, self._lanes, 4)[..., : self._bits].permute(0, 3, 2, 1)
         return planes.contiguous().view(self._rows, -1).view(torch.int32)
 
@@ -267,10 +286,12 @@ class EdenKernels:
 
         Bit k of a word is bit k % 8 of its byte k // 8.
         """
+        # Reorder the bytes to (plane, row, byte of the word, 1, lane). The shift expands the 1 to a byte's 8 bits.
         by_byte = as_bytes(planes).view(self._rows, self._bits, 1, self._lanes, 4).permute(1, 0, 4, 2, 3)
         bits = by_byte.new_empty((self._bits, self._rows, 4, 8, self._lanes))
         torch.bitwise_right_shift(by_byte, self._bit_numbers, out=bits).bitwise_and_(1)
 
+        # Plane p has the weight 2**p in the code.
         lowest, *higher = bits.view(self._bits, self._rows, 32, self._lanes).unbind()
         if not higher:
             return lowest.int()
@@ -281,6 +302,7 @@ class EdenKernels:
 
     def _byte_counts(self) -> list[tuple[int, int, int, int]]:
         """Return the byte sizes of each payload's four parts: full and short scales, then full and short planes."""
+        # A scale is a float32 of 4 bytes, and an element takes `_bits` bits.
         return [
             (4 * full, 4 if width else 0, full * self._bits * self._width // 8, self._bits * width // 8)
             for full, width in zip(self._full, self._short_widths, strict=True)
@@ -296,6 +318,8 @@ class EdenKernels:
         if self._short_rows:
             short = short.view(-1).index_select(0, self._words_from_rows)
 
+        # Split each of the four parts by chunk, leaving out parts that are empty for all chunks, and regroup them by
+        # chunk.
         sources = (scales[: self._full_rows], scales[self._full_rows :], full, short)
         counts = zip(*self._byte_counts(), strict=True)
         parts = [as_bytes(source).split(count) for source, count in zip(sources, counts, strict=True) if any(count)]

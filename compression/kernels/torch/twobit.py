@@ -21,7 +21,8 @@ _TWELVE_DIGITS = -1 << 12
 """The mask that keeps the 12 leading binary digits of a float32, so that sums of a sample are exact."""
 _CANDIDATES = 2.0 ** np.arange(-16, 2)
 """The thresholds that can be best for 2 * SAMPLE elements, in units of the power of two below the largest of them."""
-_LEAST_UNIT, _LARGEST_UNIT = 2.0**-109, 2.0**126
+_LEAST_UNIT = 2.0**-109
+_LARGEST_UNIT = 2.0**126
 """With these, the candidates stay within the reference's range, 2**-125 to 2**127."""
 
 
@@ -32,13 +33,20 @@ class TwoBitKernels:
     """
 
     def __init__(self, sizes: Sequence[int], device: torch.device) -> None:
+        """Lay out the chunks in lines of 16 elements, and upload the lookup tables to `device`."""
         self._sizes = sizes
         self._device = device
+
+        # Line 0 is the line of zeros, so the first chunk starts at line 1. `_limits` has the position of the element
+        # before each chunk, and of the very last element.
         self._lines = [-(-n // _LINE) for n in sizes]
         self._first_lines = np.cumsum([1, *self._lines])
         self._repeats = upload(self._lines, device, np.int32)
         self._limits = upload(_LINE * self._first_lines - 1, device, np.int32)
         self._zeros = upload(np.zeros(_LINE), device, np.float32)
+
+        # A byte holds four codes, the first in its top bits. `_values` maps each byte to its four multiples of the
+        # threshold.
         self._shifts = upload([6, 4, 2, 0], device, np.uint8)
         self._values = upload(np.array([0, 0, -1, 1])[np.arange(256)[:, None] >> [6, 4, 2, 0] & 3], device, np.float32)
 
@@ -49,7 +57,8 @@ class TwoBitKernels:
         self._halves = upload(_CANDIDATES / 2, device, np.float32)
         t = _CANDIDATES[:, None]
 
-        # Bin b holds the elements that b candidates would send.
+        # Bin b holds the elements that b candidates would send. Sending v with the threshold t reduces the squared
+        # error by 2 t |v| - t^2, so the first half of a row weighs the bins' sums and the second their counts.
         sent = np.arange(t.size + 1) > np.arange(t.size)[:, None]
         self._gains = upload(np.hstack([2 * t * sent, -t * t * sent]), device, widest_float(device))
 
@@ -72,6 +81,7 @@ class TwoBitKernels:
         if max(self._sizes) > 2 * SAMPLE:
             samples = torch.cat([samples, self._sample_nonzero(lines.view(-1))[None]])
 
+        # Prefer the regular sample's threshold, then the fallback sample's, and then 1.
         found, gains = self._best(samples)
         thresholds = torch.where(gains[-1], found[-1], 1.0)
         return torch.where(gains[0], found[0], thresholds) if len(samples) > 1 else thresholds
@@ -113,6 +123,8 @@ class TwoBitKernels:
         """
         index = np.zeros((len(rounds), self._sample_lines), np.int32)
         for row, n, first, round in zip(index, self._sizes, self._first_lines, rounds, strict=False):
+            # A small chunk is sampled whole. A large one gives every `stride`-th line, from an offset that moves with
+            # the round. `| 1` makes the stride odd.
             step = n // SAMPLE | 1
             chosen = np.arange(round % step, n // _LINE, step) if n > 2 * SAMPLE else np.arange(-(-n // _LINE))
             row[: chosen.size] = first + chosen
@@ -123,11 +135,15 @@ class TwoBitKernels:
         # With a running count of non-zero elements, a search finds the element of any rank without a wait for the
         # device.
         counts = (values != 0).cumsum(0, dtype=torch.int32)
+
+        # `before` and `after` count the non-zero elements up to each chunk's start and end.
         limits = counts.index_select(0, self._limits)[:, None]
         before = limits[:-1]
         after = limits[1:]
         steps = (after - before).floor_divide_(SAMPLE).clamp_(min=1)
         ranks = torch.addcmul(before, steps, self._ranks)
+
+        # Ranks beyond the chunk's end read element 0, which lies in the line of zeros.
         places = torch.searchsorted(counts, ranks, right=True, out_int32=True).masked_fill_(ranks >= after, 0)
         return values.index_select(0, places.view(-1)).view(places.shape)
 
@@ -148,10 +164,13 @@ class TwoBitKernels:
             magnitudes = magnitudes.double()
         else:
             magnitudes.view(torch.int32).bitwise_and_(_TWELVE_DIGITS)
+
+        # For each bin, the histogram has the sum of its magnitudes and their count.
         histogram = magnitudes.new_zeros((*units.shape, 2, _CANDIDATES.size + 1))
         histogram[:, :, 0].scatter_add_(2, bins, magnitudes)
         histogram[:, :, 1].scatter_add_(2, bins, torch.ones_like(magnitudes))
 
+        # A candidate's gain is the reduction of the squared error that it would give.
         gains = (histogram.view(*units.shape, 1, -1) * self._gains).sum(dim=3)
         best = self._candidates.index_select(0, gains.argmax(dim=2).view(-1)).view(units.shape)
         return best.mul_(units), gains.amax(dim=2) > 0
