@@ -64,25 +64,25 @@ class Adam(ElementwiseRule[AdamParams]):
 
         The step is written into the memory of `grad`.
         """
-        number = grad.dtype.type
+        scalar = grad.dtype.type
         params = self.params
         mean = state["mean"]
         var = state["var"]
-        beta1 = number(params.beta1)
-        beta2 = number(params.beta2)
+        beta1 = scalar(params.beta1)
+        beta2 = scalar(params.beta2)
 
         mean *= beta1
-        mean += grad * (number(1) - beta1)
+        mean += grad * (scalar(1) - beta1)
         var *= beta2
-        var += grad * (number(1) - beta2) * grad
+        var += grad * (scalar(1) - beta2) * grad
 
         # The bias correction is folded into the learning rate. A worker that repeats a server's update gets the
         # server's powers in `rates`, because their last bit may depend on the machine.
         power1, power2 = rates.powers or self._powers(rates.step)
         correction = float(np.sqrt(1 - power2))
         rate = rates.lr * correction / (1 - power1)
-        np.multiply(mean, number(rate), out=grad)
-        grad /= np.sqrt(var) + number(params.epsilon * correction if params.bias_corrected_epsilon else params.epsilon)
+        np.multiply(mean, scalar(rate), out=grad)
+        grad /= np.sqrt(var) + scalar(params.epsilon * correction if params.bias_corrected_epsilon else params.epsilon)
         return grad
 
 
@@ -97,10 +97,10 @@ class AdamW(Adam):
 
         Update the moments in `state`, and overwrite `grad`.
         """
-        new = value - self.direction(self.rescale(grad), state, rates)
+        new_value = value - self.direction(self.rescale(grad), state, rates)
         if rates.wd:
-            new -= value * value.dtype.type(rates.lr * rates.wd)
-        return new
+            new_value -= value * value.dtype.type(rates.lr * rates.wd)
+        return new_value
 
 
 class AdaGradParams(OptimizerParams, frozen=True, kw_only=True):
@@ -120,15 +120,15 @@ class AdaGrad(ElementwiseRule[AdaGradParams]):
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
         """Add the squared gradient to the state's `history`, and return the values after one AdaGrad step."""
-        number = value.dtype.type
+        scalar = value.dtype.type
         history = state["history"]
         grad = self.rescale(grad)
         history += grad * grad
 
-        grad /= np.sqrt(history + number(self.params.eps))
+        grad /= np.sqrt(history + scalar(self.params.eps))
         if rates.wd:
-            grad += value * number(rates.wd)
-        grad *= number(rates.lr)
+            grad += value * scalar(rates.wd)
+        grad *= scalar(rates.lr)
         return value - grad
 
 
@@ -166,42 +166,43 @@ class RmsProp(ElementwiseRule[RmsPropParams]):
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
         """Return the values after one plain or centered RMSProp step, clipped to `clip_weights` if that is set."""
         self.rescale_with_decay(value, grad, rates.wd)
-        new = (self.centered if self.params.centered else self.plain)(value, grad, state, rates)
+        take_step = self.centered if self.params.centered else self.plain
+        new_value = take_step(value, grad, state, rates)
         if self.params.clip_weights is not None:
             limit = value.dtype.type(self.params.clip_weights)
-            np.clip(new, -limit, limit, out=new)
-        return new
+            np.clip(new_value, -limit, limit, out=new_value)
+        return new_value
 
     def plain(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
         """Update the mean square in `state`, and return value - lr * grad / sqrt(n + epsilon). Overwrites `grad`."""
-        number = value.dtype.type
-        squares = state["n"]
-        gamma1 = number(self.params.gamma1)
-        squares *= gamma1
-        squares += grad * grad * (number(1) - gamma1)
+        scalar = value.dtype.type
+        mean_square = state["n"]
+        gamma1 = scalar(self.params.gamma1)
+        mean_square *= gamma1
+        mean_square += grad * grad * (scalar(1) - gamma1)
 
-        scale = squares + number(self.params.epsilon)
-        np.sqrt(scale, out=scale)
-        grad /= scale
-        grad *= number(rates.lr)
-        return np.subtract(value, grad, out=scale)
+        denominator = mean_square + scalar(self.params.epsilon)
+        np.sqrt(denominator, out=denominator)
+        grad /= denominator
+        grad *= scalar(rates.lr)
+        return np.subtract(value, grad, out=denominator)
 
     def centered(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
         """Update the mean gradient, mean square and step in `state` by Graves's rule, and return value + step."""
-        number = value.dtype.type
-        squares = state["n"]
+        scalar = value.dtype.type
+        mean_square = state["n"]
         mean = state["g"]
         delta = state["delta"]
-        gamma1 = number(self.params.gamma1)
+        gamma1 = scalar(self.params.gamma1)
 
-        share = grad * (number(1) - gamma1)
+        weighted_grad = grad * (scalar(1) - gamma1)
         mean *= gamma1
-        mean += share
-        squares *= gamma1
-        squares += share * grad
+        mean += weighted_grad
+        mean_square *= gamma1
+        mean_square += weighted_grad * grad
 
         # Rounding can push the variance below 0, where the square root would be NaN.
-        variance = np.maximum(squares - mean * mean, number(0))
-        delta *= number(self.params.gamma2)
-        delta -= grad * number(rates.lr) / np.sqrt(variance + number(self.params.epsilon))
+        variance = np.maximum(mean_square - mean * mean, scalar(0))
+        delta *= scalar(self.params.gamma2)
+        delta -= grad * scalar(rates.lr) / np.sqrt(variance + scalar(self.params.epsilon))
         return value + delta

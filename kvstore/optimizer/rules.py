@@ -114,14 +114,14 @@ class Sgd(MomentumRule[MomentumParams]):
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
         """Return the values after one SGD step, and update the momentum in `state` if there is one."""
-        number = value.dtype.type
-        lr = number(rates.lr)
-        wd = number(rates.wd)
+        scalar = value.dtype.type
+        lr = scalar(rates.lr)
+        wd = scalar(rates.wd)
 
         # Turn `grad` into lr * g. Without clipping, the two factors are multiplied first, which is MXNet's order of
         # rounding.
         if self.params.clip_gradient is None:
-            grad *= lr * number(self.params.rescale_grad)
+            grad *= lr * scalar(self.params.rescale_grad)
         else:
             grad = self.rescale(grad) * lr
 
@@ -129,7 +129,7 @@ class Sgd(MomentumRule[MomentumParams]):
             return value - (grad + value * (lr * wd) if rates.wd else grad)
 
         momentum = state["momentum"]
-        momentum *= number(self.params.momentum)
+        momentum *= scalar(self.params.momentum)
         if rates.wd:
             momentum -= value * (lr * wd)
         momentum -= grad
@@ -152,23 +152,23 @@ class Nag(Sgd):
         if not self.params.momentum:
             return super().apply(value, grad, state, rates)
 
-        number = value.dtype.type
-        lr = number(rates.lr)
-        wd = number(rates.wd)
-        factor = number(self.params.momentum)
+        scalar = value.dtype.type
+        lr = scalar(rates.lr)
+        wd = scalar(rates.wd)
+        momentum_factor = scalar(self.params.momentum)
         momentum = state["momentum"]
 
         # Build w' = w - m + (momentum + 1) * (m - lr * (g + wd * w)) in one array, where m is the decayed momentum.
-        momentum *= factor
+        momentum *= momentum_factor
         self.rescale(grad)
-        ahead = (value * wd + grad) * lr
-        np.subtract(momentum, ahead, out=ahead)
-        ahead *= factor + number(1)
-        ahead += value - momentum
+        new_value = (value * wd + grad) * lr
+        np.subtract(momentum, new_value, out=new_value)
+        new_value *= momentum_factor + scalar(1)
+        new_value += value - momentum
 
         # The weight decay uses the new value here, as in MXNet 1.9.1.
-        momentum -= (ahead * wd + grad) * lr
-        return ahead
+        momentum -= (new_value * wd + grad) * lr
+        return new_value
 
 
 class SignumParams(MomentumParams, frozen=True, kw_only=True):
@@ -193,27 +193,27 @@ class Signum(MomentumRule[SignumParams]):
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
         """Return the decayed values, moved by lr against the sign of the gradient or of its running average."""
-        number = value.dtype.type
-        lr = number(rates.lr)
-        one = number(1)
-        shrink = number(self.params.wd_lh)
+        scalar = value.dtype.type
+        lr = scalar(rates.lr)
+        one = scalar(1)
+        decoupled_wd = scalar(self.params.wd_lh)
 
         self.rescale(grad)
 
         # The momentum averages the negative gradient, so its sign is the direction of the step. Without momentum, `wd`
         # shrinks the value directly, as `wd_lh` does.
         if self.params.momentum:
-            factor = number(self.params.momentum)
+            momentum_factor = scalar(self.params.momentum)
             momentum = state["momentum"]
-            momentum *= factor
-            momentum -= value * ((one - factor) * number(rates.wd))
-            momentum -= grad * (one - factor)
-            step = np.sign(momentum)
+            momentum *= momentum_factor
+            momentum -= value * ((one - momentum_factor) * scalar(rates.wd))
+            momentum -= grad * (one - momentum_factor)
+            direction = np.sign(momentum)
         else:
-            step = -np.sign(grad)
-            shrink += number(rates.wd)
+            direction = -np.sign(grad)
+            decoupled_wd += scalar(rates.wd)
 
-        return value * (one - lr * shrink) + step * lr
+        return value * (one - lr * decoupled_wd) + direction * lr
 
 
 class Test(ElementwiseRule[OptimizerParams]):

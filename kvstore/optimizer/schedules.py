@@ -88,7 +88,8 @@ class MultiFactor(_Schedule, frozen=True, kw_only=True, tag="multi_factor"):
 
     def decayed(self, base: float, update: int) -> float:
         """Return `base`, multiplied by `factor` once for each milestone in `step` that `update` has passed."""
-        for _ in range(sum(update > step for step in self.step)):
+        milestones_passed = sum(update > step for step in self.step)
+        for _ in range(milestones_passed):
             base *= self.factor
         return base
 
@@ -106,7 +107,8 @@ class _UntilMaximum(_Schedule, frozen=True, kw_only=True):
 
     def decayed(self, base: float, update: int) -> float:
         """Return the rate between `base` and `final_lr` that `remaining` gives for the progress since the warm-up."""
-        progress = (min(update, self.max_update) - self.warmup_steps) / (self.max_update - self.warmup_steps)
+        updates_done = min(update, self.max_update) - self.warmup_steps
+        progress = updates_done / (self.max_update - self.warmup_steps)
         return self.final_lr + (base - self.final_lr) * self.remaining(progress)
 
     def remaining(self, progress: float) -> float:
@@ -150,14 +152,14 @@ def make_schedule(schedule: Mapping[str, object] | Schedule) -> Schedule:
         ParameterError: A parameter is invalid, or `schedule` is not a mapping.
     """
     # A schedule object is converted to a mapping, so that its fields are validated too.
-    plain = msgspec.to_builtins(schedule) if isinstance(schedule, msgspec.Struct) else schedule
-    if not isinstance(plain, Mapping):
+    fields = msgspec.to_builtins(schedule) if isinstance(schedule, msgspec.Struct) else schedule
+    if not isinstance(fields, Mapping):
         allowed = "a mapping such as {'name': 'cosine', 'max_update': 1000}"
         raise wrong_parameter("optimizer", "schedule", schedule, allowed)
 
-    numbers = dict(plain)
-    name = canonical(str(numbers.pop("name", "")), SCHEDULES)
+    parameters = dict(fields)
+    name = canonical(str(parameters.pop("name", "")), SCHEDULES)
     if name not in SCHEDULES:
         known = ", ".join(nearest_first(name, SCHEDULES))
         raise UnknownNameError(f"unknown learning-rate schedule {name!r}; available: {known}", name=name)
-    return convert_parameters(SCHEDULES[name], numbers, f"schedule {name!r}")
+    return convert_parameters(SCHEDULES[name], parameters, f"schedule {name!r}")

@@ -41,7 +41,8 @@ def quantise_keys(
     for key, (span, packed) in enumerate(_spans(elements)):
         # `threshold_for` gives 0 if no element would be sent, but a threshold must be positive.
         threshold = fixed or threshold_for(gradients[span], residuals[key], rounds[key]) or 1.0
-        quantise2(gradients[span], residuals[key], threshold, fixed or threshold / 2, codes[packed])
+        send_from = fixed or threshold / 2
+        quantise2(gradients[span], residuals[key], threshold, send_from, codes[packed])
         thresholds.append(threshold)
     return codes, thresholds
 
@@ -55,16 +56,17 @@ def sum_keys(codes: Sequence[Bytes], thresholds: NDArray[np.float64], elements: 
     total = np.zeros(sum(elements), np.float32)
     for key, (span, packed) in enumerate(_spans(elements)):
         for threshold in np.unique(thresholds[:, key]):
-            alike = [codes[rank][packed] for rank in np.flatnonzero(thresholds[:, key] == threshold).tolist()]
-            for start in range(0, len(alike), MAX_SUMMED_PAYLOADS):
-                decode2(alike[start : start + MAX_SUMMED_PAYLOADS], threshold, total[span], True)
+            ranks = np.flatnonzero(thresholds[:, key] == threshold).tolist()
+            payloads = [codes[rank][packed] for rank in ranks]
+            for start in range(0, len(payloads), MAX_SUMMED_PAYLOADS):
+                decode2(payloads[start : start + MAX_SUMMED_PAYLOADS], threshold, total[span], True)
     return total
 
 
 def _spans(elements: Sequence[int]) -> Iterator[tuple[slice, slice]]:
     """Yield each key's slice of the concatenated elements, and its slice of the concatenated code bytes."""
-    start = byte = 0
+    start = first_byte = 0
     for n in elements:
-        yield slice(start, start + n), slice(byte, byte + packed_size(n))
+        yield slice(start, start + n), slice(first_byte, first_byte + packed_size(n))
         start += n
-        byte += packed_size(n)
+        first_byte += packed_size(n)

@@ -90,8 +90,8 @@ def block_scales(x: Floats, block: int, top: float, scales: Floats) -> None:
         scale = largest / np.float32(top)
 
         # The division may have rounded up, so that the largest code would decode to infinity.
-        over = np.isinf(scale * np.float32(top))
-    scale = np.where(over, np.nextafter(scale, np.float32(0)), scale)
+        overflows = np.isinf(scale * np.float32(top))
+    scale = np.where(overflows, np.nextafter(scale, np.float32(0)), scale)
     scales[:] = np.where(scale < SMALLEST, np.float32(0), scale)
 
 
@@ -137,30 +137,34 @@ def encode_signs(x: Floats, residual: Floats, bucket: int, means: int, scales: F
     n = x.size
     with np.errstate(over="ignore", invalid="ignore"):
         residual += x
-    up = residual >= 0
+    nonnegative = residual >= 0
 
     # Compute each bucket's means from the sums and counts of its two sides.
     shrunk = np.abs(residual) * np.float32(SHRINK)
     zero = np.float32(0)
-    sums = [lane_sums(_rows(np.where(side, shrunk, zero), bucket)) for side in (up, ~up)]
-    size = np.minimum(n - np.arange(blocks_of(n, bucket)) * bucket, bucket)
-    above = _rows(up.astype(np.int64), bucket).sum(axis=1)
+    side_sums = [lane_sums(_rows(np.where(side, shrunk, zero), bucket)) for side in (nonnegative, ~nonnegative)]
+    bucket_sizes = np.minimum(n - np.arange(blocks_of(n, bucket)) * bucket, bucket)
+    nonnegative_counts = _rows(nonnegative.astype(np.int64), bucket).sum(axis=1)
     if means == 2:
-        pairs = np.stack([_mean(sums[0], above), _mean(sums[1], size - above)], axis=1)
+        side_means = np.stack(
+            [_mean(side_sums[0], nonnegative_counts), _mean(side_sums[1], bucket_sizes - nonnegative_counts)], axis=1
+        )
     else:
-        pairs = np.repeat(_mean(sums[0] + sums[1], size)[:, None], 2, axis=1)
+        side_means = np.repeat(_mean(side_sums[0] + side_sums[1], bucket_sizes)[:, None], 2, axis=1)
 
     # `side_means` has two columns even if both sides share a mean. Each element is sent as its side's mean.
-    scales[:] = pairs[:, :means].reshape(-1)
-    residual -= np.where(up, _spread(pairs[:, 0], bucket, n), -_spread(pairs[:, 1], bucket, n))
-    bits[:] = np.packbits(up)
+    scales[:] = side_means[:, :means].reshape(-1)
+    residual -= np.where(nonnegative, _spread(side_means[:, 0], bucket, n), -_spread(side_means[:, 1], bucket, n))
+    bits[:] = np.packbits(nonnegative)
 
 
 def decode_signs_add(bits: Bytes, scales: Floats, bucket: int, means: int, out: Floats) -> None:
     """Decode one-bit codes and add them to `out`: a bucket's first scale for a 1, minus its last scale for a 0."""
-    up = np.unpackbits(bits, count=out.size).astype(bool)
-    pairs = scales.reshape(-1, means)
-    values = np.where(up, _spread(pairs[:, 0], bucket, out.size), -_spread(pairs[:, -1], bucket, out.size))
+    nonnegative = np.unpackbits(bits, count=out.size).astype(bool)
+    bucket_scales = scales.reshape(-1, means)
+    values = np.where(
+        nonnegative, _spread(bucket_scales[:, 0], bucket, out.size), -_spread(bucket_scales[:, -1], bucket, out.size)
+    )
     with np.errstate(over="ignore", invalid="ignore"):
         out += values
 

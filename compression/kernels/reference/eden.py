@@ -62,8 +62,8 @@ def largest_scale(bits: int, block: int) -> float:
 
 def last_width(n: int, block: int) -> int:
     """Return the padded width of the last block of `n` elements: the next power of two, at least `MIN_BLOCK_WIDTH`."""
-    rest = n - (n - 1) // block * block
-    return max(MIN_BLOCK_WIDTH, 1 << (rest - 1).bit_length())
+    last_size = n - (n - 1) // block * block
+    return max(MIN_BLOCK_WIDTH, 1 << (last_size - 1).bit_length())
 
 
 @lru_cache(maxsize=1024)
@@ -99,9 +99,9 @@ def encode(
     bounds = bounds_of(levels_of(bits, whole))
 
     # A *plane* has one bit per element, in 32-bit words, so each block is viewed as (bit of the word, word).
-    for which, part, padded, width in _groups(x.size, block):
+    for blocks, elements, padded, width in _groups(x.size, block):
         rows = np.zeros_like(x, shape=(padded.stop - padded.start,))
-        rows[: part.stop - part.start] = x[part]
+        rows[: elements.stop - elements.start] = x[elements]
         rows = rows.reshape(-1, 32, width // 32)
 
         # Normalize each block, so that its rotated elements `y` are close to N(0, 1).
@@ -119,15 +119,15 @@ def encode(
         products = levels[0] * _sum(magnitudes)
         squares = np.full_like(squared_norms, levels[0] * levels[0] * width)
         for i, bound in enumerate(bounds, 1):
-            large = magnitudes >= bound
-            index += large
-            products += (levels[i] - levels[i - 1]) * _sum(np.where(large, magnitudes, np.float32(0)))
-            squares += (levels[i] * levels[i] - levels[i - 1] * levels[i - 1]) * large.sum(axis=(1, 2))
+            reaches_level = magnitudes >= bound
+            index += reaches_level
+            products += (levels[i] - levels[i - 1]) * _sum(np.where(reaches_level, magnitudes, np.float32(0)))
+            squares += (levels[i] * levels[i] - levels[i - 1] * levels[i - 1]) * reaches_level.sum(axis=(1, 2))
 
         # Choose the scale of least error or the unbiased one. A block of zeros gets the scale 0.
         with np.errstate(divide="ignore", invalid="ignore"):
-            found = products / factors / (width * squares) if scaled else squared_norms * factors / products
-        scales[which] = np.where(products > 0, np.minimum(found, largest_scale(bits, block)), 0)
+            raw_scales = products / factors / (width * squares) if scaled else squared_norms * factors / products
+        scales[blocks] = np.where(products > 0, np.minimum(raw_scales, largest_scale(bits, block)), 0)
 
         # Write the plane of signs, then one plane for each bit of the level's index.
         planes = [np.signbit(y), *(index >> bit & 1 for bit in range(bits - 1))]
@@ -142,7 +142,7 @@ def decode(
     The other arguments are those of `encode`. The caller has validated the scales.
     """
     levels = moved_to(out, levels_of(bits, whole))
-    for which, part, padded, width in _groups(out.size, block):
+    for blocks, elements, padded, width in _groups(out.size, block):
         # A block's codes are *planes* of one bit per element: the signs, then the bits of the level's index.
         planes = codes[_words(padded, bits)].reshape(-1, bits, width // 32)
         index = np.zeros_like(planes, shape=(planes.shape[0], 32, width // 32))
@@ -152,8 +152,8 @@ def decode(
         # Transform the signed levels, undo the rotation's signs, and apply the scales.
         rows = transform(_negated(levels[index], planes[:, 0]).reshape(-1, width))
         rows = _negated(rows.reshape(index.shape), _signs(out, key, chunk, padded, width))
-        values = (rows * scales[which][:, None, None]).reshape(-1)[: part.stop - part.start]
-        out[part] = (out[part] if add else np.float32(0)) + values
+        values = (rows * scales[blocks][:, None, None]).reshape(-1)[: elements.stop - elements.start]
+        out[elements] = (out[elements] if add else np.float32(0)) + values
 
 
 def transform(rows: Array) -> Array:
@@ -178,14 +178,14 @@ def _groups(n: int, block: int) -> Iterator[tuple[slice, slice, slice, int]]:
 
     A group is `(block numbers, elements, padded elements, width)`, of which the first three are slices.
     """
-    last = (n - 1) // block if n else 0
-    if last:
-        yield slice(0, last), slice(0, last * block), slice(0, last * block), block
+    last_block = (n - 1) // block if n else 0
+    if last_block:
+        yield slice(0, last_block), slice(0, last_block * block), slice(0, last_block * block), block
     if n:
         yield (
-            slice(last, last + 1),
-            slice(last * block, n),
-            slice(last * block, padded_size(n, block)),
+            slice(last_block, last_block + 1),
+            slice(last_block * block, n),
+            slice(last_block * block, padded_size(n, block)),
             last_width(n, block),
         )
 

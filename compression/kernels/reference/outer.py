@@ -65,10 +65,10 @@ def keep_remainder(master: Array, rounded: Array, value: Array) -> Array:
 
     The remainder is dropped for elements whose sum would not round back to `value` in its dtype.
     """
-    wide = value.astype(master.dtype)
-    kept = master - rounded.astype(master.dtype)
-    kept += wide
-    return np.where(kept.astype(value.dtype) == value, kept, wide)
+    wide_value = value.astype(master.dtype)
+    with_remainder = master - rounded.astype(master.dtype)
+    with_remainder += wide_value
+    return np.where(with_remainder.astype(value.dtype) == value, with_remainder, wide_value)
 
 
 def copy(source: Array, target: Array) -> None:

@@ -32,19 +32,19 @@ def quantise(x: Floats, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple
     """
     dither = dither16(key, chunk, x.size).astype(np.float32)
     norms = np.zeros(-(-x.size // d), np.float32)
-    parts = []
+    bucket_levels = []
 
-    for number, start in enumerate(range(0, x.size, d)):
-        size = np.abs(x[start : start + d])
-        norms[number] = _l2(size) if l2 else size.max()
-        if norms[number]:
+    for bucket, start in enumerate(range(0, x.size, d)):
+        magnitudes = np.abs(x[start : start + d])
+        norms[bucket] = _l2(magnitudes) if l2 else magnitudes.max()
+        if norms[bucket]:
             # Round up with a probability equal to the fractional part. `dither` is uniform in 0..65535.
-            a = np.minimum(size / norms[number] * np.float32(s), np.float32(s))
-            low = np.floor(a)
-            up = dither[start : start + d] < (a - low) * np.float32(65536)
-            level = low.astype(np.int32) + up
-            parts.append(np.where(x[start : start + d] < 0, -level, level).astype(np.int16))
-    return norms, np.concatenate(parts) if parts else np.zeros(0, np.int16)
+            scaled = np.minimum(magnitudes / norms[bucket] * np.float32(s), np.float32(s))
+            low = np.floor(scaled)
+            rounds_up = dither[start : start + d] < (scaled - low) * np.float32(65536)
+            level = low.astype(np.int32) + rounds_up
+            bucket_levels.append(np.where(x[start : start + d] < 0, -level, level).astype(np.int16))
+    return norms, np.concatenate(bucket_levels) if bucket_levels else np.zeros(0, np.int16)
 
 
 def dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Floats, add: bool) -> None:
@@ -52,16 +52,16 @@ def dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Floats, add: 
 
     Buckets of norm 0 have no levels, and decode to zeros. All decoded values are finite.
     """
-    at = 0
-    for number, start in enumerate(range(0, out.size, d)):
+    next_level = 0
+    for bucket, start in enumerate(range(0, out.size, d)):
         target = out[start : start + d]
-        if not norms[number]:
+        if not norms[bucket]:
             if not add:
                 target[:] = 0
             continue
 
-        values = norms[number] * (levels[at : at + target.size].astype(np.float32) / np.float32(s))
-        at += target.size
+        values = norms[bucket] * (levels[next_level : next_level + target.size].astype(np.float32) / np.float32(s))
+        next_level += target.size
         with np.errstate(over="ignore", invalid="ignore"):
             target[:] = target + values if add else values
 
@@ -75,12 +75,12 @@ def decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, add
     # magnitude, so the number of levels `s` is also their mask.
     codes = data if bits == 8 else np.stack([data >> 4, data & 15], axis=1).reshape(-1)
     s = (1 << (bits - 1)) - 1
-    sizes = (codes & s).astype(np.int16)
-    dequantise(np.where(codes > s, -sizes, sizes), norms, d, s, out, add)
+    magnitudes = (codes & s).astype(np.int16)
+    dequantise(np.where(codes > s, -magnitudes, magnitudes), norms, d, s, out, add)
 
 
-def _l2(size: Floats) -> float:
+def _l2(magnitudes: Floats) -> float:
     """Return the L2 norm of a bucket's magnitudes, summed in float64 in lanes, and capped at the largest float32."""
-    padded = np.zeros(blocks_of(size.size, LANES) * LANES)
-    padded[: size.size] = size
+    padded = np.zeros(blocks_of(magnitudes.size, LANES) * LANES)
+    padded[: magnitudes.size] = magnitudes
     return min(float(np.sqrt(lane_sums(padded[None] ** 2)[0])), FLOAT32_MAX)

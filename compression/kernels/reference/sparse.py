@@ -23,15 +23,15 @@ def select_largest(x: Floats, k: int) -> Indices:
     Ties go to the lowest index. Zeros are never selected, so there may be fewer than `k`.
     """
     # Without its sign bit, a float32 sorts as an integer in the order of its magnitude.
-    size = x.view(np.uint32) & MAGNITUDE
-    k = min(k, int((size > 0).sum()))
+    magnitudes = x.view(np.uint32) & MAGNITUDE
+    k = min(k, int((magnitudes > 0).sum()))
     if k == 0:
         return np.zeros_like(x, np.int64, shape=(0,))
 
     # Take everything above the k-th largest magnitude, and fill up with the first elements that equal it.
-    least = np.partition(size, x.size - k)[x.size - k]
-    above = np.flatnonzero(size > least)
-    equal = np.flatnonzero(size == least)
+    kth_largest = np.partition(magnitudes, x.size - k)[x.size - k]
+    above = np.flatnonzero(magnitudes > kth_largest)
+    equal = np.flatnonzero(magnitudes == kth_largest)
     return np.sort(np.concatenate([above, equal[: k - above.size]]))
 
 
@@ -46,9 +46,9 @@ def gaps_of(indices: Indices, largest: int) -> Indices:
         return gaps
 
     # Each long gap becomes `escapes` escape codes, followed by its remainder.
-    jumps, rest = np.divmod(gaps, largest)
-    gaps = np.full(indices.size + int(jumps.sum()), largest)
-    gaps[np.cumsum(jumps + 1) - 1] = rest
+    escapes, remainders = np.divmod(gaps, largest)
+    gaps = np.full(indices.size + int(escapes.sum()), largest)
+    gaps[np.cumsum(escapes + 1) - 1] = remainders
     return gaps
 
 
@@ -58,9 +58,9 @@ def indices_of(gaps: NDArray[Any], largest: int) -> Indices | None:
     Return None if `gaps` ends with an escape code, which leaves its last gap unfinished.
     """
     # An escape code only skips elements. Any other number ends a gap, and also steps over the selected element.
-    ends = gaps < largest
-    indices: Indices = np.cumsum(gaps + ends, dtype=np.int64)
+    ends_gap = gaps < largest
+    indices: Indices = np.cumsum(gaps + ends_gap, dtype=np.int64)
     indices -= 1
-    if not ends[-1:].all():
+    if not ends_gap[-1:].all():
         return None
-    return indices if ends.all() else indices[ends]
+    return indices if ends_gap.all() else indices[ends_gap]

@@ -44,15 +44,15 @@ def quantise2(gradient: Floats, residual: Floats, threshold: float, least: float
     subtract the sent values from r. `out` has `packed_size` bytes.
     """
     t = np.float32(threshold)
-    low = np.float32(least)
+    send_from = np.float32(least)
     out[:] = 0
 
     for span in spans(gradient.size):
         r = residual[span]
         with np.errstate(over="ignore", invalid="ignore"):
             r += gradient[span]
-            up = r >= low
-            down = r <= -low
+            up = r >= send_from
+            down = r <= -send_from
             np.subtract(r, t, out=r, where=up)
             np.add(r, t, out=r, where=down)
 
@@ -90,9 +90,9 @@ def decode2(data: Sequence[Bytes], threshold: float, out: Floats, add: bool) -> 
     The codes are summed as integers and multiplied once, so the order of the payloads does not matter.
     """
     for span in spans(out.size):
-        count = np.sum([_values(payload, span) for payload in data], axis=0)
+        multiples = np.sum([_values(payload, span) for payload in data], axis=0)
         with np.errstate(over="ignore", invalid="ignore"):
-            out[span] = (out[span] if add else 0) + count.astype(np.float32) * np.float32(threshold)
+            out[span] = (out[span] if add else 0) + multiples.astype(np.float32) * np.float32(threshold)
 
 
 def _values(data: Bytes, span: slice) -> NDArray[np.int32]:

@@ -112,18 +112,18 @@ class LineScaler:
 
         # Number the lines of all pieces. `counts` divides a line's sum of squares, and `first_lines` is the line of
         # each row's first element.
-        lengths = np.concatenate([piece.row_lengths() for piece in pieces])
+        row_lengths = np.concatenate([piece.row_lengths() for piece in pieces])
         if by_columns:
-            rows = [piece.rows for piece in pieces]
-            counts = np.repeat(rows, self._lines)
-            first_lines: Any = np.repeat(np.cumsum(self._lines) - self._lines, rows)
-            first_lines[np.cumsum(rows) - rows] += [piece.first for piece in pieces]
+            row_counts = [piece.rows for piece in pieces]
+            counts = np.repeat(row_counts, self._lines)
+            first_lines: Any = np.repeat(np.cumsum(self._lines) - self._lines, row_counts)
+            first_lines[np.cumsum(row_counts) - row_counts] += [piece.first for piece in pieces]
         else:
-            counts = lengths
-            first_lines = np.arange(lengths.size)
+            counts = row_lengths
+            first_lines = np.arange(row_lengths.size)
 
         # Along a row, the column number rises by 1, while the row number stays the same.
-        self._line_of_elements = RunIndex(first_lines, lengths, int(by_columns), device)
+        self._line_of_elements = RunIndex(first_lines, row_lengths, int(by_columns), device)
         self._counts = upload(counts, device, widest_float(device))
         self._piece_of_line = upload(np.repeat(np.arange(len(pieces)), self._lines), device, np.int64)
         self._least_top = upload([255] * len(pieces), device, np.int64)
@@ -136,10 +136,12 @@ class LineScaler:
         Return the scaled elements of all chunks as one tensor, each chunk's base byte, and each line's uint8 code.
         """
         x = joined(chunks)
-        line = self._line_of_elements.index()
+        line_of_element = self._line_of_elements.index()
         tables = self._tables
-        found = self._mean_squares(x, line) if has_float64(self._device) else self._roots(x, line)
-        index = torch.bucketize(found, tables.bounds, right=True)  # int64, or each lookup would convert it.
+        line_sizes = (
+            self._mean_squares(x, line_of_element) if has_float64(self._device) else self._roots(x, line_of_element)
+        )
+        index = torch.bucketize(line_sizes, tables.bounds, right=True)  # int64, or each lookup would convert it.
 
         # A chunk's *top*, its largest index into `SCALES` but at least 255, decides its base. Codes are relative to the
         # base.
@@ -147,8 +149,8 @@ class LineScaler:
         top = tops.index_select(0, self._piece_of_line)
         bases = tables.base_of_top.index_select(0, tops)
         codes = tables.code_of_top_and_index[top, index]
-        y = tables.inverse_of_top_and_index[top, index].index_select(0, line).mul_(x)
-        return y, bases, codes
+        scaled = tables.inverse_of_top_and_index[top, index].index_select(0, line_of_element).mul_(x)
+        return scaled, bases, codes
 
     def fragments(self, bases: Tensor, codes: Tensor) -> Fragments:
         """Split the results of `divide` by chunk: a list of the base byte and the codes for each."""
@@ -160,9 +162,9 @@ class LineScaler:
         `codes` has each chunk's base byte followed by its codes.
         """
         # Put all base bytes first, so that a chunk's number indexes its base. The codes of all lines follow.
-        numbers = torch.cat([part[:1] for part in codes] + [part[1:] for part in codes]).long()
-        base = numbers.index_select(0, self._piece_of_line)
-        scales = self._tables.scale_of_base_and_code[base, numbers[len(codes) :]]
+        bases_and_codes = torch.cat([part[:1] for part in codes] + [part[1:] for part in codes]).long()
+        base = bases_and_codes.index_select(0, self._piece_of_line)
+        scales = self._tables.scale_of_base_and_code[base, bases_and_codes[len(codes) :]]
         return scales.index_select(0, self._line_of_elements.index()).mul_(joined(values))
 
     def _mean_squares(self, x: Tensor, line: Tensor) -> Tensor:

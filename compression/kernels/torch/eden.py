@@ -72,14 +72,14 @@ class EdenKernels:
 
         # A row is one block. Scale it to norm 1 and flip random signs in one product, and then transform it.
         factors = torch.reciprocal(norms, out=rows.new_empty(self._rows)).clamp_(max=FLOAT32_MAX)
-        y = self._transform(rows.mul_(self._signed(factors, streams)))
+        rotated = self._transform(rows.mul_(self._signed(factors, streams)))
         del rows
 
         # Round by looking up each element's class. As integers, floats are ordered by sign and then by magnitude, and
         # -0.0 is negative.
-        classes = torch.bucketize(y.view(torch.int32), self._bounds, out_int32=True, right=True).view(-1)
-        scales = self._scales(y, classes, norms, factors)
-        del y
+        classes = torch.bucketize(rotated.view(torch.int32), self._bounds, out_int32=True, right=True).view(-1)
+        scales = self._scales(rotated, classes, norms, factors)
+        del rotated
         return self._payloads(scales, self._pack(classes))
 
     def decode(self, payloads: Sequence[Tensor], streams: Streams, *, signed_zeros: bool = False) -> Fragments:
@@ -116,30 +116,30 @@ class EdenKernels:
         """
         device = self._device
         levels = levels_of(self._bits, self._whole)
-        wide = widest_float(self._device)
+        wide_dtype = widest_float(self._device)
 
         # These tables round an element to its class, and map classes to codes and codes to values.
-        index = np.tile(np.arange(levels.size), 2)
+        level_index = np.tile(np.arange(levels.size), 2)
         negative = np.repeat([1, 0], levels.size)
         bounds = bounds_of(levels)
         self._bounds = upload(np.concatenate([-bounds, [0], bounds], dtype=np.float32).view(np.int32), device)
-        codes = negative + 2 * index
+        codes = negative + 2 * level_index
 
         # Bit p of a class's code goes into byte p of an int32, so that `_pack` can handle all bit planes at once.
         self._byte_per_plane = upload(sum((codes >> p & 1) << 8 * p for p in range(self._bits)), device, np.int32)
         self._values = upload(np.stack([levels, -levels], axis=1).reshape(-1), device)
 
         # These tables serve `_scales`. `reached` is a class's sign for each level that it reaches, and otherwise 0.
-        reached = (index[:, None] >= np.arange(levels.size)) * (1 - 2 * negative[:, None])
-        passes = range(0, levels.size, _LEVELS_AT_ONCE)
-        self._reached = [upload(reached[:, i : i + _LEVELS_AT_ONCE], device, np.float32) for i in passes]
+        reached = (level_index[:, None] >= np.arange(levels.size)) * (1 - 2 * negative[:, None])
+        pass_starts = range(0, levels.size, _LEVELS_AT_ONCE)
+        self._reached = [upload(reached[:, i : i + _LEVELS_AT_ONCE], device, np.float32) for i in pass_starts]
 
         # A row's width is that of its own block, which is smaller for a chunk's short last block.
         widths = np.array([self._width] * self._full_rows + [width for width in self._short_widths if width])
         copies = self._width // widths  # The transform leaves this many copies of a short block's elements.
-        self._level_steps = upload(np.diff(levels.astype(np.float64), prepend=0) / copies[:, None], device, wide)
-        self._squares = upload(np.square(levels[index], dtype=np.float64), device, wide)
-        self._width_per_copy = upload(widths / copies, device, wide)
+        self._level_steps = upload(np.diff(levels.astype(np.float64), prepend=0) / copies[:, None], device, wide_dtype)
+        self._squares = upload(np.square(levels[level_index], dtype=np.float64), device, wide_dtype)
+        self._width_per_copy = upload(widths / copies, device, wide_dtype)
 
         # These constants are the operands of `_pack`, `_unpack`, `_signed`, `_transform` and `_fill`.
         self._bit_numbers = upload(np.arange(8)[:, None], device, np.uint8)
@@ -149,21 +149,21 @@ class EdenKernels:
 
     def _upload_short_indices(self) -> None:
         """Upload the indices that spread the short blocks' elements and words over rows, and collect them again."""
-        elements = []
-        code_words = []
+        element_places = []
+        word_places = []
         unused = np.ones((self._short_rows, 1, self._lanes), bool)
-        short = [(rest, width) for rest, width in zip(self._rests, self._short_widths, strict=True) if rest]
+        short_blocks = [(rest, width) for rest, width in zip(self._rests, self._short_widths, strict=True) if rest]
 
         # A short block takes every `stride`-th place of its row, for its elements and for its 32-bit code words.
-        for row, (rest, width) in enumerate(short):
-            step = self._width // width
-            elements.append(row * self._width + step * np.arange(rest))
-            code_words.append(row * self._bits * self._lanes + step * np.arange(self._bits * width // 32))
-            unused[row, 0, ::step] = False
+        for row, (rest, width) in enumerate(short_blocks):
+            stride = self._width // width
+            element_places.append(row * self._width + stride * np.arange(rest))
+            word_places.append(row * self._bits * self._lanes + stride * np.arange(self._bits * width // 32))
+            unused[row, 0, ::stride] = False
 
         self._unused_lanes = upload(unused, self._device)
-        self._elements_from_rows, self._rows_from_elements = self._both_ways(elements, self._width)
-        self._words_from_rows, self._rows_from_words = self._both_ways(code_words, self._bits * self._lanes)
+        self._elements_from_rows, self._rows_from_elements = self._both_ways(element_places, self._width)
+        self._words_from_rows, self._rows_from_words = self._both_ways(word_places, self._bits * self._lanes)
 
     def _both_ways(self, places: Sequence[Any], row_length: int) -> tuple[Tensor, Tensor]:
         """Upload two int32 index tensors: one gathers the items at `places` from the short rows, and one scatters back.
@@ -178,8 +178,12 @@ class EdenKernels:
     def _gather(self, chunks: Sequence[Tensor]) -> Tensor:
         """Copy the chunks into a new tensor of shape (rows, 32, lanes): the full blocks, then the spread short ones."""
         rows = chunks[0].new_empty((self._rows, 32, self._lanes))
-        cut = [chunk.split([n - rest, rest]) for chunk, n, rest in zip(chunks, self._sizes, self._rests, strict=True)]
-        self._fill(rows, [full for full, _ in cut], [short for _, short in cut], words_not_elements=False)
+        full_and_short = [
+            chunk.split([n - rest, rest]) for chunk, n, rest in zip(chunks, self._sizes, self._rests, strict=True)
+        ]
+        self._fill(
+            rows, [full for full, _ in full_and_short], [short for _, short in full_and_short], words_not_elements=False
+        )
         return rows
 
     def _fill(self, rows: Tensor, full: list[Tensor], short: list[Tensor], *, words_not_elements: bool) -> None:
@@ -214,12 +218,12 @@ class EdenKernels:
         signs = np.full((self._rows, self._lanes), 2**32 - 1, np.uint32)
         row = 0
         short_row = self._full_rows
-        for (key, chunk), full, width in zip(streams, self._full, self._short_widths, strict=True):
-            drawn = words(key, chunk, full * self._lanes + width // 32)
-            signs[row : row + full] = drawn[: full * self._lanes].reshape(full, self._lanes)
-            row += full
-            if width:
-                signs[short_row, :: self._width // width] = drawn[full * self._lanes :]
+        for (key, chunk), full_rows, short_width in zip(streams, self._full, self._short_widths, strict=True):
+            random_words = words(key, chunk, full_rows * self._lanes + short_width // 32)
+            signs[row : row + full_rows] = random_words[: full_rows * self._lanes].reshape(full_rows, self._lanes)
+            row += full_rows
+            if short_width:
+                signs[short_row, :: self._width // short_width] = random_words[full_rows * self._lanes :]
                 short_row += 1
 
         # Shift each element's bit into the sign position, where `copysign` reads it.
@@ -248,16 +252,16 @@ class EdenKernels:
         Both need <y, c>, where c is the rotated block `y` rounded to its `classes`. It is built from the float32 sums
         of the magnitudes that reach each level. `factors` are the inverses of the blocks' `norms`.
         """
-        passes = []
+        pass_sums = []
         for reached in self._reached:
             magnitudes = reached.index_select(0, classes).mul_(y.view(-1, 1)).view(self._rows, 32, -1)
             # Unlike `sum`, pooling adds a lane's 32 elements one after another, as the reference does.
-            lanes = torch.nn.functional.avg_pool2d(magnitudes, (32, 1), divisor_override=1)
-            passes.append(lanes.view(self._rows, self._lanes, -1))
+            lane_sums = torch.nn.functional.avg_pool2d(magnitudes, (32, 1), divisor_override=1)
+            pass_sums.append(lane_sums.view(self._rows, self._lanes, -1))
             del magnitudes
 
         # Fold the lanes in halves, in the reference's order. Weighting each sum by the step to its level gives <y, c>.
-        sums = passes[0] if len(passes) == 1 else torch.cat(passes, dim=2)
+        sums = pass_sums[0] if len(pass_sums) == 1 else torch.cat(pass_sums, dim=2)
         while sums.shape[1] > 1:
             sums = torch.add(*sums.chunk(2, dim=1))
         products = (sums[:, 0] * self._level_steps).sum(dim=1)
@@ -321,14 +325,16 @@ class EdenKernels:
         # Split each of the four parts by chunk, leaving out parts that are empty for all chunks, and regroup them by
         # chunk.
         sources = (scales[: self._full_rows], scales[self._full_rows :], full, short)
-        counts = zip(*self._byte_counts(), strict=True)
-        parts = [as_bytes(source).split(count) for source, count in zip(sources, counts, strict=True) if any(count)]
+        sizes_by_part = zip(*self._byte_counts(), strict=True)
+        parts = [
+            as_bytes(source).split(sizes) for source, sizes in zip(sources, sizes_by_part, strict=True) if any(sizes)
+        ]
         return [list(fragments) for fragments in zip(*parts, strict=True)]
 
     def _read(self, payloads: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
         """Split the payloads into the rows' float32 scales and their int32 planes of shape (rows, bits, lanes)."""
-        cut = [payload.split(counts) for payload, counts in zip(payloads, self._byte_counts(), strict=True)]
-        full_scales, short_scales, full, short = map(list, zip(*cut, strict=True))
+        parts_by_chunk = [payload.split(counts) for payload, counts in zip(payloads, self._byte_counts(), strict=True)]
+        full_scales, short_scales, full_planes, short_planes = map(list, zip(*parts_by_chunk, strict=True))
         planes = torch.empty((self._rows, self._bits, self._lanes), dtype=torch.int32, device=self._device)
-        self._fill(planes, full, short, words_not_elements=True)
+        self._fill(planes, full_planes, short_planes, words_not_elements=True)
         return torch.cat(full_scales + short_scales).view(torch.float32), planes

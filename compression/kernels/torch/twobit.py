@@ -82,9 +82,9 @@ class TwoBitKernels:
             samples = torch.cat([samples, self._sample_nonzero(lines.view(-1))[None]])
 
         # Prefer the regular sample's threshold, then the fallback sample's, and then 1.
-        found, gains = self._best(samples)
-        thresholds = torch.where(gains[-1], found[-1], 1.0)
-        return torch.where(gains[0], found[0], thresholds) if len(samples) > 1 else thresholds
+        best, sends_anything = self._best(samples)
+        thresholds = torch.where(sends_anything[-1], best[-1], 1.0)
+        return torch.where(sends_anything[0], best[0], thresholds) if len(samples) > 1 else thresholds
 
     def encode(self, lines: Tensor, thresholds: Tensor, least_share: float) -> tuple[Fragments, Fragments]:
         """Quantise the chunks in `lines` to 2-bit codes, and return each chunk's packed bytes and compression error.
@@ -93,14 +93,14 @@ class TwoBitKernels:
         """
         lines = lines[1:]
         t = self._for_lines(thresholds)
-        least = t * least_share
-        sent = lines.abs() >= least
+        send_from = t * least_share
+        sent = lines.abs() >= send_from
 
         # The code is 0b11 for +t, 0b10 for -t, and 0 otherwise. Four shifted codes add up to a byte.
-        codes = (lines >= least).view(torch.uint8).add(sent.view(torch.uint8), alpha=2)
+        codes = (lines >= send_from).view(torch.uint8).add(sent.view(torch.uint8), alpha=2)
         packed = codes.view(-1, 4).bitwise_left_shift_(self._shifts).sum(dim=1, dtype=torch.uint8)
-        unsent = torch.where(sent, lines - torch.copysign(t, lines), lines)
-        return [[part] for part in as_bytes(packed).split([4 * count for count in self._lines])], self._chunks(unsent)
+        errors = torch.where(sent, lines - torch.copysign(t, lines), lines)
+        return [[part] for part in as_bytes(packed).split([4 * count for count in self._lines])], self._chunks(errors)
 
     def decode(self, payloads: Sequence[Tensor], thresholds: Tensor) -> Fragments:
         """Decode each chunk's packed codes to -t, 0 or t, and return the float32 elements by chunk."""
@@ -122,29 +122,29 @@ class TwoBitKernels:
         All chunks get equally many indices, padded with 0, the line of zeros.
         """
         index = np.zeros((len(rounds), self._sample_lines), np.int32)
-        for row, n, first, round in zip(index, self._sizes, self._first_lines, rounds, strict=False):
+        for row, n, first_line, round in zip(index, self._sizes, self._first_lines, rounds, strict=False):
             # A small chunk is sampled whole. A large one gives every `stride`-th line, from an offset that moves with
             # the round. `| 1` makes the stride odd.
-            step = n // SAMPLE | 1
-            chosen = np.arange(round % step, n // _LINE, step) if n > 2 * SAMPLE else np.arange(-(-n // _LINE))
-            row[: chosen.size] = first + chosen
+            stride = n // SAMPLE | 1
+            chosen = np.arange(round % stride, n // _LINE, stride) if n > 2 * SAMPLE else np.arange(-(-n // _LINE))
+            row[: chosen.size] = first_line + chosen
         return upload(index.reshape(-1), self._device)
 
     def _sample_nonzero(self, values: Tensor) -> Tensor:
         """Return evenly spaced non-zero elements of each chunk, zero-padded to the shape (chunks, 2 * SAMPLE)."""
         # With a running count of non-zero elements, a search finds the element of any rank without a wait for the
         # device.
-        counts = (values != 0).cumsum(0, dtype=torch.int32)
+        running_counts = (values != 0).cumsum(0, dtype=torch.int32)
 
         # `before` and `after` count the non-zero elements up to each chunk's start and end.
-        limits = counts.index_select(0, self._limits)[:, None]
+        limits = running_counts.index_select(0, self._limits)[:, None]
         before = limits[:-1]
         after = limits[1:]
-        steps = (after - before).floor_divide_(SAMPLE).clamp_(min=1)
-        ranks = torch.addcmul(before, steps, self._ranks)
+        strides = (after - before).floor_divide_(SAMPLE).clamp_(min=1)
+        ranks = torch.addcmul(before, strides, self._ranks)
 
         # Ranks beyond the chunk's end read element 0, which lies in the line of zeros.
-        places = torch.searchsorted(counts, ranks, right=True, out_int32=True).masked_fill_(ranks >= after, 0)
+        places = torch.searchsorted(running_counts, ranks, right=True, out_int32=True).masked_fill_(ranks >= after, 0)
         return values.index_select(0, places.view(-1)).view(places.shape)
 
     def _best(self, samples: Tensor) -> tuple[Tensor, Tensor]:
