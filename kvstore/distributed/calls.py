@@ -38,11 +38,13 @@ class PushQueueLimit:
     """
 
     def __init__(self, limit: int) -> None:
+        """Start with nothing queued. `limit` is in bytes."""
         self._limit = limit
         self._used = 0
         self._lock = threading.RLock()
         self._free = threading.Condition(self._lock)
         self._is_awaited = False
+        """Whether a thread may be waiting for room. While it is False, `give` skips the notification."""
 
     def full(self) -> bool:
         """Return whether the limit is reached, so that a push of even one byte would have to wait."""
@@ -98,6 +100,7 @@ class CallLock:
     """
 
     def __init__(self) -> None:
+        """Create both locks, which are reentrant and not yet held."""
         self.pushes = threading.RLock()
         """Held from start to end by every call other than a pull. It is acquired before `calls`."""
         self.calls = threading.RLock()
@@ -146,7 +149,10 @@ class OperationRunner:
         thread: WorkerThread,
         waiting: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
     ) -> None:
-        """`waiting` returns the context that a push enters while it waits for room, such as `CallLock.allow_pulls`."""
+        """Set up the queue limit for an existing background `thread`, and register to close it at interpreter exit.
+
+        `waiting` returns the context that a push enters while it waits for room, such as `CallLock.allow_pulls`.
+        """
         self._config = config
         self._thread = thread
         self.submit = thread.submit
@@ -157,6 +163,7 @@ class OperationRunner:
         self._give_room = self._budget.give
         self._on_settled = self._settle
 
+        # This lock protects `_background` and `_failed`, which the background thread changes through `_settle`.
         self._guard = threading.Lock()
         self._background: dict[Handle, bool] = {}
         """The handles of pushes in flight.
@@ -199,6 +206,8 @@ class OperationRunner:
             on_acknowledged=self._give_room,
             extends=not longer,
         )
+
+        # If the caller is interrupted while it waits, as by Ctrl-C, the handle abandons the operation.
         operation.handle.interrupted = partial(self._interrupt, operation)
         return operation
 
@@ -244,6 +253,8 @@ class OperationRunner:
                     # Submit before waiting, because only submitted parts can be acknowledged and free room.
                     self._thread.submit(operation, ready)
                     ready = []
+
+                    # After one timeout, the remaining parts take their room without waiting.
                     late = late or self._wait_for(
                         size, operation.deadline, "this push will still be delivered and applied", holds_lock
                     )
@@ -300,6 +311,8 @@ class OperationRunner:
     def reporting_progress(self, what: str, size: int) -> Iterator[None]:
         """Log the progress of the block's pulls and requests if they take long. `size` is their total in bytes."""
         worker = self._thread.state_machine
+
+        # The background thread measures the progress by the bytes that are answered from here on.
         before = worker.session.answered_bytes if worker.session else 0
         worker.announced = Transfer(f"{what} ({size / 1e6:,.0f} MB)", time.monotonic(), 0.0), before, size
         try:
@@ -330,11 +343,13 @@ class OperationRunner:
         waves: deque[tuple[list[Request], Handle]] = deque()
         try:
             while True:
+                # Keep two waves in flight.
                 while len(waves) < 2 and (wave := list(itertools.islice(source, REQUESTS_PER_WAVE))):
                     waves.append((wave, self.start(what, wave)))
                 if not waves:
                     return
 
+                # The oldest wave stays in `waves` during the wait, so that an exception abandons it too.
                 self.wait(waves[0][1])
                 yield from [request.answer for request in waves.popleft()[0] if request.answer is not None]
         finally:
@@ -358,6 +373,7 @@ class OperationRunner:
                     text = f"{handle.what} did not complete: the store's thread hangs (KVSTORE_TIMEOUT sets the limit)"
                     raise OperationTimeoutError(text) from None
 
+            # The operation has ended meanwhile, so this returns its result or raises its own error at once.
             if handle.done():
                 return handle.wait()
 
@@ -378,6 +394,7 @@ class OperationRunner:
 
     def raise_deferred(self) -> None:
         """Raise the error of the first deferred push that failed, once. Later failures usually have the same cause."""
+        # The fast path takes no lock.
         if self._failed is None:
             return
 
@@ -385,6 +402,7 @@ class OperationRunner:
             failed = self._failed
             self._failed = None
         if failed is not None:
+            # The handle has failed, so this raises its error at once.
             failed.wait(0)
 
     def flush(self) -> None:
@@ -392,6 +410,7 @@ class OperationRunner:
         with self._guard:
             waiting = list(self._background)
 
+        # Wait for each push for as long as the job makes progress. `join` does not raise the push's error.
         for handle in waiting:
             while (
                 not handle.join(self._config.timeout + DEADLINE_GRACE_SECONDS)
@@ -399,6 +418,7 @@ class OperationRunner:
             ):
                 pass
 
+        # A push that is still not done gets a last wait, which raises if it times out.
         for handle in waiting:
             if not handle.done():
                 self.wait(handle)

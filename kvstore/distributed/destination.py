@@ -21,7 +21,9 @@ from kvstore.values.cupy_batches import WriteBatch
 from kvstore.values.dtypes import NDArray
 
 _SERIALS = itertools.count()
+"""Numbers the bucket pulls of this process."""
 _NO_TARGET = np.empty(0, np.uint8)
+"""The empty `target` of a `BucketPull`, which writes to the arrays of its destination instead."""
 
 
 class Destination:
@@ -32,10 +34,12 @@ class Destination:
     """
 
     def __init__(self, key: DistKey, outs: Sequence[Any]) -> None:
+        """Use the memory of a single suitable out as the buffer `flat`, or else allocate an uninitialized array."""
         self.key = key
         self.outs = outs
         self.receiver = key.receiver
         self._direct = _memory_of(outs[0], key) if len(outs) == 1 else None
+        """A flat view of the caller's array if the chunks are written directly into it, or else None."""
         self.flat = self._direct if self._direct is not None else np.empty(key.elements, key.dtype)
         self._bytes = self.flat.view(np.uint8)
 
@@ -53,7 +57,11 @@ class Destination:
         return any(template.on_device for template in templates)
 
     def detach(self) -> None:
-        """Switch from the caller's memory to a new array, which `finish` copies to the caller's at the end."""
+        """Switch from the caller's memory to a new array, which `finish` copies to the caller's at the end.
+
+        This does nothing if the buffer is already a separate array. Call it before the pulls are created, since they
+        hold views of the buffer.
+        """
         if self._direct is not None:
             self._direct = None
             self.flat = np.empty(self.key.elements, self.key.dtype)
@@ -113,6 +121,7 @@ class NoDestination(Destination):
     """
 
     def __init__(self, key: DistKey) -> None:
+        """Set up an empty buffer, no outs, and a plain `Receiver` in place of the key's own."""
         self.key = key
         self.outs = ()
         self.receiver = Receiver()
@@ -120,24 +129,26 @@ class NoDestination(Destination):
         self._direct = self._bytes = self.flat.view(np.uint8)
 
     def detach(self) -> None:
-        pass
+        """Do nothing, since this destination never uses the caller's memory."""
 
     def entry(self, chunk: int) -> ChunkEntry:
         """Return an entry that requests an empty answer for the chunk."""
         return structs.replace(self.key.pull_entry(chunk), empty=True)
 
     def finish(self, writes: WriteBatch) -> None:
-        pass
+        """Do nothing: there is no value to write, and the pull is not counted."""
 
 
 class BucketDestination:
     """The caller's arrays (`flats`, one for each key) that directly receive the pulled values of a bucket.
 
-    Only the uncompressed values of a synchronous store come in one frame. Compressed values are encoded for each key,
-    and asynchronous keys advance separately. Keys with lossless pulls stay together where short answers would not pay.
+    A bucket is a group of small keys on one server. Only the uncompressed values of a synchronous store come in one
+    frame. Compressed values are encoded for each key, and asynchronous keys advance separately. Keys with lossless
+    pulls stay together where short answers would not pay.
     """
 
     def __init__(self, bucket: Bucket, flats: list[NDArray]) -> None:
+        """Keep the bucket (as `key`) and its arrays, and set `parts`: one pull for each key, or one for all."""
         self.key = bucket
         self.flats = flats
         self.parts = len(flats) if bucket.is_pulled_by_key() else 1
@@ -145,12 +156,17 @@ class BucketDestination:
     def pulls(self, priority: int) -> Sequence[PullPart]:
         """Return one `BucketPull` for the bucket, or a `PullPart` for each key. Update the keys' `pulled_round`."""
         bucket = self.key
+
+        # A key in a bucket has a single chunk, number 0.
         if self.parts == len(self.flats):
             pulls = self.single_pulls([key.pull_entry(0) for key in bucket.keys], priority)
         else:
+            # Ask for each key's latest round and its epoch, which counts the key's assignments.
             rounds = [key.round if key.entered else 0 for key in bucket.keys]
             epochs = [key.epoch for key in bucket.keys]
             asked = PullBucket(next(_SERIALS), bucket.names, rounds, epochs, [key.reported for key in bucket.keys])
+
+            # The entry names only the first key and the serial number. `BucketPull.ask` adds the full list of keys.
             entry = ChunkEntry(bucket.names[0], 0, rounds[0], epochs[0], bucket=PullBucket(asked.serial))
             receiver = bucket.keys[0].receiver
             pulls = [
@@ -205,6 +221,7 @@ class BucketPull(PullPart, kw_only=True):
 
     @property
     def size(self) -> int:
+        """The size of the expected frame in bytes: that of all keys of the bucket together."""
         return self.destination.key.nbytes
 
     def ask(self) -> ChunkEntry:
@@ -223,6 +240,7 @@ class BucketPull(PullPart, kw_only=True):
                 value, f"its bucket of {self.keys} keys has {frame_bytes(frame)} bytes, expected {self.size}"
             )
 
+        # The frame holds the keys' values back to back, in the bucket's order.
         values = np.frombuffer(frame, self.destination.flats[0].dtype)
         stop = 0
         for key, flat in zip(self.destination.key.keys, self.destination.flats, strict=True):
@@ -242,6 +260,8 @@ def pull_parts(destinations: Sequence[Target], priority: int) -> list[PullPart]:
     parts: list[PullPart] = []
     for destination in destinations:
         parts += destination.pulls(priority)
+
+        # A `BucketDestination` has already done this for its keys.
         if isinstance(destination, Destination):
             destination.key.pulled_round = destination.key.round
     return parts
@@ -263,6 +283,9 @@ def avoid_overlap(destinations: Sequence[Destination], values: Mapping[DistKey, 
     it was pushed.
     """
     arrays = [*values.items(), *((pulled.key, pulled.flat) for pulled in destinations)]
+
+    # The set merges the value and the out of one key if they are the same memory. Once the address ranges are sorted,
+    # any overlap shows between two neighbors.
     spans = sorted({(*_span(array), id(key)) for key, array in arrays if isinstance(array, np.ndarray) and array.size})
     if any(stop > start for (_, stop, _), (start, _, _) in itertools.pairwise(spans)):
         for destination in destinations:

@@ -56,7 +56,11 @@ class _Call(msgspec.Struct, frozen=True, gc=False):
     rounds: tuple[int, ...]
 
     def __call__(self, error: KVStoreError) -> None:
-        """Record that `error` reports these rounds as aborted, so that a later pull does not raise it again."""
+        """Record that `error` reports these rounds as aborted, so that a later pull does not raise it again.
+
+        This also sets each key's `has_aborted_residual`, and increments the owner's `aborts`. An error without a round
+        number, such as a timeout, is ignored.
+        """
         if error.round is not None:
             for key, number in zip(self.keys, self.rounds, strict=True):
                 key.aborts_raised_until = max(key.aborts_raised_until, number)
@@ -82,6 +86,7 @@ class RoundSubmitter:
     """
 
     def __init__(self, calls: OperationRunner, trace: Trace | None) -> None:
+        """Start with no push in progress and no encoder thread. `trace` records the encoding, if it is given."""
         self.aborts = 0
         """A counter that grows whenever this worker learns of an aborted round."""
         self._calls = calls
@@ -89,6 +94,7 @@ class RoundSubmitter:
         self._unfinished_push: tuple[_Call, int, KVStoreError | None] | None = None
         """The unfinished push: its keys and rounds, its priority, and the error that stopped it, if that is known."""
         self._encoder: threading.Thread | None = None
+        """The thread that encodes a background push, until `join` has waited for it."""
 
     def pull(self, keys: Sequence[DistKey], parts: Sequence[Part], finish: Callable[[], Any]) -> Handle:
         """Start pulling the latest round of `keys`, and return the handle of the pull.
@@ -137,6 +143,7 @@ class RoundSubmitter:
             key.round += 1
             key.counters.pushes += 1
 
+        # The batches are produced lazily, so the thread that submits them also encodes them.
         batches = push_parts(pushes, destinations, priority, self._trace, starts_small=is_local_steps)
         if in_background:
             self._start_encoder(operation, batches, keys)
@@ -166,10 +173,14 @@ class RoundSubmitter:
         """
         try:
             late = self._calls.feed(operation, batches, holds_lock, may_linger)
+
+            # All parts are submitted, even if a wait for queue space timed out, so nothing is left to abort.
             self._unfinished_push = None
             if late is not None:
                 raise late
         except BaseException as error:
+            # First stop the operation's writes, then abort the round, even if a second exception interrupts the first
+            # step.
             text = f"{operation.what} was interrupted: {type(error).__name__}"
             try:
                 self._calls.give_up(
@@ -268,6 +279,7 @@ class RoundSubmitter:
             key.round = key.aborts_raised_until = number
         self.aborts += 1
 
+        # The record is cleared last, so that a call that is interrupted here can be repeated.
         parts = abort_parts(call.keys, priority, error or _failed_push_error(call.keys))
         handle = self._calls.start("the rest of a push that failed", parts)
         self._unfinished_push = None

@@ -34,6 +34,7 @@ class GpuEncoding:
     """
 
     def __init__(self, on_device: bool) -> None:
+        """Start with GPU encoding enabled and no residuals counted. This does not touch a GPU."""
         self._on_device = on_device
         self._has_fallen_back = False
         self._room = _ResidualRoom()
@@ -41,10 +42,12 @@ class GpuEncoding:
     def batch(self, gradients: Sequence[tuple[DistKey, Sequence[Any], Params]]) -> TwoBitBatch | None:
         """Sum and validate the next round's CuPy `2bit` gradients on their GPUs, and return them as one batch.
 
-        Each item of `gradients` is a key, its arrays (one for each device) and its codec parameters. No encoder state
-        changes. None means that no gradient is suitable or that the GPU failed, so the caller prepares the keys one by
-        one.
+        Each item of `gradients` is a key, its arrays (one for each device) and its codec parameters. Unsuitable items
+        are left out of the batch. No encoder state changes. None means that no gradient is suitable, that GPU encoding
+        is turned off or that the GPU failed, so the caller prepares the keys one by one. Without `on_device`, a failure
+        also logs a warning and turns GPU encoding off for good.
         """
+        # An item is suitable if its parameters (index 2) are those of `2bit`, and its arrays (index 1) are on GPUs.
         suitable = [one for one in gradients if type(one[2]) is TwoBitParams and on_one_or_more_gpus(one[1])]
         if not suitable or self._has_fallen_back or not (self._on_device or prefers_devices()):
             return None
@@ -55,6 +58,8 @@ class GpuEncoding:
             # The caller then tries the keys one by one, which raises the error if it persists.
             if self._on_device:
                 return None
+
+            # The GPU was only a preference, so it is not tried again.
             self._has_fallen_back = True
             log.warning(
                 "rank %d cannot compress its CuPy gradients on the GPU. From now on it copies them to the host and "
@@ -76,6 +81,7 @@ class GpuEncoding:
         from kvstore.compression.batched.cupy_twobit import CupyGradient, TwoBitBatch, batch_codec
         from kvstore.compression.kernels.cuda import device
 
+        # Keys without a batch codec are left to the caller.
         codecs = {key: batch_codec(key.encoder, params, key.round + 1) for key, _, params in gradients}
         chosen = [(key, arrays, codec) for key, arrays, _ in gradients if (codec := codecs[key]) is not None]
 
@@ -85,10 +91,13 @@ class GpuEncoding:
         if not self._on_device:
             self._room.reserve([(key, arrays) for key, arrays, _ in chosen])
 
+        # Sum the arrays of each key that has more than one, and then convert all gradients together.
         lists = {key: [flattened(a, key.key, key.dtype, on_device=True) for a in arrays] for key, arrays, _ in chosen}
         several = [key for key in lists if len(lists[key]) > 1]
         sums = dict(zip(several, summed([lists[key] for key in several], [key.dtype for key in several]), strict=True))
         flats = converted([sums.get(key, own[0]) for key, own in lists.items()], [_FLOAT32] * len(lists))
+
+        # The last argument, `to_host`, has the encoded payloads copied to the host.
         pushes = zip(chosen, flats, strict=True)
         return TwoBitBatch([CupyGradient(k.encoder, flat, codec, k.round + 1) for (k, _, codec), flat in pushes], True)
 
@@ -100,6 +109,7 @@ class _ResidualRoom:
     """
 
     def __init__(self) -> None:
+        """Start with no residuals and no copies counted on any GPU."""
         self._residuals: dict[Key, tuple[int, int]] = {}
         """The GPU and the bytes of each key's residual."""
         self._held = Counter[int]()
@@ -115,11 +125,12 @@ class _ResidualRoom:
         """
         from kvstore.compression.kernels.cuda.device import free_bytes
 
+        # Add up, for each GPU, the bytes of new residuals and of temporary float32 copies.
         new = Counter[int]()
         copies = Counter[int]()
         for key, arrays in gradients:
             number = arrays[0].device.id
-            size = 4 * key.elements
+            size = 4 * key.elements  # A float32 takes 4 bytes.
             if key.dtype != _FLOAT32:
                 copies[number] += size
             residual: Any = key.encoder.residual
@@ -130,6 +141,8 @@ class _ResidualRoom:
                 self._residuals[key.key] = number, size
                 new[number] += size
 
+        # Check only the GPUs that get a new residual, or more copies than ever before. Subtracting Counters keeps the
+        # positive counts, and `|` takes the maximum of each count.
         for number in new | (copies - self._most_copied):
             needed = self._held[number] + new[number] + copies[number]
             available = self._held[number] + free_bytes(number)

@@ -55,12 +55,16 @@ class StoreGroup(Group):
         locked: Callable[[], contextlib.AbstractContextManager[None]],
         admits_joiners: bool,
     ) -> None:
-        """`locked` returns a context that holds the store's lock. `admits_joiners` says if workers may join later."""
+        """Set up a group of all `config.num_workers` ranks, with no round and no deadline. Nothing is sent.
+
+        `locked` returns a context that holds the store's lock. `admits_joiners` says if workers may join later.
+        """
         self.rank = rank
         self.size = config.num_workers
         self._calls = calls
         self._num_servers = config.num_servers
         self._patience = min(FETCH_TIMEOUT_SECONDS, config.timeout / 2)
+        """Seconds that `fetch` waits for the sender's next progress report."""
         self._locked = locked
         self._admits_joiners = admits_joiners
         self._round: int | None = None
@@ -69,7 +73,11 @@ class StoreGroup(Group):
         """The number of all-gathers so far, by topic and round. It pairs up the calls of different ranks."""
 
     def at_round(self, round: int | None, deadline: float | None) -> StoreGroup:
-        """Return a copy of this group whose collectives belong to `round`, and have the given `deadline`."""
+        """Return a copy of this group whose collectives belong to `round`, and have the given `deadline`.
+
+        `deadline` is the number of seconds after which an all-gather completes without the late workers, or None to
+        wait for all.
+        """
         group = copy.copy(self)  # The copy shares `_turns`.
         group._round = round
         group._deadline = deadline
@@ -91,6 +99,7 @@ class StoreGroup(Group):
             )
             ((answer, frames),) = self._calls.run(f"agreement on {topic}", [Request(SCHEDULER, message)])
 
+        # The answer pairs each rank with the index of the frame that holds its text.
         answer = cast(AllGathered, answer)
         gathered = Gathered({rank: bytes(frames[index]) for rank, index in answer.ranks})
         gathered.is_late = answer.is_late
@@ -114,6 +123,7 @@ class StoreGroup(Group):
 
         with self._locked():
             for sender, size in sizes.items():
+                # The parcel is the sender's bytes on the servers. Every rank derives the same unique name for it.
                 turn = self._turns[sent_topic, self._round] + 1
                 parcel = f"{topic} (from worker {sender}, round {self._round}, call {turn})"
                 is_sender = data is not None and sender == self.rank
@@ -128,6 +138,8 @@ class StoreGroup(Group):
 
                 if self.rank in receivers:
                     received[sender] = self._download(parcel, size, topic)
+
+                # The sender deletes the parcel once all receivers have downloaded it.
                 if not keeps_parcel:
                     self.all_gather(None, f"{topic}, received")
                     if is_sender:
@@ -144,6 +156,7 @@ class StoreGroup(Group):
         self._report(parcel, -1, 0)
         data = content()
 
+        # Each iteration takes the next pieces from this one iterator, and then reports how far it has come.
         requests = self._put_requests(parcel, data)
         with self._locked(), self._calls.reporting_progress(f"sending {parcel}", len(data)):
             for start in range(0, len(data), PIECES_PER_REPORT * PIECE_BYTES):
@@ -155,12 +168,14 @@ class StoreGroup(Group):
 
         Return None if the sender has gone or stopped making progress, or if a later parcel has replaced this one.
         """
+        # The progress report is a parcel of one piece, so server 0 has it.
         message = GetPiece(sequence=0, rank=self.rank, parcel=f"{parcel}, progress", piece=0, optional=True)
         last_report = b""
         deadline = time.monotonic() + self._patience
 
         # Poll the sender's progress report until the upload is complete. Each new report restarts the timeout.
         while True:
+            # The sender is checked before the poll, so that a report that it sent just before leaving is still read.
             may_come = is_sender_present() and time.monotonic() < deadline
             with self._locked():
                 ((_, frames),) = self._calls.run(f"waiting for {parcel}", [Request(server_address(0), message)])
@@ -181,9 +196,9 @@ class StoreGroup(Group):
         return None
 
     def _report(self, parcel: str, size: int, arrived: int) -> None:
-        """Publish that `arrived` of the parcel's `size` bytes are uploaded, as a small parcel that `fetch` polls.
+        """Publish that `uploaded` of the parcel's `size` bytes have arrived, as a small parcel that `fetch` polls.
 
-        `size` is -1 while it is unknown.
+        `size` is -1 while it is unknown. This waits until the server has the report.
         """
         report = np.frombuffer(msgspec.json.encode((size, arrived)), np.uint8)
         with self._locked():

@@ -67,6 +67,7 @@ class DistKey:
     first: int = 0
     entered: bool = True
     sync: bool = True
+    """Whether the servers sum the pushes of all workers in rounds, instead of applying each push at once."""
     average: bool = False
     extrapolated: bool = False
     lossless: LosslessContext | None = None
@@ -81,12 +82,14 @@ class DistKey:
     sent_as: Counter[str] = field(default_factory=Counter)
     receiver: Receiver = field(default_factory=Receiver)
     _params: tuple[CompressionPolicy | None, Params] = field(default=(None, RAW), init=False)
+    """The cache of `params`: the last policy, and the codec parameters that it gave for this key."""
     elements: int = field(init=False)
     nbytes: int = field(init=False)
     chunks: range = field(init=False)
     is_small: bool = field(init=False)
     encoder: KeyEncoder = field(init=False)
     _parts: list[slice] = field(init=False)
+    """The slice of the flattened key that each chunk covers."""
 
     def __post_init__(self) -> None:
         """Derive the key's size and chunk ranges from `template`, and create its encoder."""
@@ -105,6 +108,8 @@ class DistKey:
         """
         if policy is None:
             return RAW
+
+        # The cache is a pair of the last policy and its parameters.
         if self._params[0] is not policy:
             self._params = policy, policy.params_for(self.key, self.elements, self.dtype) if self.trainable else RAW
         return self._params[1]
@@ -142,6 +147,8 @@ class DistKey:
         """
         policy = policy if self.trainable else None
         codec = None if policy is None else policy.pull_codec_for(self.key, self.elements, self.dtype)
+
+        # The pull codec leaves a key of this shape uncompressed.
         if codec is not None and not codec.compresses(self.template.shape):
             self.receiver = Receiver()
 
@@ -183,6 +190,7 @@ class DistKey:
         return self._parts[chunk]
 
     def chunk_bytes(self, chunk: int) -> int:
+        """Return the uncompressed size of a chunk in bytes."""
         part = self._parts[chunk]
         return int(part.stop - part.start) * self.dtype.itemsize
 
@@ -205,6 +213,7 @@ class DistKey:
     @property
     def servers(self) -> set[int]:
         """The ranks of all servers that hold a chunk of this key."""
+        # Chunks go to the servers in turn, so the first `num_servers` chunks cover all that are used.
         return {self.server(chunk) for chunk in self.chunks[: self.num_servers]}
 
     def entry(self) -> KeyEntry:
@@ -243,6 +252,7 @@ class DistKey:
 
         A single array is only flattened, without a copy. With `on_device`, CuPy arrays stay on their device.
         """
+        # A lazy difference, such as a pseudo-gradient, is passed on without being computed.
         if len(arrays) == 1 and isinstance(arrays[0], LazyDifference):
             return arrays[0]
 
@@ -275,6 +285,7 @@ def collect_stats(keys: Sequence[DistKey], num_servers: int) -> dict[str, Any]:
     """
     stats = stats_of((key.key, key.counters, [key.encoder.sent]) for key in keys)
 
+    # Charge each chunk's share of its key's counters to the server that holds the chunk.
     servers = {server: {"raw_bytes": 0.0, "sent_bytes": 0.0} for server in range(num_servers)}
     for key in keys:
         for chunk in key.chunks:

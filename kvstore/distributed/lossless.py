@@ -89,9 +89,10 @@ class LosslessContext:
 
     @classmethod
     def of(cls, config: Config, remote: Collection[int]) -> LosslessContext | None:
-        """Return the context for a worker whose remote servers are `remote`.
+        """Return a new context for a worker whose remote servers are `remote`, with a limit on its memory.
 
-        Return None if there are no remote servers, or if `config` turns lossless pulls off.
+        Return None if there are no remote servers, or if `config` turns lossless pulls off. The context measures costs
+        unless `config.timings` fixes the step time.
         """
         if not (config.lossless_pulls and remote):
             return None
@@ -100,7 +101,10 @@ class LosslessContext:
 
 
 def suits_lossless_pulls(params: Params, elements: int, dtype: DType) -> bool:
-    """Return whether a dense, synchronous key whose pushes have these `params` can have lossless pulls."""
+    """Return whether a dense, synchronous key whose pushes have these `params` can have lossless pulls.
+
+    It must be compressed, have a floating-point dtype, and have at least `MIN_LOSSLESS_ELEMENTS` elements.
+    """
     return params.type != "none" and is_float(dtype) and elements >= MIN_LOSSLESS_ELEMENTS
 
 
@@ -150,16 +154,19 @@ class LosslessReceiver(Receiver):
     def __init__(
         self, context: LosslessContext, key: Key, rank: int, elements: int, dtype: DType, chunk_elements: int
     ) -> None:
+        """Derive the key's chunk sizes, and start with no copies, no kept pushes and lossless pulls enabled."""
         self._context = context
         self._key = key
         self._rank = rank
         self._elements = elements
         self._dtype = dtype
         self._wide = accumulator(dtype)
+        """The dtype of sums, master weights and optimizer state, which may be wider than the key's."""
         self._chunk_elements = chunk_elements
         self._chunks = chunk_count(elements, chunk_elements)
         self._chunk_size = self._range(0)[1]
         self._kind = ("", 0)
+        """The label under which costs are measured: the push parameters, and the bit length of the chunk size."""
 
         # A frame always has room for eight bytes per element of a chunk (`Config.limits`).
         self._max_arrays = max(Limits.frame // (self._wide.itemsize * self._chunk_size), 8 // self._wide.itemsize)
@@ -169,14 +176,18 @@ class LosslessReceiver(Receiver):
         self._answered_rounds: dict[int, int] = {}
         """By chunk, the round of the latest answered pull, or -1 while the first pull is in flight."""
         self._pulls_until_state: dict[int, int] = {}
+        """By chunk, the number of pulls that must pass before its optimizer state may be fetched again."""
         self._next_pauses: dict[int, int] = {}
+        """By chunk, the length in pulls of the pause that follows the next fetch of its optimizer state."""
         self._sum_of_key: tuple[int, NDArray] | None = None
         """A round number and the round's decoded sum, kept while the chunks of a key that is pushed whole arrive."""
 
         self._gain = math.inf, 0
         """The bytes that the latest lossless pull of a chunk saved, minus its price, and the round of that pull."""
         self._plain_since: int | None = None
+        """The first round of the current run of plain answers to lossless requests, or None."""
         self._rest_until = 0
+        """Lossless pulls are paused in all rounds before this one."""
 
     def set_push_params(self, params: Params) -> None:
         """Adopt new codec parameters for the key's pushes, and forget whether lossless pulls have paid so far."""
@@ -200,13 +211,18 @@ class LosslessReceiver(Receiver):
         if self._has_failed or entry.round < self._rest_until or server not in self._context.servers:
             return
 
+        # The payload is kept only if it is compressed and fits into the spare memory. A push of the whole key counts
+        # for every chunk.
         reservation = None if entry.codec == "none" else self._context.memory.reserve(frame_bytes(frame))
         own = _OwnPush(entry, b"" if reservation is None else frame, reservation)
         for chunk in range(self._chunks) if entry.whole else (entry.chunk,):
             self._own_pushes[chunk] = own
 
     def for_pull(self, server: int, chunk: int) -> Receiver:
-        """Return the receiver of one pull: a lossless one that holds the chunk's last push, if `server` is remote."""
+        """Return a new receiver for one pull: a lossless one if `server` is remote, and otherwise a plain one.
+
+        A lossless one takes over the chunk's kept push, which this object then forgets.
+        """
         if server not in self._context.servers:
             return _PlainPull(self)
         return _LosslessPull(self, self._own_pushes.pop(chunk, None))
@@ -238,8 +254,11 @@ class LosslessReceiver(Receiver):
         memory = self._context.memory
         costs = self._context.costs
         start, stop = self._range(entry.chunk)
+
+        # Prices express this worker's CPU time on a short answer as the bytes that its link could carry meanwhile.
         prices = Prices() if costs is None else costs.prices(self._kind, stop - start, entry.round)
 
+        # `held=-1` tells the server that this worker keeps no copy, and takes the uncompressed value.
         plain = structs.replace(entry, held=-1, lossless=None)
         if prices is None:  # The copy is dropped only to time the link, so it may be fetched again at once.
             self._pulls_until_state.pop(entry.chunk, None)
@@ -251,6 +270,7 @@ class LosslessReceiver(Receiver):
             self._gain = (0 if costs is None else -costs.handling_price()), entry.round
             return plain
 
+        # If the spare memory is overdrawn, give up this chunk's copy.
         room = memory.room()
         if memory.is_overdrawn:
             self._copies.pop(entry.chunk, None)
@@ -273,6 +293,7 @@ class LosslessReceiver(Receiver):
         if own is not None and own.entry.whole and room < self._elements * self._wide.itemsize:
             takes_pushes = False
 
+        # The server may omit this worker's own payload only if that of this very round was kept.
         has_own_push = own is not None and own.reservation is not None and own.entry.round == entry.round
         terms = LosslessTerms(arrays, takes_pushes, has_own_push, *prices)
         return structs.replace(entry, held=0 if copy is None else copy.version, lossless=terms)
@@ -298,6 +319,7 @@ class LosslessReceiver(Receiver):
         if self._pulls_until_state.get(chunk):
             self._pulls_until_state[chunk] -= 1
 
+        # The plain value was requested.
         if value.asked.lossless is None:
             self.fill(value, frame, target)
             self._note_plain_answer(value, own)
@@ -306,10 +328,13 @@ class LosslessReceiver(Receiver):
         copy = self._copies.get(chunk)
         try:
             if copy is not None and copy.version == value.version:
+                # The value has not changed, so the copy is current.
                 weights = copy.weights
             elif entry is None and value.asked.held == value.version:
+                # The server has sent no value because this worker had that version, but the copy is gone since.
                 raise _MissingError
             elif entry is None:
+                # The server has chosen the plain value.
                 self.fill(value, frame, target)
                 self._note_plain_answer(value, own)
                 return
@@ -323,9 +348,11 @@ class LosslessReceiver(Receiver):
             self._give_up(error)
             raise PullAgainError from error
         finally:
+            # The decoded sum of a whole key is not needed after its last chunk.
             if chunk == self._chunks - 1:
                 self._sum_of_key = None
 
+        # This rounds the master weights to the key's dtype, in which they may overflow.
         with np.errstate(over="ignore"):
             target.view(self._dtype)[:] = weights
 
@@ -382,6 +409,7 @@ class LosslessReceiver(Receiver):
             self._pulls_until_state[chunk] = pause - 1
             self._next_pauses[chunk] = min(2 * pause, 64 * STATE_FETCH_INTERVAL)
 
+        # Drop the old copy first, so that its memory is available for the new one.
         self._copies.pop(chunk, None)
         if (reservation := self._context.memory.reserve(expected)) is not None:
             weights, *state = (array.copy() for array in arrays)
@@ -405,6 +433,8 @@ class LosslessReceiver(Receiver):
 
         # The state changes in place, so after an error the next pull has to start without a copy.
         copy = self._copies.pop(chunk, None)
+
+        # `value.base` is the version on which the answer builds, or 0 if it needs no copy.
         if value.base and (copy is None or copy.version != value.base):
             raise _MissingError
         state = {} if copy is None or not value.base else copy.state
@@ -414,12 +444,14 @@ class LosslessReceiver(Receiver):
         total, accumulates = self._sum(value, entry, frame, own)
         decoded = clock()
 
+        # An accumulating codec sends increments, so the round's gradient is their running sum.
         if accumulates:
             if increments is None:
                 raise invalid_answer_error(value, "it has increments, but this worker lacks their sum")
             increments = np.add(increments, total)
             total[:] = increments
 
+        # Without an optimizer, the rescaled sum is the value. Otherwise it is the gradient of the update to repeat.
         weights: NDArray = rescaled(total, entry.divisor, entry.factor)
         if entry.update is None:
             state = {}
@@ -430,6 +462,8 @@ class LosslessReceiver(Receiver):
         if checksum(weights) != entry.checksum:
             raise invalid_answer_error(value, "this worker has computed another result than the server")
 
+        # Only a verified result becomes the new copy. Once a copy has paid for its transfer, the pause between fetches
+        # returns to its initial length.
         if copy is not None and value.base:
             if increments is not None and accumulates:
                 state[INCREMENTS] = increments
@@ -453,6 +487,7 @@ class LosslessReceiver(Receiver):
             decode_sparse(frame, entry.count, total)
             return total, False
 
+        # The form is "pushes": the server has forwarded the workers' payloads.
         if (forwarded := entry.forwarded) is None:
             raise invalid_answer_error(value, "it does not say which pushes it has")
         if not forwarded.whole:
@@ -482,6 +517,7 @@ class LosslessReceiver(Receiver):
         if not pushes or len(pushes) != entry.count:
             raise invalid_answer_error(value, f"it has {len(pushes)} pushes, expected {entry.count}")
 
+        # Give each payload the context of the rank that encoded it.
         chunk = value.asked.chunk
         number = entry.forwarded.round
         offset = self._range(chunk)[0]
@@ -503,13 +539,17 @@ class LosslessReceiver(Receiver):
     def _note_short_answer(
         self, value: ValueEntry, entry: LosslessEntry, size: int, decode_seconds: float, other_seconds: float
     ) -> None:
-        """Record the net bytes that a short answer of `size` bytes saved, and the CPU time that it took."""
+        """Record the net bytes that a short answer of `size` bytes saved, and the CPU time that it took.
+
+        This also ends the current run of plain answers. The time is recorded only if the worker measures its costs.
+        """
         terms = value.asked.lossless
         costs = self._context.costs
         assert terms is not None
         start, stop = self._range(value.asked.chunk)
         decodes = entry.count if entry.form == "pushes" else 1
 
+        # The price is the CPU work, in the bytes that the link could have carried meanwhile.
         self._plain_since = None
         price = terms.price_of_answer + decodes * terms.price_of_decode
         self._gain = (stop - start) * self._dtype.itemsize - size - price, value.asked.round
@@ -535,6 +575,7 @@ class _PlainPull(Receiver):
         self._receiver = receiver
 
     def fill(self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8]) -> None:
+        """Copy an uncompressed answer to `target` through the key's receiver, which records whether it is late."""
         self._receiver.fill(value, frame, target)
 
 
@@ -548,15 +589,20 @@ class _LosslessPull(Receiver):
     times_link = True
 
     def __init__(self, receiver: LosslessReceiver, own: _OwnPush | None) -> None:
+        """Keep the key's receiver and this worker's push. At first, forwarded pushes are accepted as an answer."""
         self._receiver = receiver
         self._own = own
         self._takes_pushes = True
 
     def ask(self, entry: ChunkEntry) -> ChunkEntry:
+        """Return the entry to send, as `LosslessReceiver.ask_lossless` builds it for this pull's own push."""
         return self._receiver.ask_lossless(entry, self._own, self._takes_pushes)
 
     def fill(self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8]) -> None:
-        """Write the chunk to `target`. If the answer is unusable, the next request refuses forwarded pushes."""
+        """Write the chunk to `target` through `LosslessReceiver.fill_lossless`, and then release the kept push.
+
+        If the answer is unusable, PullAgainError is re-raised, and the next request refuses forwarded pushes.
+        """
         try:
             self._receiver.fill_lossless(value, frame, target, self._own)
         except PullAgainError:
