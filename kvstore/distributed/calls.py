@@ -75,9 +75,9 @@ class PushQueueLimit:
         """
         with self._lock:
             while self._used and self._used + size > self._limit:
-                left = deadline - time.monotonic()
+                seconds_left = deadline - time.monotonic()
                 self._is_awaited = True
-                if left <= 0 or not self._free.wait(left):
+                if seconds_left <= 0 or not self._free.wait(seconds_left):
                     raise OperationTimeoutError(
                         f"push timed out waiting for queue space: the servers have not acknowledged {self._used} "
                         f"bytes, and the limit is {self._limit} (KVSTORE_QUEUE_BYTES); {otherwise} "
@@ -226,9 +226,9 @@ class OperationRunner:
             OperationTimeoutError: The servers did not acknowledge earlier pushes in time.
         """
         if self._budget.full():
-            late = self._wait_for(1, time.monotonic() + self._config.timeout, "nothing of this push was sent")
-            if late is not None:
-                raise late
+            timeout_error = self._wait_for(1, time.monotonic() + self._config.timeout, "nothing of this push was sent")
+            if timeout_error is not None:
+                raise timeout_error
 
     def feed(
         self, operation: Operation, batches: Iterable[Sequence[Part]], holds_lock: bool, may_linger: bool
@@ -245,7 +245,7 @@ class OperationRunner:
         Returns:
             The error of a wait that timed out, for the caller to raise, or None.
         """
-        late: KVStoreError | None = None
+        timeout_error: KVStoreError | None = None
         for batch in batches:
             ready: list[Part] = []
             for part in batch:
@@ -255,14 +255,15 @@ class OperationRunner:
                     ready = []
 
                     # After one timeout, the remaining parts take their room without waiting.
-                    late = late or self._wait_for(
+                    timeout_error = timeout_error or self._wait_for(
                         size, operation.deadline, "this push will still be delivered and applied", holds_lock
                     )
                     self._budget.add(size)
                 ready.append(part)
 
-            self._thread.submit(operation, ready, may_linger and sum(map(pushed_bytes, ready)) <= MAX_LINGERING_BYTES)
-        return late
+            lingers = may_linger and sum(map(pushed_bytes, ready)) <= MAX_LINGERING_BYTES
+            self._thread.submit(operation, ready, lingers)
+        return timeout_error
 
     def give_up(self, operation: Operation, error: KVStoreError) -> None:
         """Fail an operation with `error`, and wait until it stops using the caller's arrays.
@@ -313,8 +314,9 @@ class OperationRunner:
         worker = self._thread.state_machine
 
         # The background thread measures the progress by the bytes that are answered from here on.
-        before = worker.session.answered_bytes if worker.session else 0
-        worker.announced = Transfer(f"{what} ({size / 1e6:,.0f} MB)", time.monotonic(), 0.0), before, size
+        bytes_before = worker.session.answered_bytes if worker.session else 0
+        transfer = Transfer(f"{what} ({size / 1e6:,.0f} MB)", time.monotonic(), 0.0)
+        worker.announced = transfer, bytes_before, size
         try:
             yield
         finally:
@@ -408,10 +410,10 @@ class OperationRunner:
     def flush(self) -> None:
         """Wait until all tracked pushes are done. Raise the first deferred error, or OperationTimeoutError."""
         with self._guard:
-            waiting = list(self._background)
+            in_flight = list(self._background)
 
         # Wait for each push for as long as the job makes progress. `join` does not raise the push's error.
-        for handle in waiting:
+        for handle in in_flight:
             while (
                 not handle.join(self._config.timeout + DEADLINE_GRACE_SECONDS)
                 and time.monotonic() < self.extended_until()
@@ -419,7 +421,7 @@ class OperationRunner:
                 pass
 
         # A push that is still not done gets a last wait, which raises if it times out.
-        for handle in waiting:
+        for handle in in_flight:
             if not handle.done():
                 self.wait(handle)
             self._settle(handle)  # Its callback may not have run yet.

@@ -91,9 +91,9 @@ class Destination:
 
     def chunk(self, chunk: int) -> NDArray:
         """Return a uint8 view of one chunk of the buffer."""
-        part = self.key.part(chunk)
-        size = self.key.dtype.itemsize
-        return self._bytes[part.start * size : part.stop * size]
+        elements = self.key.part(chunk)
+        itemsize = self.key.dtype.itemsize
+        return self._bytes[elements.start * itemsize : elements.stop * itemsize]
 
     def finish(self, writes: WriteBatch) -> Any:
         """Count the pull, copy the received value to `outs` if necessary, and return the call's result for this key.
@@ -164,10 +164,10 @@ class BucketDestination:
             # Ask for each key's latest round and its epoch, which counts the key's assignments.
             rounds = [key.round if key.entered else 0 for key in bucket.keys]
             epochs = [key.epoch for key in bucket.keys]
-            asked = PullBucket(next(_SERIALS), bucket.names, rounds, epochs, [key.reported for key in bucket.keys])
+            request = PullBucket(next(_SERIALS), bucket.names, rounds, epochs, [key.reported for key in bucket.keys])
 
             # The entry names only the first key and the serial number. `BucketPull.ask` adds the full list of keys.
-            entry = ChunkEntry(bucket.names[0], 0, rounds[0], epochs[0], bucket=PullBucket(asked.serial))
+            entry = ChunkEntry(bucket.names[0], 0, rounds[0], epochs[0], bucket=PullBucket(request.serial))
             receiver = bucket.keys[0].receiver
             pulls = [
                 BucketPull(
@@ -177,7 +177,7 @@ class BucketDestination:
                     priority,
                     receiver,
                     keys=len(rounds),
-                    asked=asked,
+                    asked=request,
                     destination=self,
                 )
             ]
@@ -287,7 +287,8 @@ def avoid_overlap(destinations: Sequence[Destination], values: Mapping[DistKey, 
     # The set merges the value and the out of one key if they are the same memory. Once the address ranges are sorted,
     # any overlap shows between two neighbors.
     spans = sorted({(*_span(array), id(key)) for key, array in arrays if isinstance(array, np.ndarray) and array.size})
-    if any(stop > start for (_, stop, _), (start, _, _) in itertools.pairwise(spans)):
+    overlaps = any(stop > start for (_, stop, _), (start, _, _) in itertools.pairwise(spans))
+    if overlaps:
         for destination in destinations:
             destination.detach()
 

@@ -62,8 +62,8 @@ class _Call(msgspec.Struct, frozen=True, gc=False):
         number, such as a timeout, is ignored.
         """
         if error.round is not None:
-            for key, number in zip(self.keys, self.rounds, strict=True):
-                key.aborts_raised_until = max(key.aborts_raised_until, number)
+            for key, round_number in zip(self.keys, self.rounds, strict=True):
+                key.aborts_raised_until = max(key.aborts_raised_until, round_number)
                 key.has_aborted_residual = True
             self.owner.aborts += 1
 
@@ -104,7 +104,8 @@ class RoundSubmitter:
             parts: The requests to send, each with the array that receives its answer.
             finish: Called when all answers have arrived. It returns the handle's result.
         """
-        operation = self._begin("pull", _Call(self, keys, tuple(map(_ROUND, keys))), len(parts), finish)
+        call = _Call(self, keys, tuple(map(_ROUND, keys)))
+        operation = self._begin("pull", call, len(parts), finish)
         self._calls.submit(operation, parts, may_linger=_may_linger(keys))
         return operation.handle
 
@@ -134,8 +135,8 @@ class RoundSubmitter:
                 logged instead of raised, and the handle fails as it does on the other ranks.
         """
         call = self._next_rounds(keys)
-        parts = sum(map(_PARTS, [*pushes, *destinations]))
-        operation = self._begin("pushpull" if destinations else "push", call, parts, finish)
+        part_count = sum(map(_PARTS, [*pushes, *destinations]))
+        operation = self._begin("pushpull" if destinations else "push", call, part_count, finish)
 
         # Record the push before the round numbers advance, so that an exception from here on can still abort it.
         self._unfinished_push = call, priority, None
@@ -172,20 +173,19 @@ class RoundSubmitter:
         After an exception, the operation no longer writes to the caller's arrays.
         """
         try:
-            late = self._calls.feed(operation, batches, holds_lock, may_linger)
+            timeout_error = self._calls.feed(operation, batches, holds_lock, may_linger)
 
             # All parts are submitted, even if a wait for queue space timed out, so nothing is left to abort.
             self._unfinished_push = None
-            if late is not None:
-                raise late
+            if timeout_error is not None:
+                raise timeout_error
         except BaseException as error:
             # First stop the operation's writes, then abort the round, even if a second exception interrupts the first
             # step.
             text = f"{operation.what} was interrupted: {type(error).__name__}"
             try:
-                self._calls.give_up(
-                    operation, error if isinstance(error, OperationTimeoutError) else KVStoreError(text)
-                )
+                failure = error if isinstance(error, OperationTimeoutError) else KVStoreError(text)
+                self._calls.give_up(operation, failure)
             finally:
                 self.abort_unfinished_push()
             raise
@@ -234,9 +234,9 @@ class RoundSubmitter:
 
     def refuse(self, keys: Sequence[DistKey], priority: int, error: NonFiniteError) -> NonFiniteError:
         """Abort the next round of `keys` because a gradient has NaN or Inf. Return the error for all ranks to raise."""
-        number = keys[0].round + 1
-        text = f"{error}. Round {number} of {listed(keys)} is aborted on all ranks: continue with the next step"
-        aborted = NonFiniteError(text, **{**error.facts, "round": number})
+        round_number = keys[0].round + 1
+        text = f"{error}. Round {round_number} of {listed(keys)} is aborted on all ranks: continue with the next step"
+        aborted = NonFiniteError(text, **{**error.facts, "round": round_number})
 
         handle = self.abort_next_round(keys, priority, aborted)
         if handle is not None:
@@ -251,10 +251,10 @@ class RoundSubmitter:
 
         `reason` completes a sentence that begins with this rank, as in "rank 0 failed to encode its update".
         """
-        number = keys[0].round + 1
+        round_number = keys[0].round + 1
         rank = keys[0].rank
-        text = f"rank {rank} {reason}: round {number} of {listed(keys)} is aborted on all ranks"
-        error = KVStoreError(f"{text}: continue with the next step", key=keys[0].key, rank=rank, round=number)
+        text = f"rank {rank} {reason}: round {round_number} of {listed(keys)} is aborted on all ranks"
+        error = KVStoreError(f"{text}: continue with the next step", key=keys[0].key, rank=rank, round=round_number)
 
         self.abort_next_round(keys, 0, error)
         return error
@@ -275,8 +275,8 @@ class RoundSubmitter:
 
         # The aborted round keeps its number, so that this rank's next push matches the other ranks' next push.
         call, priority, error = self._unfinished_push
-        for key, number in zip(call.keys, call.rounds, strict=True):
-            key.round = key.aborts_raised_until = number
+        for key, round_number in zip(call.keys, call.rounds, strict=True):
+            key.round = key.aborts_raised_until = round_number
         self.aborts += 1
 
         # The record is cleared last, so that a call that is interrupted here can be repeated.

@@ -48,7 +48,7 @@ class GpuEncoding:
         also logs a warning and turns GPU encoding off for good.
         """
         # An item is suitable if its parameters (index 2) are those of `2bit`, and its arrays (index 1) are on GPUs.
-        suitable = [one for one in gradients if type(one[2]) is TwoBitParams and on_one_or_more_gpus(one[1])]
+        suitable = [item for item in gradients if type(item[2]) is TwoBitParams and on_one_or_more_gpus(item[1])]
         if not suitable or self._has_fallen_back or not (self._on_device or prefers_devices()):
             return None
 
@@ -85,17 +85,27 @@ class GpuEncoding:
         codecs = {key: batch_codec(key.encoder, params, key.round + 1) for key, _, params in gradients}
         chosen = [(key, arrays, codec) for key, arrays, _ in gradients if (codec := codecs[key]) is not None]
 
-        for number in {array.device.id for _, arrays, _ in chosen for array in arrays}:
-            if problem := device.why_no_kernels(number):
+        for device_id in {array.device.id for _, arrays, _ in chosen for array in arrays}:
+            if problem := device.why_no_kernels(device_id):
                 raise NotSupportedError(problem)
         if not self._on_device:
             self._room.reserve([(key, arrays) for key, arrays, _ in chosen])
 
         # Sum the arrays of each key that has more than one, and then convert all gradients together.
-        lists = {key: [flattened(a, key.key, key.dtype, on_device=True) for a in arrays] for key, arrays, _ in chosen}
-        several = [key for key in lists if len(lists[key]) > 1]
-        sums = dict(zip(several, summed([lists[key] for key in several], [key.dtype for key in several]), strict=True))
-        flats = converted([sums.get(key, own[0]) for key, own in lists.items()], [_FLOAT32] * len(lists))
+        flats_by_key = {
+            key: [flattened(a, key.key, key.dtype, on_device=True) for a in arrays] for key, arrays, _ in chosen
+        }
+        multi_device = [key for key in flats_by_key if len(flats_by_key[key]) > 1]
+        sums = dict(
+            zip(
+                multi_device,
+                summed([flats_by_key[key] for key in multi_device], [key.dtype for key in multi_device]),
+                strict=True,
+            )
+        )
+        flats = converted(
+            [sums.get(key, key_flats[0]) for key, key_flats in flats_by_key.items()], [_FLOAT32] * len(flats_by_key)
+        )
 
         # The last argument, `to_host`, has the encoded payloads copied to the host.
         pushes = zip(chosen, flats, strict=True)
@@ -126,32 +136,34 @@ class _ResidualRoom:
         from kvstore.compression.kernels.cuda.device import free_bytes
 
         # Add up, for each GPU, the bytes of new residuals and of temporary float32 copies.
-        new = Counter[int]()
-        copies = Counter[int]()
+        new_bytes = Counter[int]()
+        copy_bytes = Counter[int]()
         for key, arrays in gradients:
-            number = arrays[0].device.id
+            device_id = arrays[0].device.id
             size = 4 * key.elements  # A float32 takes 4 bytes.
             if key.dtype != _FLOAT32:
-                copies[number] += size
+                copy_bytes[device_id] += size
             residual: Any = key.encoder.residual
-            if not is_cupy(residual) or residual.device.id != number:
+            if not is_cupy(residual) or residual.device.id != device_id:
                 # A residual that was counted earlier has been dropped, as by `load`, or now moves to another GPU.
-                old_number, old_size = self._residuals.get(key.key, (number, 0))
-                self._held[old_number] -= old_size
-                self._residuals[key.key] = number, size
-                new[number] += size
+                old_device_id, old_size = self._residuals.get(key.key, (device_id, 0))
+                self._held[old_device_id] -= old_size
+                self._residuals[key.key] = device_id, size
+                new_bytes[device_id] += size
 
         # Check only the GPUs that get a new residual, or more copies than ever before. Subtracting Counters keeps the
         # positive counts, and `|` takes the maximum of each count.
-        for number in new | (copies - self._most_copied):
-            needed = self._held[number] + new[number] + copies[number]
-            available = self._held[number] + free_bytes(number)
+        for device_id in new_bytes | (copy_bytes - self._most_copied):
+            needed = self._held[device_id] + new_bytes[device_id] + copy_bytes[device_id]
+            available = self._held[device_id] + free_bytes(device_id)
             if needed > available // 2:
-                what = "the residuals and the gradients' float32 copies" if copies[number] else "the residuals"
+                subject = (
+                    "the residuals and the gradients' float32 copies" if copy_bytes[device_id] else "the residuals"
+                )
                 raise MemoryError(
-                    f"{what} need {needed / 1e6:.1f} MB, over half of the {available / 1e6:.1f} MB that are free "
-                    f"without them on GPU {number}"
+                    f"{subject} need {needed / 1e6:.1f} MB, over half of the {available / 1e6:.1f} MB that are free "
+                    f"without them on GPU {device_id}"
                 )
 
-        self._held += new
-        self._most_copied |= copies
+        self._held += new_bytes
+        self._most_copied |= copy_bytes

@@ -161,7 +161,8 @@ class StoreGroup(Group):
         with self._locked(), self._calls.reporting_progress(f"sending {parcel}", len(data)):
             for start in range(0, len(data), PIECES_PER_REPORT * PIECE_BYTES):
                 self._calls.run_in_waves(f"sending {parcel}", islice(requests, PIECES_PER_REPORT))
-                self._report(parcel, len(data), min(len(data), start + PIECES_PER_REPORT * PIECE_BYTES))
+                uploaded = min(len(data), start + PIECES_PER_REPORT * PIECE_BYTES)
+                self._report(parcel, len(data), uploaded)
 
     def fetch(self, parcel: str, is_sender_present: Callable[[], bool]) -> NDArray | None:
         """Wait until another worker has posted `parcel`, then download and return its bytes.
@@ -176,17 +177,17 @@ class StoreGroup(Group):
         # Poll the sender's progress report until the upload is complete. Each new report restarts the timeout.
         while True:
             # The sender is checked before the poll, so that a report that it sent just before leaving is still read.
-            may_come = is_sender_present() and time.monotonic() < deadline
+            may_arrive = is_sender_present() and time.monotonic() < deadline
             with self._locked():
                 ((_, frames),) = self._calls.run(f"waiting for {parcel}", [Request(server_address(0), message)])
             report = bytes(frames[0])
             if report and report != last_report:
                 last_report = report
                 deadline = time.monotonic() + self._patience
-                size, arrived = msgspec.json.decode(report, type=tuple[int, int])
-                if arrived == size:
+                size, uploaded = msgspec.json.decode(report, type=tuple[int, int])
+                if uploaded == size:
                     break
-            elif not may_come:
+            elif not may_arrive:
                 return None
             time.sleep(POLL_SECONDS)
 
@@ -206,30 +207,30 @@ class StoreGroup(Group):
 
     def _pieces(self, size: int) -> Iterator[tuple[int, str, slice]]:
         """Yield the index, the server's address and the byte range of each piece of a parcel of `size` bytes."""
-        for piece, start in enumerate(range(0, size, PIECE_BYTES)):
-            yield piece, server_address(piece % self._num_servers), slice(start, min(start + PIECE_BYTES, size))
+        for index, start in enumerate(range(0, size, PIECE_BYTES)):
+            yield index, server_address(index % self._num_servers), slice(start, min(start + PIECE_BYTES, size))
 
     def _put_requests(self, parcel: str, data: NDArray) -> Iterator[Request]:
         """Yield a `PutPiece` request for each piece of `data`, addressed to the server that holds this piece."""
-        for piece, server, part in self._pieces(len(data)):
+        for piece, server, byte_range in self._pieces(len(data)):
             message = PutPiece(sequence=0, rank=self.rank, parcel=parcel, piece=piece, round=self._round)
-            yield Request(server, message, [data[part].tobytes()], size=part.stop - part.start)
+            yield Request(server, message, [data[byte_range].tobytes()], size=byte_range.stop - byte_range.start)
 
     def _download(self, parcel: str, size: int, topic: str) -> NDArray:
         """Download all pieces of a parcel of `size` bytes into a new uint8 array. `topic` names it in messages."""
         pieces = list(self._pieces(size))
         requests = (
             Request(
-                server, GetPiece(sequence=0, rank=self.rank, parcel=parcel, piece=piece), size=part.stop - part.start
+                server, GetPiece(sequence=0, rank=self.rank, parcel=parcel, piece=piece), size=span.stop - span.start
             )
-            for piece, server, part in pieces
+            for piece, server, span in pieces
         )
 
         data = np.empty(size, np.uint8)
         with self._calls.reporting_progress(f"receiving {topic}", size):
             answers = self._calls.in_waves(f"receiving {topic}", requests)
-            for (_, _, part), (_, frames) in zip(pieces, answers, strict=True):
-                data[part] = np.frombuffer(frames[0], np.uint8)
+            for (_, _, span), (_, frames) in zip(pieces, answers, strict=True):
+                data[span] = np.frombuffer(frames[0], np.uint8)
         return data
 
     def _drop(self, parcel: str) -> None:

@@ -275,7 +275,8 @@ def listed(keys: Sequence[DistKey]) -> str:
     if len(keys) == 1:
         return f"key {keys[0].key!r}"
     names = ", ".join(repr(key.key) for key in keys[:3])
-    return f"{len(keys)} keys ({names}{', ...' if len(keys) > 3 else ''})"
+    ellipsis = ", ..." if len(keys) > 3 else ""
+    return f"{len(keys)} keys ({names}{ellipsis})"
 
 
 def collect_stats(keys: Sequence[DistKey], num_servers: int) -> dict[str, Any]:
@@ -286,13 +287,15 @@ def collect_stats(keys: Sequence[DistKey], num_servers: int) -> dict[str, Any]:
     stats = stats_of((key.key, key.counters, [key.encoder.sent]) for key in keys)
 
     # Charge each chunk's share of its key's counters to the server that holds the chunk.
-    servers = {server: {"raw_bytes": 0.0, "sent_bytes": 0.0} for server in range(num_servers)}
+    bytes_by_server = {server: {"raw_bytes": 0.0, "sent_bytes": 0.0} for server in range(num_servers)}
     for key in keys:
         for chunk in key.chunks:
-            part = key.part(chunk)
-            share = (part.stop - part.start) / max(key.elements, 1)
-            for name, count in servers[key.server(chunk)].items():
-                servers[key.server(chunk)][name] = count + getattr(key.counters, name) * share
+            span = key.part(chunk)
+            share = (span.stop - span.start) / max(key.elements, 1)
+            for name, count in bytes_by_server[key.server(chunk)].items():
+                bytes_by_server[key.server(chunk)][name] = count + getattr(key.counters, name) * share
 
-    rounded = {server: {name: round(count) for name, count in counts.items()} for server, counts in servers.items()}
-    return stats | {"servers": rounded}
+    rounded_bytes = {
+        server: {name: round(count) for name, count in counts.items()} for server, counts in bytes_by_server.items()
+    }
+    return stats | {"servers": rounded_bytes}

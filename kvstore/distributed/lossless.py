@@ -214,9 +214,9 @@ class LosslessReceiver(Receiver):
         # The payload is kept only if it is compressed and fits into the spare memory. A push of the whole key counts
         # for every chunk.
         reservation = None if entry.codec == "none" else self._context.memory.reserve(frame_bytes(frame))
-        own = _OwnPush(entry, b"" if reservation is None else frame, reservation)
+        own_push = _OwnPush(entry, b"" if reservation is None else frame, reservation)
         for chunk in range(self._chunks) if entry.whole else (entry.chunk,):
-            self._own_pushes[chunk] = own
+            self._own_pushes[chunk] = own_push
 
     def for_pull(self, server: int, chunk: int) -> Receiver:
         """Return a new receiver for one pull: a lossless one if `server` is remote, and otherwise a plain one.
@@ -235,8 +235,8 @@ class LosslessReceiver(Receiver):
         """
         if self._has_failed or server not in self._context.servers:
             return 0.0
-        gain, found_in = self._gain
-        return gain if round <= found_in + REST_ROUNDS else math.inf
+        gain, measured_round = self._gain
+        return gain if round <= measured_round + REST_ROUNDS else math.inf
 
     # --- asking -------------------------------------------------------------------------------------------------------
 
@@ -259,27 +259,27 @@ class LosslessReceiver(Receiver):
         prices = Prices() if costs is None else costs.prices(self._kind, stop - start, entry.round)
 
         # `held=-1` tells the server that this worker keeps no copy, and takes the uncompressed value.
-        plain = structs.replace(entry, held=-1, lossless=None)
+        plain_entry = structs.replace(entry, held=-1, lossless=None)
         if prices is None:  # The copy is dropped only to time the link, so it may be fetched again at once.
             self._pulls_until_state.pop(entry.chunk, None)
-            return plain
+            return plain_entry
 
         # With such prices, even an empty answer would cost as much as the plain value.
         cannot_pay = sum(prices) >= (stop - start) * self._dtype.itemsize
         if cannot_pay or entry.round < self._rest_until or self._has_failed or not has_standard_arithmetic():
             self._gain = (0 if costs is None else -costs.handling_price()), entry.round
-            return plain
+            return plain_entry
 
         # If the spare memory is overdrawn, give up this chunk's copy.
-        room = memory.room()
+        spare_bytes = memory.room()
         if memory.is_overdrawn:
             self._copies.pop(entry.chunk, None)
         copy = self._copies.get(entry.chunk)
 
         # Count the chunk-sized arrays that a copy may have, within the spare memory and one frame.
-        fitting = min(room / ((stop - start) * self._wide.itemsize), self._max_arrays)
-        arrays = max(int(fitting), 0)
-        if not arrays and copy is None:
+        arrays_that_fit = min(spare_bytes / ((stop - start) * self._wide.itemsize), self._max_arrays)
+        max_arrays = max(int(arrays_that_fit), 0)
+        if not max_arrays and copy is None:
             memory.warn_once()
 
         # A worker that skips rounds, or asks before it has the previous answer, could not use a copy. It takes only one
@@ -287,16 +287,17 @@ class LosslessReceiver(Receiver):
         is_in_step = self._answered_rounds.get(entry.chunk, entry.round - 1) == entry.round - 1
         self._answered_rounds.setdefault(entry.chunk, -1)
         if not is_in_step or self._pulls_until_state.get(entry.chunk):
-            arrays = min(arrays, int(self._wide == self._dtype))
+            max_arrays = min(max_arrays, int(self._wide == self._dtype))
 
         # Payloads of a whole key are summed in an array of the whole key's size, which needs room.
-        if own is not None and own.entry.whole and room < self._elements * self._wide.itemsize:
+        if own is not None and own.entry.whole and spare_bytes < self._elements * self._wide.itemsize:
             takes_pushes = False
 
         # The server may omit this worker's own payload only if that of this very round was kept.
         has_own_push = own is not None and own.reservation is not None and own.entry.round == entry.round
-        terms = LosslessTerms(arrays, takes_pushes, has_own_push, *prices)
-        return structs.replace(entry, held=0 if copy is None else copy.version, lossless=terms)
+        terms = LosslessTerms(max_arrays, takes_pushes, has_own_push, *prices)
+        held_version = 0 if copy is None else copy.version
+        return structs.replace(entry, held=held_version, lossless=terms)
 
     # --- reading an answer --------------------------------------------------------------------------------------------
 
@@ -313,7 +314,7 @@ class LosslessReceiver(Receiver):
             ProtocolError: A plain answer is malformed. Nothing was written.
         """
         chunk = value.asked.chunk
-        entry = value.lossless
+        lossless = value.lossless
         self.late |= value.late
         self._answered_rounds[chunk] = value.asked.round
         if self._pulls_until_state.get(chunk):
@@ -330,18 +331,18 @@ class LosslessReceiver(Receiver):
             if copy is not None and copy.version == value.version:
                 # The value has not changed, so the copy is current.
                 weights = copy.weights
-            elif entry is None and value.asked.held == value.version:
+            elif lossless is None and value.asked.held == value.version:
                 # The server has sent no value because this worker had that version, but the copy is gone since.
                 raise _MissingError
-            elif entry is None:
+            elif lossless is None:
                 # The server has chosen the plain value.
                 self.fill(value, frame, target)
                 self._note_plain_answer(value, own)
                 return
-            elif entry.form == "copy":
-                weights = self._keep(value, entry.state, frame)
+            elif lossless.form == "copy":
+                weights = self._keep(value, lossless.state, frame)
             else:
-                weights = self._compute(value, entry, frame, own)
+                weights = self._compute(value, lossless, frame, own)
         except _MissingError:
             raise PullAgainError from None
         except Exception as error:  # A third-party codec may fail here in any way, although it worked on the server.
@@ -381,14 +382,14 @@ class LosslessReceiver(Receiver):
         self._sum_of_key = None
 
         # After a warm-up or a pause, short answers may come again at once.
-        number = value.asked.round
+        round_number = value.asked.round
         is_warm_up = own is not None and own.entry.codec == "none"
         if value.asked.lossless is None or is_warm_up or self._pulls_until_state.get(chunk):
             self._plain_since = None
         elif self._plain_since is None:
-            self._plain_since = number
-        elif number - self._plain_since + 1 >= PLAIN_ROUNDS and self._context.costs is not None:
-            self._rest_until = number + 1 + REST_ROUNDS
+            self._plain_since = round_number
+        elif round_number - self._plain_since + 1 >= PLAIN_ROUNDS and self._context.costs is not None:
+            self._rest_until = round_number + 1 + REST_ROUNDS
 
     def _keep(self, value: ValueEntry, names: Sequence[str], frame: Frame) -> NDArray:
         """Return the weights in an answer of the form "copy", and keep the copy if there is memory for it.
@@ -398,24 +399,24 @@ class LosslessReceiver(Receiver):
         """
         chunk = value.asked.chunk
         start, stop = self._range(chunk)
-        expected = (1 + len(names)) * (stop - start) * self._wide.itemsize
-        if frame_bytes(frame) != expected:
-            raise invalid_answer_error(value, f"it has {frame_bytes(frame)} bytes, expected {expected}")
+        expected_bytes = (1 + len(names)) * (stop - start) * self._wide.itemsize
+        if frame_bytes(frame) != expected_bytes:
+            raise invalid_answer_error(value, f"it has {frame_bytes(frame)} bytes, expected {expected_bytes}")
         arrays = np.frombuffer(frame, self._wide).reshape(1 + len(names), stop - start)
 
         # A copy that is larger than the plain value starts a pause, which is twice as long the next time.
-        if expected > (stop - start) * self._dtype.itemsize:
+        if expected_bytes > (stop - start) * self._dtype.itemsize:
             pause = self._next_pauses.get(chunk, STATE_FETCH_INTERVAL)
             self._pulls_until_state[chunk] = pause - 1
             self._next_pauses[chunk] = min(2 * pause, 64 * STATE_FETCH_INTERVAL)
 
         # Drop the old copy first, so that its memory is available for the new one.
         self._copies.pop(chunk, None)
-        if (reservation := self._context.memory.reserve(expected)) is not None:
+        if (reservation := self._context.memory.reserve(expected_bytes)) is not None:
             weights, *state = (array.copy() for array in arrays)
             self._copies[chunk] = _Copy(value.version, weights, dict(zip(names, state, strict=True)), reservation)
-        first: NDArray = arrays[0]
-        return first
+        sent_weights: NDArray = arrays[0]
+        return sent_weights
 
     @np.errstate(all="ignore")
     def _compute(self, value: ValueEntry, entry: LosslessEntry, frame: Frame, own: _OwnPush | None) -> NDArray:
@@ -440,9 +441,9 @@ class LosslessReceiver(Receiver):
         state = {} if copy is None or not value.base else copy.state
         increments = state.pop(INCREMENTS, None)
 
-        started = clock()
+        started_at = clock()
         total, accumulates = self._sum(value, entry, frame, own)
-        decoded = clock()
+        decoded_at = clock()
 
         # An accumulating codec sends increments, so the round's gradient is their running sum.
         if accumulates:
@@ -471,7 +472,7 @@ class LosslessReceiver(Receiver):
             if copy.updates + 1 == USEFUL_UPDATES:
                 self._next_pauses.pop(chunk, None)
 
-        self._note_short_answer(value, entry, frame_bytes(frame), decoded - started, clock() - decoded)
+        self._note_short_answer(value, entry, frame_bytes(frame), decoded_at - started_at, clock() - decoded_at)
         return weights
 
     def _sum(self, value: ValueEntry, entry: LosslessEntry, frame: Frame, own: _OwnPush | None) -> tuple[NDArray, bool]:
@@ -519,22 +520,28 @@ class LosslessReceiver(Receiver):
 
         # Give each payload the context of the rank that encoded it.
         chunk = value.asked.chunk
-        number = entry.forwarded.round
+        round_number = entry.forwarded.round
         offset = self._range(chunk)[0]
-        in_context = [
+        with_contexts = [
             (
-                name,
+                codec_name,
                 payload,
                 Context(
-                    key=self._key, n=elements, chunk=chunk, offset=offset, rank=rank, round=number, dtype=self._dtype
+                    key=self._key,
+                    n=elements,
+                    chunk=chunk,
+                    offset=offset,
+                    rank=rank,
+                    round=round_number,
+                    dtype=self._dtype,
                 ),
             )
-            for rank, name, payload in pushes
+            for rank, codec_name, payload in pushes
         ]
         if self.codec_lock is None:
-            return sum_of_pushes(in_context)
+            return sum_of_pushes(with_contexts)
         with self.codec_lock:
-            return sum_of_pushes(in_context)
+            return sum_of_pushes(with_contexts)
 
     def _note_short_answer(
         self, value: ValueEntry, entry: LosslessEntry, size: int, decode_seconds: float, other_seconds: float
@@ -552,7 +559,8 @@ class LosslessReceiver(Receiver):
         # The price is the CPU work, in the bytes that the link could have carried meanwhile.
         self._plain_since = None
         price = terms.price_of_answer + decodes * terms.price_of_decode
-        self._gain = (stop - start) * self._dtype.itemsize - size - price, value.asked.round
+        saved_bytes = (stop - start) * self._dtype.itemsize - size
+        self._gain = saved_bytes - price, value.asked.round
         if costs is None:
             return
 
