@@ -243,6 +243,7 @@ def cli(ctx: click.Context) -> int:
     if ctx.invoked_subcommand is not None:
         return 0
 
+    # Without a subcommand, `DMLC_ROLE` says which process to run. A worker is the user's script, so it gets the help.
     role = role_in(os.environ)
     if role in ("", Role.WORKER):
         click.echo(ctx.get_help(), err=True)
@@ -253,6 +254,7 @@ def cli(ctx: click.Context) -> int:
     if role == Role.SERVER:
         return _run_server(read_config(), ())
 
+    # A job without servers is a gossip job.
     gossip = os.environ.get(ENVIRONMENT["num_servers"], "").strip() == "0"
     return _run_scheduler(read_config(required=REQUIRED_FOR_GOSSIP if gossip else REQUIRED))
 
@@ -533,6 +535,7 @@ def join(
     from kvstore.server.launch.command import hint_for, split_command
     from kvstore.server.launch.remote.token import read_token
 
+    # Click passes everything after the token on as the command, so catch a request for help or a misplaced option.
     if command[:1] in (("-h",), ("--help",)):
         click.echo(click.get_current_context().get_help())
         return 0
@@ -572,6 +575,8 @@ def join(
     for text, name in ((token if is_address else None, "the first machine's address"), (address, "--address")):
         host, port = split_address(text, name) if text else (None, 0)
         route |= environment_of(root_uri=host, root_port=port or None)
+
+    # With only an address, get the job's token from the first machine.
     if is_address:
         from kvstore.server.launch.remote.fetch_token import fetch_token
 
@@ -627,6 +632,7 @@ def _run_scheduler(config: Config, ready_fd: int | None = None, journal: Path | 
         address = DashboardAddress.at(config.dashboard_port)
         click.echo(f"dashboard at {address.url}")
 
+    # With local steps, the observer's lines are prefixed with this program's name.
     name = "gradkv: " if config.local_steps else ""
     observer = Observer(address, lambda line: click.echo(name + line, err=True))
     return run_scheduler(config, ready, journal, observer, is_supervised=ready_fd is not None)
@@ -655,6 +661,7 @@ def _run_server(config: Config, imports: tuple[str, ...], ready_fd: int | None =
     _guard_against_log_file_errors()
     set_up_log(config)
 
+    # A manually started job cannot resume, so refuse a directory that already holds a complete checkpoint.
     if config.snapshot_dir and not config.resume and Path(config.snapshot_dir).is_dir():
         from kvstore.checkpoint.periodic import complete, parts_in
 

@@ -21,12 +21,14 @@ class GroupedCommand(click.Command):
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the help's options in one section per heading. Arguments and hidden options are omitted."""
+        # Collect each option's row of the help, by the option's longest name.
         records = {}
         for parameter in self.get_params(ctx):
             record = parameter.get_help_record(ctx)
             if record is not None and isinstance(parameter, click.Option):
                 records[max(parameter.opts, key=len)] = record
 
+        # Each heading takes its rows out of `records`, which leaves the other options.
         sections = {heading: [records.pop(name) for name in names] for heading, names in self.groups.items()}
         sections["Other options"] = list(records.values())
 

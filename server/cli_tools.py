@@ -29,6 +29,7 @@ def together(*options: Callable[[F], F]) -> Callable[[F], F]:
     """Combine several click option decorators into one, which adds the options in the given order."""
 
     def add(command: F) -> F:
+        """Apply all options to `command`, last first as stacked decorators do, and return the decorated command."""
         for option in reversed(options):
             command = option(command)
         return command
@@ -165,6 +166,8 @@ def status(timeout: float, keys: bool, as_json: bool, watch: bool, **root: Any) 
         click.echo(status_json(job))
     else:
         print_status(job, keys=keys)
+
+    # The exit code is 1 if a server did not answer, or answered with an error.
     return any(isinstance(answer, KVStoreError) for answer in job.servers.values())
 
 
@@ -304,6 +307,8 @@ def bench_codec(array: Path | None, bandwidth: str, chosen: tuple[str, ...], wor
         raise ConfigError("give --array or --model, not both")
 
     speed = bench.parse_bandwidth(bandwidth)
+
+    # The uncompressed baseline is measured along with any chosen codecs.
     params = [bench.parse_codec("none"), *(bench.parse_codec(text) for text in chosen)] if chosen else None
     arrays = bench.read_array(array) if array is not None else bench.resnet50()
     figures = bench.measure_all(
@@ -333,6 +338,7 @@ def _parameter_count(text: str) -> float:
     except ValueError as error:
         raise click.BadParameter(f"{text!r}, allowed: {error}") from None
 
+    # The pattern matches a bare number, without a suffix or an exponent.
     if re.fullmatch(r"\d*[.,]?\d*", text.strip()) and count < 1e6:
         if count >= 1e5:
             note = f"--params {text} is read as {count:g} million; for {count:,.0f} parameters, write {count / 1e6:g}M"
@@ -480,6 +486,7 @@ def plan(
         raise ConfigError("--gpu-codec is for workers that train on a GPU; leave out either it or --device cpu")
     gpu_times = None if gpu_codec is None else planning.parse_gpu_times(gpu_codec)
 
+    # `rates` holds the options that override `--bandwidth` for one direction, or for the first machine.
     both = parse_bandwidth(bandwidth)
     given = {
         name: parse_bandwidth(text, "--" + name.replace("_", "-")) for name, text in rates.items() if text is not None

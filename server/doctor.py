@@ -143,6 +143,7 @@ def diagnose(timeout: float, progress: Callable[[str], None]) -> tuple[Verdict, 
     jobs: list[DoctorJobResult] = []
     codec_lines: list[str] = []
 
+    # Run the fine-tuning job. If its rounds ran on the GPU, repeat it with rounds on the host, for comparison.
     if missing := [name for name in NEEDED if name not in versions]:
         verdict = Verdict.INCOMPLETE
         reason = f"nothing was run, because packages are missing: pip install {' '.join(missing)}"
@@ -158,6 +159,7 @@ def diagnose(timeout: float, progress: Callable[[str], None]) -> tuple[Verdict, 
             progress("One process times the default codec on the GPU.")
             codec_lines = ["", *time_codec(environment, timeout)]
 
+    # The CuPy check does not depend on the packages that fine-tuning needs.
     cupy_lines: list[str] = []
     if find_spec("cupy") is not None:
         progress("One worker compares the stores' results for CuPy and NumPy arrays.")
@@ -165,6 +167,7 @@ def diagnose(timeout: float, progress: Callable[[str], None]) -> tuple[Verdict, 
         cupy_lines = _cupy_results(job, report)
         verdict, reason = with_cupy(verdict, reason, judge_cupy(job, report, len(gpus.ids)), "torch" in versions)
 
+    # The report is a code block, so that it keeps its layout as Markdown.
     lines = [
         f"gradkv {__version__}, Python {platform.python_version()}, {platform.platform()}",
         ", ".join(f"{name} {version}" for name, version in versions.items()),
@@ -194,6 +197,7 @@ def judge(jobs: Sequence[DoctorJobResult], visible_gpus: int, kernels: str) -> t
         if failure := _failure(job):
             return Verdict.FAILED, failure
 
+    # There is a second job only if the first ran its rounds on the GPU.
     workers = jobs[0].workers
     if len(jobs) == 2:
         difference = _difference(jobs[0].adapters[0], jobs[1].adapters[0])
@@ -211,6 +215,7 @@ def judge(jobs: Sequence[DoctorJobResult], visible_gpus: int, kernels: str) -> t
     elif kernels.strip().lower() not in ("", "auto"):
         cause = f"{KERNELS}={kernels} keeps rounds on the host. Unset it"
     else:
+        # `max` picks a warning that is not empty, if a worker has one.
         cause = max(worker.no_room for worker in workers) or "the cause is unknown. Please report this"
     return Verdict.INCOMPLETE, f"the job works, but its rounds did not run on the GPU: {cause}"
 
@@ -248,6 +253,8 @@ def with_cupy(verdict: Verdict, reason: str, cupy: tuple[Verdict, str] | None, h
         return verdict, reason
     if not has_torch:
         return cupy[0], f"{cupy[1]}. Fine-tuning was not checked, because PyTorch is not installed"
+
+    # The verdicts' values are exit codes, which are not in the order of severity.
     worse = min(verdict, cupy[0], key=(Verdict.FAILED, Verdict.INCOMPLETE, Verdict.PASSED).index)
     return worse, f"{reason}; {cupy[1]}"
 
@@ -267,6 +274,8 @@ def _failure(job: DoctorJobResult) -> str:
             return worker.fault
         if "round" not in worker.milliseconds:
             return f"worker {rank} trained without rounds"
+
+        # The negated comparison also catches a loss of NaN.
         if not after < 0.9 * before:
             return f"worker {rank} did not learn: its loss went from {before:.2f} to {after:.2f}"
 
@@ -385,6 +394,7 @@ def run_job(environment: Mapping[str, str], timeout: float, cpu_offload: bool) -
         job = DoctorJobResult(error=_run(command, {**environment, STATE_DIR: str(folder / "state")}, folder, timeout))
         job.output = (folder / "output").read_text(errors="replace")
 
+        # Read the workers' reports even after a failure. The adapters are needed only if the job succeeded.
         try:
             for path in sorted(folder.glob("worker-*.json")):
                 job.workers.append(msgspec.json.decode(path.read_bytes(), type=DoctorWorkerResult))
@@ -441,6 +451,7 @@ def _results(jobs: Sequence[DoctorJobResult]) -> list[str]:
     """
     lines = sorted({f"Device: {worker.device}" for job in jobs for worker in job.workers})
 
+    # The table has a row for each worker of each job. A column is as wide as its heading and four spaces.
     timed = [(rank, worker) for job in jobs for rank, worker in enumerate(job.workers) if worker.milliseconds]
     if timed:
         lines += ["", f"{'ms per round':14}{''.join(f'    {part}' for part in _PARTS)}    loss"]

@@ -23,7 +23,9 @@ REPORT = "codec.json"
 CHUNKS = 25
 """The timed gradient has this many chunks of 1 MiB, and so fills one of DDP's buckets."""
 COLUMNS = 1024
+"""The number of columns of the timed gradient, which is a matrix."""
 REPEATS = 3
+"""How often each operation is timed."""
 
 
 class CodecRates(msgspec.Struct):
@@ -61,17 +63,21 @@ def measure_rates(device: str, chunks: int = CHUNKS) -> CodecRates:
     gradient = torch.from_numpy(np.random.default_rng(0).standard_normal(batch.n, np.float32)).to(device)
     decoded = torch.empty_like(gradient)
 
+    # Encode once beforehand, to get the payloads whose decoding is timed.
     data, sizes = batch.encode(gradient, contexts)
     (payloads,) = to_host([data])
 
     # Each of these ends with a copy to the host, which waits until the device has finished.
     def encode() -> None:
+        """Encode the gradient on the device, and copy the payloads to the host."""
         to_host([batch.encode(gradient, contexts).data])
 
     def decode() -> None:
+        """Decode the host's payloads into `decoded`, and copy one element back in order to wait for the device."""
         batch.decode(payloads, contexts, decoded, sizes)
         to_host([decoded[-1:]])
 
+    # A float32 has 4 bytes.
     return CodecRates(4 * batch.n / _least_seconds(encode), 4 * batch.n / _least_seconds(decode))
 
 

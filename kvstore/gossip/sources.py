@@ -236,7 +236,7 @@ class ModelSources:
                 init.handle.fail(error)
                 return
 
-        # Replace the dict instead of updating it, since another thread may be reading the model.
+        # Only the keys of this call are added, although a joiner has received the whole model.
         job_values = {key: values[key] for key in init.entries}
         self._model.entries.update(init.entries)
         self._model.values = self._model.values | job_values

@@ -111,17 +111,24 @@ class GossipStore(BaseStore):
     """
 
     def __init__(self, config: Config, settings: GossipSettings) -> None:
+        """Start the background thread, and block until this worker has joined the job.
+
+        It also arranges for the thread to be closed when the process exits. Raises `ConfigError` if tracing is enabled.
+        """
         if config.trace:
             raise ConfigError("KVSTORE_TRACE requires a job with servers, and gossip jobs write no trace: unset it")
         self._config = config
-        self._templates: dict[Key, Template] = {}
-        self._calls = 0
+        self._templates: dict[Key, Template] = {}  # The shape, dtype and array library of each key.
+        self._calls = 0  # The number of `pushpull` calls so far.
         self._lock = threading.RLock()
         self._process = os.getpid()
 
         self._thread = GossipThread(config, settings)
         self._thread.start()
         self._joined = time.monotonic()
+
+        # The member is the part of the worker that sends heartbeats. They carry the statistics, and fingerprints of the
+        # first pushes, by which identical batches are noticed.
         self._thread.state_machine.member.report = self._report
         self._first_pushes = PushFingerprinter(self._thread.state_machine.member.send_fingerprints)
         self._at_exit = AtExit(lambda failed: self._thread.close(leave=not failed))
@@ -271,6 +278,7 @@ class GossipStore(BaseStore):
             if loss is not None:
                 self.log(loss=loss)
 
+            # The exchange writes into these copies, which other workers may fetch afterwards.
             values = {
                 name: host_view(array, name, self._templates[name].dtype).reshape(-1).copy() for name, array in pairs
             }
@@ -280,6 +288,7 @@ class GossipStore(BaseStore):
             if self._calls > 1:
                 self._first_pushes.observe((name, self._calls, flat) for name, flat in values.items())
 
+            # Only every `local_steps`-th call runs a round. The worker appends to `changes` what it has modified.
             changes: list[Change] = []
             if self._calls % self.settings.local_steps == 0:
                 what = f"round {self.round + 1}"
@@ -326,6 +335,7 @@ class GossipStore(BaseStore):
                     "final_model was called before init: there is no model yet", rank=self.rank
                 )
 
+            # Without `key`, return all keys as a dict.
             wanted: Any = dict.fromkeys(self._templates) if key is None else key
             outs = pair_outs(wanted, out if key is None else outs_in(key, out), "final_model")
             known(self._templates, (name for name, _ in outs), "final_model", self.rank)
@@ -361,6 +371,7 @@ class GossipStore(BaseStore):
         }
 
     def _leave(self, failed: bool) -> None:
+        """Mark the store as closed and stop its thread. Unless `failed`, the worker leaves the job in order."""
         self._closed = True
         self._at_exit.cancel()
         self._thread.close(leave=not failed)
@@ -374,6 +385,8 @@ class GossipStore(BaseStore):
         """
         counters = self._thread.state_machine.rounds.counters
         transfers = self._thread.state_machine.transfers
+
+        # Copy the templates first, because the user's thread may be adding keys.
         raw = counters["done"] * sum(_size(template) for template in [*self._templates.values()])
         return Report(
             seconds=time.monotonic() - self._joined,
@@ -402,6 +415,8 @@ class GossipStore(BaseStore):
             for name in templates:
                 if name in self._templates:
                     raise KeyExistsError(f"key {name!r} is already part of the model", key=name)
+
+            # The first round fixes the list of keys, as the model's schema.
             if self._thread.state_machine.model.schema is not None:
                 raise KeyExistsError(
                     "cannot add keys after the first pushpull: initialize all keys of the model before it"
@@ -411,6 +426,7 @@ class GossipStore(BaseStore):
             if size > MAX_MODEL_BYTES:
                 raise ArrayError(f"the model has {size} bytes, but the limit for sending a model is {MAX_MODEL_BYTES}")
 
+            # The call is named after its first three keys in messages.
             entries = {name: ModelEntry(name, found.shape, found.dtype.name) for name, found in templates.items()}
             values = {name: host_view(array, name).reshape(-1).copy() for name, array in pairs}
             names = ", ".join([*map(repr, list(entries)[:3]), *(["..."] if len(entries) > 3 else [])])
@@ -433,6 +449,7 @@ class GossipStore(BaseStore):
         an output, only the changed elements are written.
         """
         for name, targets in outs:
+            # The first item of a change holds its positions.
             changed = [NOWHERE, *(change[name][0] for change in changes if name in change)]
             for target in targets:
                 if trained and target is trained[name]:
@@ -485,6 +502,7 @@ class GossipThread(StateMachineThread[GossipWorker]):
     """The thread that runs a gossip worker's state machine and also listens for other workers."""
 
     def __init__(self, config: Config, settings: GossipSettings) -> None:
+        """Create the `GossipWorker` for the scheduler that `config` names. The thread is not started yet."""
         scheduler = scheduler_endpoint(config)
         state_machine = GossipWorker(config, settings, scheduler=scheduler, pid=os.getpid(), host=socket.gethostname())
         super().__init__(config, state_machine)

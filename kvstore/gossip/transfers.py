@@ -71,6 +71,7 @@ class Outflow:
         taken = []
         stop = min(self.sent + size, self.head.size)
         while self.sent < stop:
+            # Find the part that holds the next unsent byte, and that byte's offset within it.
             index = bisect_right(self.ends, self.sent)
             start = self.sent - (self.ends[index] - self.parts[index].nbytes)
             taken.append(self.parts[index][start : start + stop - self.sent])
@@ -128,10 +129,12 @@ class Transfers:
         self.received: Counter[type] = Counter()
         self.slow_progress_at = -math.inf
         self._config = config
-        self._numbers = count(1)
+        self._numbers = count(1)  # Numbers the outgoing transfers.
+
+        # The transfers are keyed by the other side's address and the type of their head.
         self._outflows: dict[tuple[str, type], Outflow] = {}
         self._inflows: dict[tuple[str, type], Inflow] = {}
-        self._progressed_at: dict[int, float] = {}
+        self._progressed_at: dict[int, float] = {}  # The time of the last progress, by the other worker's rank.
 
     def progressed_at(self, rank: int) -> float:
         """Return the time of the last progress of any transfer to or from worker `rank`, or -inf if none.
@@ -163,6 +166,7 @@ class Transfers:
             to=to, rank=rank, head=head, parts=parts, ends=ends, began=now, active_at=now
         )
 
+        # A large payload follows its head in segments, and a small one is sent with the head.
         if head.size > SEGMENT_BYTES:
             return outflow, [Send(to, head), *self._fill_window(outflow)]
         self.sent[type(head)] += head.size
@@ -194,6 +198,7 @@ class Transfers:
         The last receipt completes the transfer. One that reports missing bytes makes it resume at the first of them. A
         receipt for an unknown transfer is ignored.
         """
+        # A receipt names only the transfer's number, so look among the transfers of all kinds to its sender.
         found = (self._outflows.get((sender, kind)) for kind in _KINDS)
         outflow = next((flow for flow in found if flow and flow.head.transfer == receipt.transfer), None)
         if outflow is None or receipt.received > outflow.head.size:
@@ -203,6 +208,8 @@ class Transfers:
             outflow.confirmed = receipt.received
             outflow.sent = max(outflow.sent, receipt.received)
             self._note_progress(outflow, outflow.rank, now)
+
+        # The transfer is complete, so release its payload.
         if outflow.confirmed == outflow.head.size:
             outflow.seconds = now - outflow.began
             outflow.parts = []
@@ -231,6 +238,7 @@ class Transfers:
         A question is answered with a receipt, which says whether sent bytes are missing. Raises `ProtocolError` if the
         payload is longer than announced.
         """
+        # A head with another rank or number begins a new transfer, which replaces the previous one of its kind.
         inflow = self._inflows.get((sender, type(head)))
         if inflow is None or (inflow.head.rank, inflow.head.transfer) != (head.rank, head.transfer):
             inflow = self._inflows[sender, type(head)] = Inflow(head, now, now, now)
@@ -238,6 +246,7 @@ class Transfers:
             if frames or not head.size:
                 return self._add(sender, inflow, frames, now)
 
+        # Only a question has a `turn`. It also says how many bytes were sent, which shows whether some were lost.
         inflow.active_at = now
         if not head.turn:
             return Arrival([], head)
@@ -248,6 +257,7 @@ class Transfers:
 
         Raises `ProtocolError` if the payload is longer than announced.
         """
+        # A segment after a gap is dropped. The sender resumes at the gap once it has asked.
         found = (self._inflows.get((sender, kind)) for kind in _KINDS)
         inflow = next((flow for flow in found if flow and flow.head.transfer == segment.transfer), None)
         if (
@@ -278,6 +288,7 @@ class Transfers:
         self.received[type(head)] += length
         self._note_progress(inflow, head.rank, now)
 
+        # Hand the payload over, but keep the inflow, so that later questions about it can be answered.
         if inflow.is_complete:
             content = inflow.content
             inflow.content = bytearray()

@@ -130,6 +130,7 @@ class GossipWorker(MemberStateMachine):
 
     @property
     def rank(self) -> int:
+        """This worker's rank, which is 0 until the coordinator has assigned one."""
         return self.model.rank
 
     # --- the user -------------------------------------------------------------------------------------------------
@@ -163,6 +164,8 @@ class GossipWorker(MemberStateMachine):
         """
         first = self.model.schema is None or bool(self.rounds.closed)
         self._close_schema()
+
+        # Reopen the exchanges, which `final_model` closes.
         self.rounds.closed = ""
         return (self._send_ready(now) if first else []) + self.rounds.begin(call, now)
 
@@ -242,6 +245,8 @@ class GossipWorker(MemberStateMachine):
                 outflow = self.transfers.outflow(sender, Model)
                 if outflow is not None and isinstance(outflow.head, Model) and _answers(outflow.head, message):
                     return self.transfers.ask(outflow, now)
+
+                # `_answer_waiting` answers the fetch as soon as the requested values are here.
                 self._waiting[message.rank, message.sequence, message.attempt > 0] = (sender, message)
                 return []
             case Failed():
@@ -282,6 +287,7 @@ class GossipWorker(MemberStateMachine):
 
         The call does not time out while its exchange is in progress.
         """
+        # Give the member the current round and any stalled call, for its heartbeats.
         self.member.round = self.model.round
         self.member.peer_wait.stall = self._stall()
         actions = self.member.tick(now)
@@ -292,6 +298,7 @@ class GossipWorker(MemberStateMachine):
             actions += self.peers.tick(self.rank, now)
         actions += self.member.report_progress(self.transfers.slow_progress_at, now)
 
+        # The rest concerns the user's call, whose deadline moves for as long as a slow transfer advances.
         self._extend(self.transfers.slow_progress_at)
         user = self._user
         if user is None:
@@ -315,6 +322,7 @@ class GossipWorker(MemberStateMachine):
 
         match message:
             case Round():
+                # A round answers `Ready`, which need not be repeated any more.
                 self._ready_again = math.inf
                 self.member.waiting_text = ""
                 return self.rounds.receive_round(message, now)
@@ -326,10 +334,12 @@ class GossipWorker(MemberStateMachine):
                     self.model.values = values
                 return self.final.receive_gather(message, now)
             case Progress():
+                # A slow transfer elsewhere in the job is advancing, so the user's call gets more time.
                 self.member.peer_wait.receive(message, self.member.name, now)
                 self._extend(now)
                 return []
             case Unreachable():
+                # Warn once per outage, although its report is repeated.
                 is_news = not self._outage.text(now)
                 self._outage.note(message, now)
                 if is_news:
@@ -338,11 +348,13 @@ class GossipWorker(MemberStateMachine):
             case Agreed():
                 return self.final.receive_agreed(message)
             case Ack(sequences=sequences):
+                # The coordinator has released the barrier.
                 if self._user and self._barrier and self._barrier.sequence in sequences:
                     self._user.handle.resolve(None)
                     self._user = self._barrier = None
                 return []
             case Failed(sequence=sequence, failure=failure):
+                # Ignore the failure of any call but the current one.
                 if sequence == (self._barrier.sequence if self._barrier else self.final.sequence):
                     self.end(failure.to_error())
                 return []
@@ -400,6 +412,7 @@ class GossipWorker(MemberStateMachine):
 
     def _timed_out(self, user: GossipCall, now: float) -> OperationTimeoutError:
         """Return the timeout error for the user's call, with the most specific reason that is known."""
+        # The reasons are ordered from the most specific, and only the first is shown. A known outage is added to it.
         reasons = [self.member.waiting_text]
         if self.member.state is MemberState.ACTIVE:
             silence = self.member.silence_text
