@@ -87,28 +87,28 @@ class ErrorReportingGroup(click.Group):
         and so do unexpected ones if debug logging is on.
         """
         try:
-            text = ""
-            code = super().invoke(ctx) or 0
+            message = ""
+            exit_code = super().invoke(ctx) or 0
         except ConfigError as error:
-            text = str(error)
-            code = 2
+            message = str(error)
+            exit_code = 2
         except KVStoreError as error:
-            text = str(error)
-            code = 1
+            message = str(error)
+            exit_code = 1
         except (click.ClickException, click.exceptions.Exit, click.Abort):
             raise
         except KeyboardInterrupt:
-            text = "interrupted"
-            code = INTERRUPTED
+            message = "interrupted"
+            exit_code = INTERRUPTED
         except Exception as error:
             if logging.getLogger().isEnabledFor(logging.DEBUG):
                 raise
-            text = f"{type(error).__name__}: {error} (set KVSTORE_LOG=debug for a traceback)"
-            code = 1
+            message = f"{type(error).__name__}: {error} (set KVSTORE_LOG=debug for a traceback)"
+            exit_code = 1
 
-        if text:
-            click.echo(remark(text), err=True)
-        ctx.exit(code)
+        if message:
+            click.echo(remark(message), err=True)
+        ctx.exit(exit_code)
 
 
 def _renamed(name: str, old: str, **attributes: Any) -> Callable[[F], F]:
@@ -539,8 +539,8 @@ def join(
     if command[:1] in (("-h",), ("--help",)):
         click.echo(click.get_current_context().get_help())
         return 0
-    own_options = ("--address", "--proxy", "--gpus-per-worker", "--no-local-checkpoints")
-    if command and command[0].partition("=")[0] in own_options:
+    join_options = ("--address", "--proxy", "--gpus-per-worker", "--no-local-checkpoints")
+    if command and command[0].partition("=")[0] in join_options:
         raise ConfigError(
             f"options go before the token: gradkv join {command[0].partition('=')[0]} ... TOKEN -- COMMAND"
         )
@@ -552,7 +552,7 @@ def join(
 
     # Text that contains a token is never parsed as an address, because the error message would repeat the secret.
     is_address = ":" in token and not re.search(r"gradkv\d+_", token)
-    job = {} if is_address else read_token(_read_token() if token == "-" else token)
+    job_settings = {} if is_address else read_token(_read_token() if token == "-" else token)
 
     command = split_command(command)
     if shutil.which(command[0]) is None:
@@ -571,20 +571,20 @@ def join(
         from kvstore.server.launch.remote.address import split_address
 
     # Collect the settings for reaching the job. `--address` comes last, so it overrides the other address.
-    route = environment_of(proxy=proxy)
+    route_settings = environment_of(proxy=proxy)
     for text, name in ((token if is_address else None, "the first machine's address"), (address, "--address")):
         host, port = split_address(text, name) if text else (None, 0)
-        route |= environment_of(root_uri=host, root_port=port or None)
+        route_settings |= environment_of(root_uri=host, root_port=port or None)
 
     # With only an address, get the job's token from the first machine.
     if is_address:
         from kvstore.server.launch.remote.fetch_token import fetch_token
 
-        job = read_token(fetch_token(joined_environment(route, os.environ)))
+        job_settings = read_token(fetch_token(joined_environment(route_settings, os.environ)))
 
-    job |= route
-    job |= environment_of(local_checkpoints=False if no_local_checkpoints else None)
-    environment = joined_environment(job, os.environ)
+    job_settings |= route_settings
+    job_settings |= environment_of(local_checkpoints=False if no_local_checkpoints else None)
+    environment = joined_environment(job_settings, os.environ)
 
     # `status` and `check` need only the job's environment, and must not take a worker's slot.
     if re.search(r"(kvstore[-.]server|gradkv) (status|check)\b", " ".join(command)):
@@ -633,8 +633,8 @@ def _run_scheduler(config: Config, ready_fd: int | None = None, journal: Path | 
         click.echo(f"dashboard at {address.url}")
 
     # With local steps, the observer's lines are prefixed with this program's name.
-    name = "gradkv: " if config.local_steps else ""
-    observer = Observer(address, lambda line: click.echo(name + line, err=True))
+    prefix = "gradkv: " if config.local_steps else ""
+    observer = Observer(address, lambda line: click.echo(prefix + line, err=True))
     return run_scheduler(config, ready, journal, observer, is_supervised=ready_fd is not None)
 
 
@@ -665,9 +665,9 @@ def _run_server(config: Config, imports: tuple[str, ...], ready_fd: int | None =
     if config.snapshot_dir and not config.resume and Path(config.snapshot_dir).is_dir():
         from kvstore.checkpoint.periodic import complete, parts_in
 
-        if found := complete(parts_in(Path(config.snapshot_dir))):
+        if checkpoints := complete(parts_in(Path(config.snapshot_dir))):
             raise ConfigError(
-                f"{config.snapshot_dir} holds a checkpoint of round {found[-1].round}, and a job that is started "
+                f"{config.snapshot_dir} holds a checkpoint of round {checkpoints[-1].round}, and a job that is started "
                 "manually cannot resume: use `gradkv launch`, torchrun, srun or Ray, or an empty directory"
             )
 

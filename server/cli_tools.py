@@ -68,9 +68,9 @@ class Amount(click.ParamType):  # type: ignore[type-arg,unused-ignore]  # generi
 
         if amount < 0 or (self._positive and not amount):
             self.fail(f"{value!r}, allowed: a {self.name} {'>' if self._positive else '>='} 0", param, ctx)
-        least, most = self._limits or (0, math.inf)
-        if not least <= amount <= most:
-            self.fail(f"{value!r}, allowed: {least:g} to {most:g} {self._unit.name}", param, ctx)
+        minimum, maximum = self._limits or (0, math.inf)
+        if not minimum <= amount <= maximum:
+            self.fail(f"{value!r}, allowed: {minimum:g} to {maximum:g} {self._unit.name}", param, ctx)
         return amount
 
 
@@ -311,19 +311,19 @@ def bench_codec(array: Path | None, bandwidth: str, chosen: tuple[str, ...], wor
     # The uncompressed baseline is measured along with any chosen codecs.
     params = [bench.parse_codec("none"), *(bench.parse_codec(text) for text in chosen)] if chosen else None
     arrays = bench.read_array(array) if array is not None else bench.resnet50()
-    figures = bench.measure_all(
+    measurements = bench.measure_all(
         arrays, params or bench.default_codecs(), options["repeats"], lambda text: click.echo(text, err=True)
     )
 
     if options["as_json"]:
-        click.echo(bench_json(figures, speed, workers))
+        click.echo(bench_json(measurements, speed, workers))
         return 0
 
-    print_bench(figures, speed, bandwidth, workers)
-    least, middle, most = bench.thresholds(arrays)
+    print_bench(measurements, speed, bandwidth, workers)
+    lowest, typical, highest = bench.thresholds(arrays)
     click.echo(
-        f"On these gradients, 2bit chooses thresholds of {least:.2g} to {most:.2g}. "
-        f"A good fixed threshold is about {middle:.2g}."
+        f"On these gradients, 2bit chooses thresholds of {lowest:.2g} to {highest:.2g}. "
+        f"A good fixed threshold is about {typical:.2g}."
     )
     return 0
 
@@ -487,12 +487,12 @@ def plan(
     gpu_times = None if gpu_codec is None else planning.parse_gpu_times(gpu_codec)
 
     # `rates` holds the options that override `--bandwidth` for one direction, or for the first machine.
-    both = parse_bandwidth(bandwidth)
-    given = {
+    default_rate = parse_bandwidth(bandwidth)
+    given_rates = {
         name: parse_bandwidth(text, "--" + name.replace("_", "-")) for name, text in rates.items() if text is not None
     }
-    upload = given.get("upload", both)
-    download = given.get("download", both)
+    upload = given_rates.get("upload", default_rate)
+    download = given_rates.get("download", default_rate)
     job = planning.PlannedJob(
         workers=workers,
         elements=params,
@@ -502,7 +502,7 @@ def plan(
         loss=loss,
         download=download,
         per_machine=gpus_per_machine,
-        first_bandwidth=given.get("first_bandwidth"),
+        first_bandwidth=given_rates.get("first_bandwidth"),
         accumulation=accumulation,
         trains_on_cpu=device == "cpu",
         copy_seconds=measure_copy() if device == "cpu" else 0.0,
@@ -607,22 +607,22 @@ def simulate_gossip(
     """
     from kvstore.server.measure.gossip import Scheme, cities, compare_schemes, plot, print_traces, read_speeds, uniform
 
-    gossip = read_gossip_settings({}, **settings)
+    gossip_settings = read_gossip_settings({}, **settings)
     if output is not None and not output.parent.is_dir():
         raise ConfigError(f"--output is {str(output)!r}, but the directory {str(output.parent)!r} does not exist")
 
     # If a file has the name of a random matrix, only the exact lowercase name selects the random one.
-    drawn = {"uniform": uniform, "cities": cities}
-    if (kind := matrix.strip().lower()) in drawn and (kind == matrix or not Path(matrix).exists()):
-        speeds = drawn[kind](workers or 32, gossip.seed)
+    generators = {"uniform": uniform, "cities": cities}
+    if (kind := matrix.strip().lower()) in generators and (kind == matrix or not Path(matrix).exists()):
+        speeds = generators[kind](workers or 32, gossip_settings.seed)
     else:
         speeds = read_speeds(Path(matrix))
         if workers not in (None, len(speeds)):
             raise ConfigError(f"{matrix} has bandwidths for {len(speeds)} workers, not {workers}; omit -n")
 
     schemes = list(Scheme) if compare else [Scheme.ADAPTIVE]
-    traces = compare_schemes(schemes, speeds, gossip, rounds, math.ceil(elements))
-    title = f"{len(speeds)} workers, matrix {Path(matrix).name}, 1 element in {gossip.c}, seed {gossip.seed}"
+    traces = compare_schemes(schemes, speeds, gossip_settings, rounds, math.ceil(elements))
+    title = f"{len(speeds)} workers, matrix {Path(matrix).name}, 1 element in {gossip_settings.c}, seed {gossip_settings.seed}"
     print_traces(traces, title)
     if output is not None:
         plot(traces, title, output)

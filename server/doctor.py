@@ -303,9 +303,9 @@ def job_environment(environment: Mapping[str, str], gpus: Gpus) -> dict[str, str
     It omits the variables of any job that this shell belongs to, such as its secret. It also turns off downloads from
     the Hugging Face Hub, and makes cuBLAS deterministic.
     """
-    own = _own_variables(environment)
+    inherited = _own_variables(environment)
     first_gpu = replace(gpus, per_worker=1).of_worker(0) if gpus.ids else {}
-    return {CUDA: "0", **own, **first_gpu, "HF_HUB_OFFLINE": "1", "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
+    return {CUDA: "0", **inherited, **first_gpu, "HF_HUB_OFFLINE": "1", "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
 
 
 def _own_variables(environment: Mapping[str, str]) -> dict[str, str]:
@@ -400,8 +400,10 @@ def run_job(environment: Mapping[str, str], timeout: float, cpu_offload: bool) -
                 job.workers.append(msgspec.json.decode(path.read_bytes(), type=DoctorWorkerResult))
             if not job.error:
                 export(folder / "saved", folder / "exported")
-                saved = ("adapter-0", "adapter-1", "exported")
-                job.adapters = [load_file(folder / one / "adapter_model.safetensors") for one in saved]
+                directories = ("adapter-0", "adapter-1", "exported")
+                job.adapters = [
+                    load_file(folder / directory / "adapter_model.safetensors") for directory in directories
+                ]
         except (OSError, KVStoreError, SafetensorError, msgspec.DecodeError) as error:
             job.error = job.error or f"the job's results cannot be read: {error}"
     return job

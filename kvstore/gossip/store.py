@@ -291,8 +291,8 @@ class GossipStore(BaseStore):
             # Only every `local_steps`-th call runs a round. The worker appends to `changes` what it has modified.
             changes: list[Change] = []
             if self._calls % self.settings.local_steps == 0:
-                what = f"round {self.round + 1}"
-                values = self._thread.run(what, GossipWorker.train, values=values, loss=loss, changes=changes)
+                call_name = f"round {self.round + 1}"
+                values = self._thread.run(call_name, GossipWorker.train, values=values, loss=loss, changes=changes)
             return self._write_results(key=key, values=values, outs=outs, out=out, trained=dict(pairs), changes=changes)
 
     def pushpull_async(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Handle:
@@ -387,14 +387,14 @@ class GossipStore(BaseStore):
         transfers = self._thread.state_machine.transfers
 
         # Copy the templates first, because the user's thread may be adding keys.
-        raw = counters["done"] * sum(_size(template) for template in [*self._templates.values()])
+        raw_bytes = counters["done"] * sum(_size(template) for template in [*self._templates.values()])
         return Report(
             seconds=time.monotonic() - self._joined,
             round=self.round,
             wait_seconds=self._thread.wait_seconds,
-            raw_bytes=raw,
+            raw_bytes=raw_bytes,
             sent={"gossip": transfers.sent[Exchange]},
-            raw_pulled_bytes=raw,
+            raw_pulled_bytes=raw_bytes,
             pulled_bytes=transfers.received[Exchange],
             logged=self._logged.take(),
             non_finite=self._logged.non_finite,
@@ -427,12 +427,14 @@ class GossipStore(BaseStore):
                 raise ArrayError(f"the model has {size} bytes, but the limit for sending a model is {MAX_MODEL_BYTES}")
 
             # The call is named after its first three keys in messages.
-            entries = {name: ModelEntry(name, found.shape, found.dtype.name) for name, found in templates.items()}
+            entries = {
+                name: ModelEntry(name, template.shape, template.dtype.name) for name, template in templates.items()
+            }
             values = {name: host_view(array, name).reshape(-1).copy() for name, array in pairs}
             names = ", ".join([*map(repr, list(entries)[:3]), *(["..."] if len(entries) > 3 else [])])
-            first = self._thread.run(f"{what} of {names}", GossipWorker.init, entries=entries, values=values)
+            start_values = self._thread.run(f"{what} of {names}", GossipWorker.init, entries=entries, values=values)
             self._templates.update(templates)
-            return self._write_results(key, first, outs, out)
+            return self._write_results(key, start_values, outs, out)
 
     def _write_results(
         self,
@@ -450,10 +452,10 @@ class GossipStore(BaseStore):
         """
         for name, targets in outs:
             # The first item of a change holds its positions.
-            changed = [NOWHERE, *(change[name][0] for change in changes if name in change)]
+            changed_positions = [NOWHERE, *(change[name][0] for change in changes if name in change)]
             for target in targets:
                 if trained and target is trained[name]:
-                    write_at(target, np.concatenate(changed), values[name], name)
+                    write_at(target, np.concatenate(changed_positions), values[name], name)
                 else:
                     write_into(target, values[name], name)
 
@@ -530,6 +532,6 @@ class GossipThread(StateMachineThread[GossipWorker]):
     def open(self) -> Transport:
         """Open the transport, bind it for other workers' connections, and record the address to advertise."""
         transport = super().open()
-        endpoints = [transport.bind(wanted) for wanted in bind_endpoints(self._config)]
+        endpoints = [transport.bind(endpoint) for endpoint in bind_endpoints(self._config)]
         self.state_machine.member.endpoint = advertise(self._config, endpoints)
         return transport

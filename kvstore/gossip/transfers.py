@@ -68,15 +68,15 @@ class Outflow:
 
     def take(self, size: int) -> bytes:
         """Return a copy of the next unsent bytes of the payload, up to `size`, and count them as sent."""
-        taken = []
+        pieces = []
         stop = min(self.sent + size, self.head.size)
         while self.sent < stop:
             # Find the part that holds the next unsent byte, and that byte's offset within it.
             index = bisect_right(self.ends, self.sent)
             start = self.sent - (self.ends[index] - self.parts[index].nbytes)
-            taken.append(self.parts[index][start : start + stop - self.sent])
-            self.sent += taken[-1].nbytes
-        return b"".join(taken)
+            pieces.append(self.parts[index][start : start + stop - self.sent])
+            self.sent += pieces[-1].nbytes
+        return b"".join(pieces)
 
 
 @dataclass(eq=False)
@@ -199,8 +199,8 @@ class Transfers:
         receipt for an unknown transfer is ignored.
         """
         # A receipt names only the transfer's number, so look among the transfers of all kinds to its sender.
-        found = (self._outflows.get((sender, kind)) for kind in _KINDS)
-        outflow = next((flow for flow in found if flow and flow.head.transfer == receipt.transfer), None)
+        candidates = (self._outflows.get((sender, kind)) for kind in _KINDS)
+        outflow = next((flow for flow in candidates if flow and flow.head.transfer == receipt.transfer), None)
         if outflow is None or receipt.received > outflow.head.size:
             return []
 
@@ -250,7 +250,8 @@ class Transfers:
         inflow.active_at = now
         if not head.turn:
             return Arrival([], head)
-        return Arrival([self._receipt(sender, inflow, now, head.turn if inflow.received < head.sent else 0)], head)
+        lacks = head.turn if inflow.received < head.sent else 0
+        return Arrival([self._receipt(sender, inflow, now, lacks)], head)
 
     def receive_segment(self, sender: str, segment: Segment, frames: Sequence[Frame], now: float) -> Arrival:
         """Append a segment to its transfer if it is the next one expected, and ignore it otherwise.
@@ -258,8 +259,8 @@ class Transfers:
         Raises `ProtocolError` if the payload is longer than announced.
         """
         # A segment after a gap is dropped. The sender resumes at the gap once it has asked.
-        found = (self._inflows.get((sender, kind)) for kind in _KINDS)
-        inflow = next((flow for flow in found if flow and flow.head.transfer == segment.transfer), None)
+        candidates = (self._inflows.get((sender, kind)) for kind in _KINDS)
+        inflow = next((flow for flow in candidates if flow and flow.head.transfer == segment.transfer), None)
         if (
             inflow is None
             or inflow.is_complete
@@ -293,8 +294,8 @@ class Transfers:
             content = inflow.content
             inflow.content = bytearray()
             return Arrival([self._receipt(sender, inflow, now)], head, [memoryview(content)])
-        is_due = inflow.received - inflow.confirmed >= WINDOW // 4
-        return Arrival([self._receipt(sender, inflow, now)] if is_due else [])
+        receipt_is_due = inflow.received - inflow.confirmed >= WINDOW // 4
+        return Arrival([self._receipt(sender, inflow, now)] if receipt_is_due else [])
 
     def _receipt(self, sender: str, inflow: Inflow, now: float, lacks: int = 0) -> Send:
         """Return a receipt for all bytes of `inflow` so far, and record them as confirmed.
@@ -309,14 +310,16 @@ class Transfers:
 
     def tick(self, now: float) -> list[Action]:
         """Return the receipts that are due for unconfirmed bytes, and forget transfers that are idle for `timeout`."""
-        oldest = now - self._config.timeout
-        self._outflows = {key: flow for key, flow in self._outflows.items() if flow.active_at > oldest}
-        self._inflows = {key: flow for key, flow in self._inflows.items() if flow.active_at > oldest}
-        pause = min(self._config.retry, self._config.timeout) / 8  # This is a fraction of the shortest stall limit.
+        idle_cutoff = now - self._config.timeout
+        self._outflows = {key: flow for key, flow in self._outflows.items() if flow.active_at > idle_cutoff}
+        self._inflows = {key: flow for key, flow in self._inflows.items() if flow.active_at > idle_cutoff}
+        receipt_pause = (
+            min(self._config.retry, self._config.timeout) / 8
+        )  # This is a fraction of the shortest stall limit.
         return [
             self._receipt(sender, inflow, now)
             for (sender, _), inflow in self._inflows.items()
-            if inflow.received > inflow.confirmed and now >= inflow.confirmed_at + pause
+            if inflow.received > inflow.confirmed and now >= inflow.confirmed_at + receipt_pause
         ]
 
     def _note_progress(self, flow: Inflow | Outflow, rank: int, now: float) -> None:

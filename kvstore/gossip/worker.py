@@ -90,7 +90,7 @@ class GossipWorker(MemberStateMachine):
         self, config: Config, settings: GossipSettings, *, scheduler: str, pid: int = 0, host: str = ""
     ) -> None:
         """Create the worker's parts. Its own `settings` apply only until it has entered the job and adopts rank 0's."""
-        text = msgspec.json.encode(settings).decode()
+        settings_json = msgspec.json.encode(settings).decode()
         self.config = config
         self.settings = settings
         self.model = LocalModel()
@@ -101,7 +101,7 @@ class GossipWorker(MemberStateMachine):
             pid=pid,
             host=host,
             scheduler=scheduler,
-            settings=text,
+            settings=settings_json,
             returns=True,
         )
         self.num_workers = config.num_workers
@@ -162,12 +162,12 @@ class GossipWorker(MemberStateMachine):
         The first such call completes the list of keys, and tells the coordinator that this worker is `Ready`. So does
         the first one after `final_model`.
         """
-        first = self.model.schema is None or bool(self.rounds.closed)
+        must_announce = self.model.schema is None or bool(self.rounds.closed)
         self._close_schema()
 
         # Reopen the exchanges, which `final_model` closes.
         self.rounds.closed = ""
-        return (self._send_ready(now) if first else []) + self.rounds.begin(call, now)
+        return (self._send_ready(now) if must_announce else []) + self.rounds.begin(call, now)
 
     def final_model(self, call: GossipCall, now: float) -> list[Action]:
         """Begin the user's `final_model`: stop this worker's exchanges, and take part in forming the final model."""
@@ -178,8 +178,8 @@ class GossipWorker(MemberStateMachine):
     def barrier(self, call: GossipCall, now: float) -> list[Action]:
         """Begin the user's barrier by sending a `Barrier` to the coordinator, which `tick` repeats until answered."""
         self._turn += 1
-        left = max(call.deadline - now, 0.0) * 0.9  # The coordinator times out first, and says who is missing.
-        self._barrier = Barrier(sequence=next(self._sequences), rank=self.rank, turn=self._turn, timeout=left)
+        timeout = max(call.deadline - now, 0.0) * 0.9  # The coordinator times out first, and says who is missing.
+        self._barrier = Barrier(sequence=next(self._sequences), rank=self.rank, turn=self._turn, timeout=timeout)
         self._barrier_again = now + self.config.retry
         return [Send(SCHEDULER, self._barrier)]
 
@@ -203,13 +203,13 @@ class GossipWorker(MemberStateMachine):
 
     def end(self, error: KVStoreError) -> None:
         """Fail the user's current call with `error`, and make all parts give it up."""
-        user = self._user
+        user_call = self._user
         self._user = None
         self._barrier = None
         for part in (self.sources, self.rounds, self.final):
             part.give_up()
-        if user is not None and not user.handle.done():
-            user.handle.fail(error)
+        if user_call is not None and not user_call.handle.done():
+            user_call.handle.fail(error)
 
     # --- messages -------------------------------------------------------------------------------------------------
 
@@ -271,10 +271,10 @@ class GossipWorker(MemberStateMachine):
     def _answer_waiting(self, now: float) -> list[Action]:
         """Start a transfer for each waiting `Fetch` whose model is now available, and return its messages."""
         actions: list[Action] = []
-        for asked, (sender, fetch) in list(self._waiting.items()):
+        for request_id, (sender, fetch) in list(self._waiting.items()):
             answer = self.final.answer(fetch) if fetch.attempt else self.sources.answer(fetch)
             if answer is not None:
-                del self._waiting[asked]
+                del self._waiting[request_id]
                 actions += self.transfers.send(sender, fetch.rank, *answer, now)[1]
         return actions
 
@@ -300,16 +300,16 @@ class GossipWorker(MemberStateMachine):
 
         # The rest concerns the user's call, whose deadline moves for as long as a slow transfer advances.
         self._extend(self.transfers.slow_progress_at)
-        user = self._user
-        if user is None:
+        user_call = self._user
+        if user_call is None:
             return actions
         if self._barrier is not None and now >= self._barrier_again:
             self._barrier_again = now + self.config.retry
             actions.append(Send(SCHEDULER, self._barrier))
         if self.member.error is not None:
             self.end(self.member.error)
-        elif now >= user.deadline and self.rounds.exchange is None and not user.handle.done():
-            self.end(self._timed_out(user, now))
+        elif now >= user_call.deadline and self.rounds.exchange is None and not user_call.handle.done():
+            self.end(self._timed_out(user_call, now))
         return actions
 
     def _receive_coordinator(self, message: Message, now: float) -> list[Action]:
