@@ -43,7 +43,7 @@ _LINK_EVENTS = zmq.EVENT_CONNECTED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_D
 _MAX_SOCKETS = 16384  # Each outgoing connection takes three sockets, with its monitor.
 _BATCH = 16
 """The maximum number of messages that one `receive` takes from a socket, so that other sockets get their turn."""
-_RECONNECT_MS = 20
+_RECONNECT_MS = 20  # The first interval between connection attempts. It grows up to the maximum.
 _RECONNECT_MAX_MS = 1000
 _CONNECT_MS = 3500
 """The timeout of a connection attempt. TCP's own backoff would notice a repaired link late."""
@@ -53,6 +53,7 @@ _NOT_LOCAL = (errno.EADDRNOTAVAIL, errno.ENODEV)
 _forks = 0
 """The number of forks that lie between this module's import and this process. It is cheaper than `os.getpid`."""
 _FROM = int(zmq.SRCFD)
+"""The frame property that gives the file descriptor of the connection on which the frame arrived."""
 _ENCRYPTION = 33
 """The bytes that CURVE adds to a frame: the name of its command, a nonce, flags and a tag (ZeroMQ's RFC 26)."""
 _ZERO_COPY_RECV = 10
@@ -81,7 +82,8 @@ class ZmqTransport:
             watch: Report broken outgoing connections in `broken`, and move far ones to a tunnel (see `links`).
             longest_frame: The size in bytes beyond which a frame ends its connection. 0 uses the settings' limits.
         """
-        self.node = node or f"{1 + secrets.randbelow(255):02x}{secrets.token_hex(7)}"  # ZeroMQ reserves ids of 00...
+        # The first byte is never 0, because ZeroMQ reserves identities that begin with it.
+        self.node = node or f"{1 + secrets.randbelow(255):02x}{secrets.token_hex(7)}"
         self._config = config
         self._frame_limit = config.limits.frames
         self._longest_frame = longest_frame or max(config.limits.frame, config.limits.header)
@@ -91,18 +93,19 @@ class ZmqTransport:
         self._context.set(_ZERO_COPY_RECV, 0)
         self._context.set(zmq.MAX_SOCKETS, _MAX_SOCKETS)
         self._router: zmq.Socket[bytes] | None = None
-        self._visitors: ConnectionMonitor | None = None
+        self._visitors: ConnectionMonitor | None = None  # Watches the ROUTER's connections.
         self._dealers: dict[str, zmq.Socket[bytes]] = {}
         self._links = Links(config, may_move=watch)
-        self._gateway_fd = -1
-        self._names: dict[object, str] = {}
+        self._gateway_fd = -1  # The gateway's listening descriptor, if there is one.
+        self._names: dict[object, str] = {}  # The name of each DEALER socket.
         self._watch = watch
         self._monitors: dict[zmq.Socket[bytes], str] = {}
         """The monitor sockets that report when a dealer connects or disconnects, with each dealer's name."""
         self._broken: list[str] = []
-        self._folders: list[str] = []
+        self._folders: list[str] = []  # The temporary folders of ipc endpoints.
         self._closed = False
 
+        # `wake` writes a byte to this socket pair, which ends a poll. `_woken` is True while that byte is unread.
         self._wake_in, self._wake_out = stdlib_socket.socketpair()
         self._wake_fd = self._wake_out.fileno()
         self._wake_in.setblocking(False)
@@ -120,6 +123,9 @@ class ZmqTransport:
         bound.
         """
         self._check_usable()
+
+        # The first call creates the ROUTER. With ROUTER_MANDATORY, a send to an unknown peer fails instead of being
+        # dropped.
         if self._router is None:
             self._router = self._open(zmq.ROUTER)
             self._router.setsockopt(zmq.ROUTER_MANDATORY, 1)
@@ -128,6 +134,7 @@ class ZmqTransport:
             self._poller.register(self._visitors.monitor)
         self._poller.used(self._router)
 
+        # Try the ports in order. The security options apply to the next `bind`, so they are set before each one.
         candidates = [self._ipc_path()] if endpoint == IPC_ANYWHERE else _candidates(endpoint)
         for position, candidate in enumerate(candidates, start=1):
             try:
@@ -196,6 +203,9 @@ class ZmqTransport:
             return False
 
         self._poller.used(socket)
+
+        # Several frames may be joined into one (see `joined.py`). All but the last are sent with the flag that more
+        # follow.
         frames = joined(frames, self._longest_frame)
         try:
             if identity is not None:
@@ -218,6 +228,8 @@ class ZmqTransport:
         self._check_usable()
         arrived: list[tuple[str, list[Frame]]] = []
         deadline = time.monotonic() + timeout
+
+        # An event that brings no message, such as a heartbeat or a handshake, does not end the wait.
         while self._poll(timeout, arrived) and not (arrived or self._broken):
             if (timeout := deadline - time.monotonic()) <= 0:
                 break
@@ -230,6 +242,8 @@ class ZmqTransport:
         keep waiting.
         """
         events = self._poller.poll(timeout)
+
+        # If the ROUTER is not readable, every complete message on it has been read.
         if self._visitors is not None:
             for node in self._visitors.inspect(all_read=self._router not in events):
                 self.send(node, [HEARTBEAT])
@@ -242,6 +256,8 @@ class ZmqTransport:
                 self._visitors.read()
             elif ready in self._monitors:
                 self._follow_link(ready)
+
+            # The first tunnel connection is waiting. From here on, the tunnel serves the listening socket.
             elif ready == self._gateway_fd:
                 self._poller.unregister(ready)
                 self._links.start_gateway()
@@ -270,6 +286,7 @@ class ZmqTransport:
             return
         self._closed = True
 
+        # `term` returns only when every socket is closed, and its queue is sent or its linger time has passed.
         if self._visitors is not None:
             self._visitors.monitor.close()
         for socket in (*self._monitors, *self._dealers.values(), *([self._router] if self._router else [])):
@@ -315,6 +332,7 @@ class ZmqTransport:
             if first.more:
                 self._take_rest(socket, sender, frames)
 
+            # Undo `joined`. A message that consists of just a heartbeat is dropped.
             frames = separated(frames, self._frame_limit)
             if len(frames) != 1 or frames[0] != HEARTBEAT:
                 arrived.append((sender, frames))
@@ -386,10 +404,13 @@ class ZmqTransport:
         counts_bytes = HAS_TCP_INFO and endpoint.startswith("tcp://")
         self._enable_heartbeats(dealer, times_out=not counts_bytes)
 
+        # The monitor is attached before connecting, so that it misses no event.
         monitor = watch(dealer, _LINK_EVENTS)
         self._poller.register(monitor)
         self._monitors[monitor] = name
         dealer.connect(endpoint)
+
+        # The listener learns this node's id from its first message, and can then send it heartbeats.
         if counts_bytes:
             dealer.send(HEARTBEAT, _NOBLOCK)
         self._dealers[name] = dealer
@@ -403,6 +424,8 @@ class ZmqTransport:
         heartbeats: ZeroMQ 4.3.5 aborts the process when it does so on a connection that was replaced (ROUTER_HANDOVER)
         and then reset.
         """
+        # ZeroMQ's timeout starts when a heartbeat is sent, so the interval and the timeout add up to the allowed
+        # silence.
         silent = self._config.dead_after / 2
         interval = min(self._config.heartbeat, silent / 2)
         dealer.setsockopt(zmq.HEARTBEAT_IVL, _milliseconds(interval))

@@ -26,8 +26,9 @@ class Poller:
     """Polls ZeroMQ sockets and plain descriptors for input. The owner must report each use of a socket with `used`."""
 
     def __init__(self) -> None:
+        """Create a poller with no sockets or descriptors registered."""
         self._poll = select.poll()
-        self._sockets: dict[int, Socket] = {}
+        self._sockets: dict[int, Socket] = {}  # The ZeroMQ socket of each registered descriptor.
         self._to_ask: dict[Socket, None] = {}
         """The sockets that must be queried directly, because their descriptors may not show a waiting message.
 
@@ -68,11 +69,14 @@ class Poller:
         deadline = time.monotonic() + timeout
         ready: list[Socket | int] = [socket for socket in list(self._to_ask) if self.has_message(socket)]
 
+        # A socket's descriptor also signals events other than messages, so wait again until something can be read.
         while True:
             for descriptor, _ in self._poll.poll(0 if ready else math.ceil(timeout * 1000)):
                 socket = self._sockets.get(descriptor)
                 if socket is None:
                     ready.append(descriptor)
+
+                # A socket that is still in `_to_ask` is already in `ready`.
                 elif socket not in self._to_ask and self.has_message(socket):
                     ready.append(socket)
             if ready or (timeout := deadline - time.monotonic()) <= 0:

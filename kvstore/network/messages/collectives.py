@@ -40,10 +40,10 @@ class AllGathered(Tagged, frozen=True, kw_only=True, tag="all_gathered"):
 
 
 class PutPiece(WorkerRequest, frozen=True, kw_only=True, tag="put_piece"):
-    """A request to store the message's frame in a server's mailbox, as one piece of a named parcel.
+    """A request to store the message's frame in a server's mailbox, as one piece of a parcel.
 
-    The server answers with Ack. A parcel with a `round` stays until a piece of another round arrives. DropParcel frees
-    any parcel.
+    A *parcel* is a named value that a worker leaves on the servers for other workers to fetch. The server answers with
+    Ack. A parcel with a `round` stays until a piece of another round arrives. DropParcel frees any parcel.
     """
 
     parcel: str

@@ -102,6 +102,7 @@ class PushEntry(Entry, frozen=True):
         if (bucket := self.bucket) is None:
             return [(self, frame)]
 
+        # Only `2bit` has thresholds. The running sum of the sizes is the offset at which each key's payload ends.
         metas: list[dict[str, Number | str]] = [{"threshold": threshold} for threshold in bucket.thresholds]
         columns = bucket.keys, bucket.rounds, metas or [{} for _ in bucket.keys], bucket.sizes, accumulate(bucket.sizes)
         return [

@@ -39,7 +39,7 @@ class Gone(Entry, frozen=True):
 
     @property
     def has_failed(self) -> bool:
-        """Whether the process has exited with an error of its own, and was neither killed nor cut off."""
+        """Whether the process has exited with a positive code: an error of its own, not a signal or a lost link."""
         return self.exit_code is not None and self.exit_code > 0
 
 

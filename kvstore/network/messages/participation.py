@@ -23,12 +23,13 @@ class Position(Entry, frozen=True):
     final: bool = False
 
     def __post_init__(self) -> None:
+        """Raise ValueError unless `keys` and `rounds` have the same length."""
         if len(self.keys) != len(self.rounds):
             raise ValueError(f"a position has {len(self.keys)} keys, but {len(self.rounds)} rounds")
 
     @property
     def order(self) -> tuple[int, int, bool]:
-        """A sort key by which later positions compare as greater."""
+        """The sort key `(number, step, final)`, by which later positions compare as greater."""
         return self.number, self.step, self.final
 
     def by_key(self) -> dict[Key, int]:

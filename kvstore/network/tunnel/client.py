@@ -52,7 +52,7 @@ class Serve(msgspec.Struct, tag=True):
 class Route(msgspec.Struct, tag=True):
     """The command to connect streams for `name` to `address`, or to the attached socket.
 
-    With neither, to refuse them.
+    With neither, the route is removed, and such streams are refused.
     """
 
     name: str
@@ -93,6 +93,8 @@ class Tunnel:
     """
 
     def __init__(self, secret: str, timeout: float, proxy: str = "") -> None:
+        """Start the relay process with a control socket, and send it its settings without waiting for an answer."""
+        # Commands and reports are datagrams on this socket pair. The relay inherits the other end.
         self._control, theirs = socket.socketpair(type=socket.SOCK_DGRAM)
         self._statuses: dict[tuple[Address, str], LinkStatus] = {}
 
@@ -142,6 +144,7 @@ class Tunnel:
         if (code := self._process.poll()) is not None:
             return LinkStatus(problem=f"this process's relay (pid {self._process.pid}) has exited with code {code}")
 
+        # Read all queued reports, keeping the latest of each route. `recv` raises OSError when none is left.
         with contextlib.suppress(OSError):
             while True:
                 report = self._control.recv(MAX_COMMAND, socket.MSG_DONTWAIT)
@@ -151,7 +154,10 @@ class Tunnel:
         return self._statuses.get((gateway, name), LinkStatus())
 
     def close(self, flush: float = 0.0) -> None:
-        """Stop the relay process, and wait for it. Bytes written to local ends get `flush` seconds to arrive."""
+        """Stop the relay process, and wait for it. Bytes written to local ends get `flush` seconds to arrive.
+
+        A relay that has not exited `_EXIT` seconds after that is killed.
+        """
         self._command(Close(flush))
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(flush + _EXIT)

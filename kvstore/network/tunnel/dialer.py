@@ -36,20 +36,24 @@ class Dialer:
     """Keeps opening connections to a gateway for one stream, as many as the stream needs, until it ends."""
 
     def __init__(self, pump: Pump, gateway: Address, route: str, settings: RelaySettings) -> None:
+        """Choose a random ID for the stream that `pump` carries to `route`. Nothing is dialed until `run`."""
         self._pump = pump
         self._gateway = gateway
         self._route = route
         self._settings = settings
         self._id = secrets.token_bytes(16)
-        self._numbers = itertools.count()
-        self._was_accepted = False
+        self._numbers = itertools.count()  # Numbers the connections, so that the gateway can refuse a replayed hello.
+        self._was_accepted = False  # Whether the gateway has accepted any connection of this stream.
         self._attempts: set[asyncio.Task[None]] = set()
         self._problem = ""
         self._failed_at = self._dialed_at = -math.inf
         self._connected_at = time.monotonic()
 
     async def run(self, report: Callable[[LinkStatus], None]) -> None:
-        """Start connection attempts and call `report` with the status on every tick, until the stream is closed."""
+        """Start connection attempts and call `report` with the status on every tick, until the stream is closed.
+
+        It then reports a disconnected status, and cancels the pending attempts.
+        """
         while not self._pump.closed.is_set():
             now = time.monotonic()
             for _ in range(self._attempts_due(now)):
@@ -87,6 +91,8 @@ class Dialer:
 
         if not self._problem and now - self._connected_at > _NO_RESPONSE:
             self._problem = self._cause(TimeoutError())
+
+        # The round trip is known only once a handshake has been accepted.
         round_trip = stream.sender.link.round_trip if self._was_accepted else 0.0
         return LinkStatus(False, round_trip, 0, self._problem, self._problem in _REJECTIONS)
 
@@ -116,7 +122,7 @@ class Dialer:
             if verdict is HelloVerdict.ACCEPTED:
                 self._was_accepted = True
                 self._pump.add(connection)
-                connection = None
+                connection = None  # The pump owns it from here on, so `finally` must not close it.
                 return
 
             self._problem = REFUSALS[verdict]
@@ -147,9 +153,11 @@ class Dialer:
         if not self._settings.proxy:
             return await connect(self._gateway)
 
+        # These are imported only when a proxy is used.
         from python_socks import ProxyConnectionError, ProxyError
         from python_socks.async_.asyncio import Proxy
 
+        # With `rdns`, the proxy resolves the gateway's name.
         url = urlsplit(self._settings.proxy)._replace(scheme="socks5")
         name = f"the proxy at {url.hostname}:{url.port}"
         try:

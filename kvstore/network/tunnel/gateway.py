@@ -50,6 +50,10 @@ class Gateway:
     """
 
     def __init__(self, secret: str, new_pump: Callable[[socket.socket], Pump]) -> None:
+        """Start with no routes or streams, and without listening.
+
+        `new_pump` creates the `Pump`, which moves a stream's bytes, for the local socket of each new stream.
+        """
         self.routes: dict[str, Address | socket.socket] = {}
         self._secret = secret
         self._new_pump = new_pump
@@ -77,6 +81,8 @@ class Gateway:
             live = {key: known.pump.stream for key, known in self._streams.items() if known.carries_values}
             far = {key: stream for key, stream in live.items() if stream.sender.link.is_far}
 
+            # Tell each peer how fast it may send, and pace this end. A stream that is not far gets 0, which means no
+            # limit.
             now = time.monotonic()
             theirs = incoming.update({key: stream.receiver.received_bytes for key, stream in far.items()}, now)
             ours = outgoing.update({key: stream.sender.acknowledged_bytes for key, stream in far.items()}, now)
@@ -95,13 +101,17 @@ class Gateway:
                 await self._pass_through(connection, greeting)
                 return
 
+            # Each of these two steps may give a refusing verdict instead of its result.
             hello = Hello.decode(greeting, self._secret)
             stream = await self._stream_of(hello) if isinstance(hello, Hello) else hello
             if isinstance(stream, Pump):
                 connection.send(HelloVerdict.ACCEPTED.encode())
+
+                # `detach` keeps the `with` block from closing it.
                 stream.add(socket.socket(fileno=connection.detach()))
                 return
 
+            # Log only refusals of peers that speak this protocol.
             if stream in _REJECTIONS and greeting.startswith(MAGIC):
                 peer = connection.getpeername()[0]
                 self._rejections.log("rejected a connection from %s: it %s", peer, _REJECTIONS[stream])
@@ -132,6 +142,7 @@ class Gateway:
         replay.
         """
         async with self._starting:  # The first two connections of a stream may arrive together.
+            # Forget closed streams. A hello that resumes a stream must never start it again.
             self._streams = {key: known for key, known in self._streams.items() if not known.pump.closed.is_set()}
             if hello.stream not in self._streams and not hello.resumes:
                 if (local := await self._open_route(hello.route)) is None:
@@ -139,6 +150,7 @@ class Gateway:
                 self._streams[hello.stream] = _AcceptedStream(self._new_pump(local), hello.route)
                 self._streams[hello.stream].pump.stream.is_gateway = True
 
+        # A connection number that was used before marks a replayed hello.
         stream = self._streams.get(hello.stream)
         if stream is None or hello.connection in stream.connections:
             return HelloVerdict.UNKNOWN_STREAM
@@ -168,6 +180,7 @@ class Gateway:
         if (scheduler := await self._open_route(SCHEDULER_ROUTE)) is None:
             return
 
+        # Forward the byte that was already read, and then copy in both directions until one of them ends.
         with scheduler:
             scheduler.send(greeting)
             copies = [spawn(_copy(connection, scheduler)), spawn(_copy(scheduler, connection))]

@@ -36,12 +36,15 @@ class Pacer:
     """
 
     def __init__(self) -> None:
+        """Start without a share, so that nothing is limited, and with no measured delays."""
         self.share = 0
         self.ready_at = 0.0
         """The time at which the pace allows the next segment."""
         self._boosted = math.inf
         """A rate that overrides a lower share: infinite until a queue has been seen, and 0 when there is no boost."""
-        self._was_held = False
+        self._was_held = False  # Whether `allows` has refused a segment since the last adjustment.
+
+        # The delays that were sampled for the next adjustment. Only segments sent from `_judged_at` on are sampled.
         self._delays: list[float] = []
         self._judged_at = self._period_began = -math.inf
         self._shortest = self._previous_shortest = math.inf
@@ -76,6 +79,7 @@ class Pacer:
 
     def acknowledged(self, size: int, sent_at: float, now: float) -> None:
         """Record the delay of an acknowledged segment, and adjust the boost once enough delays have been collected."""
+        # Track the shortest delay over two periods, as the round trip without a queue.
         if now - self._period_began >= _PERIOD:
             self._previous_shortest = self._shortest
             self._shortest = math.inf
@@ -90,7 +94,8 @@ class Pacer:
             self._judged_at = sent_at
         self._delays.append(now - sent_at)
 
-        # Estimate the queue as the upper quartile of the delays, minus the round trip.
+        # Once the samples span a round trip plus `QUEUE`, estimate the queue as the upper quartile of the delays, minus
+        # the round trip.
         if len(self._delays) >= _MIN_DELAY_SAMPLES and sent_at - self._judged_at >= self._round_trip + QUEUE:
             self._adjust_boost(sorted(self._delays)[3 * len(self._delays) // 4] - self._round_trip)
             self._delays = []

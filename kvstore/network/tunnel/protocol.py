@@ -17,11 +17,11 @@ MAGIC = b"gradkv"
 VERSION = 2
 MAX_SEGMENT = 256 << 10
 """The maximum size of a frame's payload, in bytes."""
-_HELLO = struct.Struct("!6sB16sI?64s")
+_HELLO = struct.Struct("!6sB16sI?64s")  # Magic, version, stream ID, connection number, `resumes`, route.
 _SIGNATURE_BYTES = 32
 HELLO_BYTES = _HELLO.size + _SIGNATURE_BYTES
 VERDICT_BYTES = len(MAGIC) + 1
-_HEADER = struct.Struct("!BQI")
+_HEADER = struct.Struct("!BQI")  # A frame's kind, its segment number, and its payload's length.
 _SEGMENT, _ACK = range(2)
 
 
@@ -35,6 +35,7 @@ class HelloVerdict(IntEnum):
     UNKNOWN_STREAM = 4
 
     def encode(self) -> bytes:
+        """Return `MAGIC`, followed by the verdict as one byte."""
         return MAGIC + bytes([self])
 
     @classmethod
@@ -86,6 +87,7 @@ class StreamSegment(NamedTuple):
     data: bytes
 
     def encode(self) -> bytes:
+        """Return the frame: a header with the segment's number and length, followed by its data."""
         return _HEADER.pack(_SEGMENT, self.number, len(self.data)) + self.data
 
 
@@ -105,6 +107,7 @@ class StreamAck(NamedTuple):
     share: int = 0
 
     def encode(self) -> bytes:
+        """Return the frame: a header with `consumed`, then `connections`, `share` and `received` as 64-bit integers."""
         payload = struct.pack(f"!{2 + len(self.received)}Q", self.connections, self.share, *self.received)
         return _HEADER.pack(_ACK, self.consumed, len(payload)) + payload
 
@@ -118,6 +121,7 @@ class FrameReader:
     """Splits the bytes of one connection into frames. The next frame needs at least `missing` more bytes."""
 
     def __init__(self) -> None:
+        """Start with an empty buffer, so that a whole header is missing."""
         self.missing = _HEADER.size
         self._buffer = b""
 
@@ -132,6 +136,8 @@ class FrameReader:
 
         while (end := start + _HEADER.size) <= len(buffer):
             kind, number, length = _HEADER.unpack_from(buffer, start)
+
+            # An acknowledgement consists of 8-byte integers, and has at least two.
             is_ack = kind == _ACK and length >= 16 and length % 8 == 0
             if length > MAX_SEGMENT or not (kind == _SEGMENT or is_ack):
                 raise ProtocolError(f"a frame of kind {kind} with {length} bytes is not part of the tunnel's protocol")
@@ -145,6 +151,7 @@ class FrameReader:
                 frames.append(StreamSegment(number, buffer[end - length : end]))
             start = end
 
+        # `end` is the end of the incomplete frame, or of its header if that is incomplete too.
         self._buffer = buffer[start:]
         self.missing = end - len(buffer)
         return frames
