@@ -341,9 +341,7 @@ class ConnectionMonitor:
         Entries older than `HANDSHAKE_LIMIT` are forgotten first. Processes of the job reconnect automatically.
         """
         now = time.monotonic()
-        self._unproven = {
-            descriptor_: since for descriptor_, since in self._unproven.items() if now - since < HANDSHAKE_LIMIT
-        }
+        self._unproven = {fd: since for fd, since in self._unproven.items() if now - since < HANDSHAKE_LIMIT}
 
         # `_unproven` is ordered by age, so the entries beyond the limit are the newest.
         surplus = list(self._unproven)[MAX_UNAUTHENTICATED:]

@@ -289,9 +289,10 @@ class ZmqTransport:
         # `term` returns only when every socket is closed, and its queue is sent or its linger time has passed.
         if self._visitors is not None:
             self._visitors.monitor.close()
-        for socket in (*self._monitors, *self._dealers.values(), *([self._router] if self._router else [])):
-            waits = to is None or self._names.get(socket, to) == to
-            socket.close(linger=round(flush * 1000) if waits else 0)
+        routers = [self._router] if self._router else []
+        for socket in (*self._monitors, *self._dealers.values(), *routers):
+            may_linger = to is None or self._names.get(socket, to) == to
+            socket.close(linger=round(flush * 1000) if may_linger else 0)
         self._context.term()
 
         self._links.close(flush)
@@ -426,18 +427,18 @@ class ZmqTransport:
         """
         # ZeroMQ's timeout starts when a heartbeat is sent, so the interval and the timeout add up to the allowed
         # silence.
-        silent = self._config.dead_after / 2
-        interval = min(self._config.heartbeat, silent / 2)
+        max_silence = self._config.dead_after / 2
+        interval = min(self._config.heartbeat, max_silence / 2)
         dealer.setsockopt(zmq.HEARTBEAT_IVL, _milliseconds(interval))
-        dealer.setsockopt(zmq.HEARTBEAT_TIMEOUT, _milliseconds(silent - interval) if times_out else 0)
-        dealer.setsockopt(zmq.HEARTBEAT_TTL, _milliseconds(silent) if times_out else 0)
+        dealer.setsockopt(zmq.HEARTBEAT_TIMEOUT, _milliseconds(max_silence - interval) if times_out else 0)
+        dealer.setsockopt(zmq.HEARTBEAT_TTL, _milliseconds(max_silence) if times_out else 0)
 
     def _drop(self, name: str) -> None:
         """Close the DEALER of `name` and its monitor at once, discarding its queued messages."""
         dealer = self._dealers.pop(name)
         del self._names[dealer]
         self._poller.unregister(dealer)
-        for monitor in [socket for socket, watched in self._monitors.items() if watched == name]:
+        for monitor in [socket for socket, dealer_name in self._monitors.items() if dealer_name == name]:
             self._poller.unregister(monitor)
             del self._monitors[monitor]
             dealer.disable_monitor()

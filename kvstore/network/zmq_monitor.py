@@ -31,6 +31,6 @@ def read_event(monitor: Any) -> tuple[int, int, str]:
     pyzmq's own function would import asyncio into every process.
     """
     # The first frame holds a 16-bit event type and a 32-bit value.
-    facts, endpoint = monitor.recv_multipart()
-    event, value = struct.unpack("=hi", facts)
+    header, endpoint = monitor.recv_multipart()
+    event, value = struct.unpack("=hi", header)
     return event, value, endpoint.decode()

@@ -71,7 +71,8 @@ class Poller:
 
         # A socket's descriptor also signals events other than messages, so wait again until something can be read.
         while True:
-            for descriptor, _ in self._poll.poll(0 if ready else math.ceil(timeout * 1000)):
+            wait_ms = 0 if ready else math.ceil(timeout * 1000)
+            for descriptor, _ in self._poll.poll(wait_ms):
                 socket = self._sockets.get(descriptor)
                 if socket is None:
                     ready.append(descriptor)

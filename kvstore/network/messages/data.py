@@ -104,10 +104,11 @@ class PushEntry(Entry, frozen=True):
 
         # Only `2bit` has thresholds. The running sum of the sizes is the offset at which each key's payload ends.
         metas: list[dict[str, Number | str]] = [{"threshold": threshold} for threshold in bucket.thresholds]
-        columns = bucket.keys, bucket.rounds, metas or [{} for _ in bucket.keys], bucket.sizes, accumulate(bucket.sizes)
+        key_metas = metas or [{} for _ in bucket.keys]
+        columns = bucket.keys, bucket.rounds, key_metas, bucket.sizes, accumulate(bucket.sizes)
         return [
-            (PushEntry(key, 0, number, self.codec, meta, terms=self.terms), memoryview(frame)[end - size : end])
-            for key, number, meta, size, end in zip(*columns, strict=True)
+            (PushEntry(key, 0, key_round, self.codec, meta, terms=self.terms), memoryview(frame)[end - size : end])
+            for key, key_round, meta, size, end in zip(*columns, strict=True)
         ]
 
 

@@ -95,15 +95,15 @@ class Tunnel:
     def __init__(self, secret: str, timeout: float, proxy: str = "") -> None:
         """Start the relay process with a control socket, and send it its settings without waiting for an answer."""
         # Commands and reports are datagrams on this socket pair. The relay inherits the other end.
-        self._control, theirs = socket.socketpair(type=socket.SOCK_DGRAM)
+        self._control, relay_end = socket.socketpair(type=socket.SOCK_DGRAM)
         self._statuses: dict[tuple[Address, str], LinkStatus] = {}
 
-        with theirs:
+        with relay_end:
             try:
                 self._process = subprocess.Popen(
-                    [sys.executable, "-P", "-m", "kvstore.network.tunnel.relay", str(theirs.fileno())],
+                    [sys.executable, "-P", "-m", "kvstore.network.tunnel.relay", str(relay_end.fileno())],
                     env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},
-                    pass_fds=[theirs.fileno()],
+                    pass_fds=[relay_end.fileno()],
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.DEVNULL,
                     start_new_session=True,  # After Ctrl-C, it must still deliver this process's last messages.
@@ -167,12 +167,12 @@ class Tunnel:
 
     def _local_end(self, command: Command) -> socket.socket:
         """Create a socket pair, send one end to the relay with `command`, and return the other end."""
-        ours, theirs = socket.socketpair()
-        with theirs:
-            self._command(command, theirs)
-        return ours
+        local_end, relay_end = socket.socketpair()
+        with relay_end:
+            self._command(command, relay_end)
+        return local_end
 
     def _command(self, command: Command, *sockets: socket.socket) -> None:
         """Send a command and the descriptors of `sockets` to the relay, ignoring errors."""
         with contextlib.suppress(OSError):  # The relay has exited, which `status` reports.
-            socket.send_fds(self._control, [msgspec.msgpack.encode(command)], [each.fileno() for each in sockets])
+            socket.send_fds(self._control, [msgspec.msgpack.encode(command)], [sock.fileno() for sock in sockets])

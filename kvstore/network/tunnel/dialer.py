@@ -94,7 +94,8 @@ class Dialer:
 
         # The round trip is known only once a handshake has been accepted.
         round_trip = stream.sender.link.round_trip if self._was_accepted else 0.0
-        return LinkStatus(False, round_trip, 0, self._problem, self._problem in _REJECTIONS)
+        is_rejected = self._problem in _REJECTIONS
+        return LinkStatus(False, round_trip, 0, self._problem, is_rejected)
 
     def _cause(self, error: OSError) -> str:
         """Return the likely cause of a connection error, as text for the user.
@@ -159,12 +160,12 @@ class Dialer:
 
         # With `rdns`, the proxy resolves the gateway's name.
         url = urlsplit(self._settings.proxy)._replace(scheme="socks5")
-        name = f"the proxy at {url.hostname}:{url.port}"
+        proxy_name = f"the proxy at {url.hostname}:{url.port}"
         try:
             return await Proxy.from_url(url.geturl(), rdns=True).connect(*self._gateway)
         except ProxyConnectionError as error:
-            raise OSError(f"{name} is unreachable: check that it is running") from error
+            raise OSError(f"{proxy_name} is unreachable: check that it is running") from error
         except ProxyError as error:
             raise OSError(
-                f"{name} did not connect to this address: {error}. Check its USER:PASSWORD@, if it needs one"
+                f"{proxy_name} did not connect to this address: {error}. Check its USER:PASSWORD@, if it needs one"
             ) from error

@@ -78,17 +78,19 @@ class Gateway:
 
         while True:
             await asyncio.sleep(SAMPLE)
-            live = {key: known.pump.stream for key, known in self._streams.items() if known.carries_values}
+            live = {key: entry.pump.stream for key, entry in self._streams.items() if entry.carries_values}
             far = {key: stream for key, stream in live.items() if stream.sender.link.is_far}
 
             # Tell each peer how fast it may send, and pace this end. A stream that is not far gets 0, which means no
             # limit.
             now = time.monotonic()
-            theirs = incoming.update({key: stream.receiver.received_bytes for key, stream in far.items()}, now)
-            ours = outgoing.update({key: stream.sender.acknowledged_bytes for key, stream in far.items()}, now)
+            received = {key: stream.receiver.received_bytes for key, stream in far.items()}
+            peer_shares = incoming.update(received, now)
+            acknowledged = {key: stream.sender.acknowledged_bytes for key, stream in far.items()}
+            own_shares = outgoing.update(acknowledged, now)
             for key, stream in live.items():
-                stream.peer_share = theirs.get(key, 0)
-                stream.sender.pacer.share = ours.get(key, 0)
+                stream.peer_share = peer_shares.get(key, 0)
+                stream.sender.pacer.share = own_shares.get(key, 0)
 
     async def _handle(self, connection: socket.socket) -> None:
         """Read a new connection's greeting, and add the connection to its stream, or else send the refusing verdict.
@@ -103,19 +105,19 @@ class Gateway:
 
             # Each of these two steps may give a refusing verdict instead of its result.
             hello = Hello.decode(greeting, self._secret)
-            stream = await self._stream_of(hello) if isinstance(hello, Hello) else hello
-            if isinstance(stream, Pump):
+            pump_or_verdict = await self._stream_of(hello) if isinstance(hello, Hello) else hello
+            if isinstance(pump_or_verdict, Pump):
                 connection.send(HelloVerdict.ACCEPTED.encode())
 
                 # `detach` keeps the `with` block from closing it.
-                stream.add(socket.socket(fileno=connection.detach()))
+                pump_or_verdict.add(socket.socket(fileno=connection.detach()))
                 return
 
             # Log only refusals of peers that speak this protocol.
-            if stream in _REJECTIONS and greeting.startswith(MAGIC):
+            if pump_or_verdict in _REJECTIONS and greeting.startswith(MAGIC):
                 peer = connection.getpeername()[0]
-                self._rejections.log("rejected a connection from %s: it %s", peer, _REJECTIONS[stream])
-            connection.send(stream.encode())
+                self._rejections.log("rejected a connection from %s: it %s", peer, _REJECTIONS[pump_or_verdict])
+            connection.send(pump_or_verdict.encode())
 
     async def _read_greeting(self, connection: socket.socket) -> bytes:
         """Return a connection's hello bytes, or only the first byte if that is ZeroMQ's. Raises OSError on a timeout.
@@ -143,7 +145,7 @@ class Gateway:
         """
         async with self._starting:  # The first two connections of a stream may arrive together.
             # Forget closed streams. A hello that resumes a stream must never start it again.
-            self._streams = {key: known for key, known in self._streams.items() if not known.pump.closed.is_set()}
+            self._streams = {key: entry for key, entry in self._streams.items() if not entry.pump.closed.is_set()}
             if hello.stream not in self._streams and not hello.resumes:
                 if (local := await self._open_route(hello.route)) is None:
                     return HelloVerdict.NO_ROUTE

@@ -97,7 +97,8 @@ class Pacer:
         # Once the samples span a round trip plus `QUEUE`, estimate the queue as the upper quartile of the delays, minus
         # the round trip.
         if len(self._delays) >= _MIN_DELAY_SAMPLES and sent_at - self._judged_at >= self._round_trip + QUEUE:
-            self._adjust_boost(sorted(self._delays)[3 * len(self._delays) // 4] - self._round_trip)
+            upper_quartile = sorted(self._delays)[3 * len(self._delays) // 4]
+            self._adjust_boost(upper_quartile - self._round_trip)
             self._delays = []
             self._was_held = False
             self._judged_at = now
