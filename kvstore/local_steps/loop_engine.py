@@ -101,13 +101,20 @@ class LoopEngine(Engine):
         self._checks = checks
         self._ledger: LedgerPiggyback | None = None
         self._division_hint: DivisionHint | None = None
+
+        # What is known about the script's loop, from which `_configure_from_loop` configures the schedule.
         self._may_skip = settings.balance is not None
         self._may_lose_workers = kv.checkpoints.workers_replaceable or settings.round_deadline is not None
-        self._intervals: set[float] = set()
+        self._intervals: set[float] = set()  # Stragglers must not skip the multiples of these.
         self._job_runs_loop = False
         self._inner_obstacle: str | None = None
+
+        # The state of `reach_last_step`. `_forget_finish` below also sets `_has_asked`: whether this `finish` has asked
+        # the scheduler for the furthest step.
         self._stops_others = True
         self._is_early = False  # Whether this worker counts idle steps because another has trained further.
+
+        # A resume without this worker's own saved state counts as one jump of the step count.
         self._earlier_step_jumps = int(kv.checkpoints.lacks_own_checkpoint or kv.checkpoints.resumes_without_file)
 
         self._byte_counts: dict[str, int] | None = None
@@ -119,6 +126,7 @@ class LoopEngine(Engine):
         self._rounds = 0
         self._workers: tuple[int, ...] = ()
 
+        # The others may finish before the scheduler hears of a joiner. `take_step` checks that once.
         self._may_be_overlooked = self._catch_up.is_behind
         self.departure = Departure(kv, self.schedule, self._catch_up)
         self._forget_finish()
@@ -169,15 +177,18 @@ class LoopEngine(Engine):
         if divides:
             settings = settings.with_setting("divide_accumulation", True)
 
+        # The ledger is the piggyback in which the workers record who has read which samples.
         ledger = LedgerPiggyback(kv, size, seed, self.schedule)
         self._check_new(ledger)
 
+        # Compare the options that sharing turns on, and that the constructor's comparison could not cover.
         if not self.schedule.length_adapts:
             kv.group.check_settings("LocalSteps with shared data", {"divide_accumulation": divides})
         elif job_runs_loop:
             balances = self._balances_by_default or self.schedule.balancer is not None
             kv.group.check_settings("LocalSteps with shared data", {"balance": balances})
 
+        # A division of the accumulation may need another outer optimizer than the constructor has installed.
         if settings.follows_diversity and not self.settings.follows_diversity:
             self._follow_diversity(settings)
         self.attach(ledger)
@@ -246,6 +257,8 @@ class LoopEngine(Engine):
         """Return the worker's current `EngineStatus`, refreshing the cached store statistics at round boundaries."""
         kv = self.kvstore
         schedule = self.schedule
+
+        # `_byte_counts` is None once a round has ended, which marks all cached values as stale.
         if self._byte_counts is None or schedule.is_at_round:
             self._rounds = kv.round
             self._workers = kv.workers
@@ -343,6 +356,8 @@ class LoopEngine(Engine):
         # Report the step before it is taken, since its round may wait for a worker that wants to finish.
         if not self._catch_up.is_behind:
             self.kvstore.participation.step = self.schedule.next_step(self.steps)
+
+        # Training continues, so any earlier `finish` or exception no longer counts.
         self.departure.finishes = 0
         self._has_asked = False
         self.kvstore.participation.raised_at = None
@@ -352,6 +367,8 @@ class LoopEngine(Engine):
         if syncs:
             self._before_round(writes)
         self.step(arrays)
+
+        # Report the real step count, which differs from the expected one if the worker has caught up.
         self.kvstore.participation.step = self.steps
         return writes
 
@@ -392,6 +409,7 @@ class LoopEngine(Engine):
         schedule = self.schedule
         target = self.steps
 
+        # Idle up to the target, then ask the scheduler for the furthest step. Stop when no worker is further.
         while self.kvstore.num_workers > 1:
             with schedule.idling():
                 while schedule.steps < max(target, schedule.common_step()):
@@ -445,11 +463,13 @@ class LoopEngine(Engine):
         self._before_round(writes=True)
         arrays = super().finish(arrays)
 
+        # The finish is complete, so withdraw this worker's question, exception time and request to stop.
         self.departure.finishes = self.departure.finishes + 1
         self._has_asked = False
         self.kvstore.participation.raised_at = None
         self._facts.clear(Fact.STOP)
 
+        # The tally counts the samples that the job has trained on. Only a job with shared data has one.
         ledger = self._ledger
         if ledger is not None:
             ledger.time_finish(self.clock())
@@ -470,12 +490,14 @@ class LoopEngine(Engine):
         if self._division_hint is not None:
             accumulations = self._facts.received(Fact.UNDIVIDED_BATCHES).values()
             self._reports.log_for_job(self._division_hint.take(accumulations, self.schedule.auto_scale))
+
         # These are the norms of the previous round, so no device has to be waited for.
         fragments = [fragment for fragment in self._partition if fragment.global_weights]
         norm = math.hypot(*(fragment.sent_norm for fragment in fragments))
         steps = min((fragment.sent_steps for fragment in fragments), default=0)
         self._checks.note_update(norm, steps, self.settings.outlier_factor)
 
+        # *Facts* are the columns of a small table that every round carries to all workers.
         self._facts.compare_idle_times(self.schedule.time)
         self._facts.set(Fact.STOP, self._is_early and self._stops_others)
 

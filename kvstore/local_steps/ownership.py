@@ -31,7 +31,10 @@ def check_store(kv: object) -> None:
 
 
 def take_over(kv: KVStore, outer: OptimizerSpec, compression_params: Mapping[str, Any] | str | None) -> object:
-    """Set the store's optimizer and compression, and return the token of its new owner."""
+    """Set the store's optimizer and compression, and return the token of its new owner.
+
+    Any earlier owner's token becomes invalid. If `compression_params` is None, the store's compression is cleared.
+    """
     kv.set_optimizer(outer)
 
     # A resumed job keeps the optimizer settings that it began with, whatever the default was then.

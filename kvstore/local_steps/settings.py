@@ -97,6 +97,8 @@ class Declaration:
 def _setting(default: Any, meaning: str, interfaces: Interface = Interface.ALL, **options: Any) -> Any:
     """Return a dataclass field with this default, whose metadata holds the setting's `Declaration`."""
     declaration = Declaration(default, meaning, interfaces, **options)
+
+    # A factory is used because `dataclass` refuses a mutable default, such as a dict.
     return field(default_factory=lambda: default, metadata={"declaration": declaration})
 
 
@@ -250,6 +252,7 @@ class Settings:
                 text = f"{owner} has no setting {name!r}; available, closest first: {listed}"
                 raise ParameterError(text, parameter=name)
 
+        # Find each setting under its name or its alias, and convert it. With an alias, None counts as not given.
         values = {}
         for name, declaration in DECLARATIONS.items():
             used = [one for one in (name, declaration.alias) if one is not None and one in given]
@@ -261,6 +264,7 @@ class Settings:
             if used:
                 values[name] = _converted(name, used[0], given[used[0]], owner, interface)
 
+        # Check the combinations of settings.
         settings = cls(**values)
         settings.check_fragments()
         if settings.divide_accumulation and not settings.share_data:
@@ -294,6 +298,7 @@ class Settings:
         # Building the outer optimizer validates the codec.
         _ = self.outer
 
+        # Both options need the scaling that follows the gradient diversity. Name the setting that prevents it.
         if (self.divide_accumulation or self.auto_scale == "diversity") and not self.follows_diversity:
             name = "divide_accumulation" if self.divide_accumulation else "auto_scale"
             cause = next((f"{one} and any other outer_* setting" for one in self._outer_settings), None)
@@ -301,6 +306,7 @@ class Settings:
             allowed = f"False with {cause}, since it needs the default scaling of the outer optimizer"
             raise wrong_parameter("LocalSteps", name, getattr(self, name), allowed)
 
+        # A codec that accumulates cannot do without a late worker's push.
         if self.round_deadline is None or self.compression_params is None:
             return
         for params in CompressionPolicy.parse(self.compression_params).all_params():
@@ -351,6 +357,7 @@ class Settings:
         """
         values = {name: getattr(self, name) for name, declaration in DECLARATIONS.items() if declaration.must_match}
 
+        # Compare the effective values, so that a default equals the same value given explicitly.
         outer = self.outer.params
         codec = RAW if self.compression_params is None else parse_params(self.compression_params)
         is_pinned_to_diversity = self.follows_diversity and self.sync_every != "auto"
@@ -372,11 +379,13 @@ class Settings:
 
 
 DECLARATIONS: dict[str, Declaration] = {one.name: one.metadata["declaration"] for one in fields(Settings)}
+"""The `Declaration` of each setting, by its standard name."""
 STANDARD_NAMES = {
     given: name for name, declaration in DECLARATIONS.items() for given in (name, declaration.alias) if given
 }
 """Maps each setting's name, and each alias, to the setting's standard name."""
 _TYPES = get_type_hints(Settings, include_extras=True)
+"""The annotation of each setting with its constraints, which validates and converts the setting's values."""
 
 
 def names_of(interface: Interface) -> list[str]:

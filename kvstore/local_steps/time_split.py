@@ -9,7 +9,10 @@ from typing import NamedTuple
 
 
 class Lap(NamedTuple):
-    """The increase of each counter of a `TimeSplit` over an interval."""
+    """The increase of each counter of a `TimeSplit` over an interval.
+
+    `overlapped_seconds` and `overlapped_steps` are the part of the training that ran while a round was in flight.
+    """
 
     training_seconds: float
     blocked_seconds: float
@@ -53,13 +56,14 @@ class TimeSplit:
     """
 
     def __init__(self, now: float) -> None:
+        """Start all counters at zero, and count the time from `now` on as training."""
         self.training_seconds = 0.0
         self.blocked_seconds = 0.0
         self.waited_seconds = 0.0
         self.straggler_seconds = 0.0
         self.last_idle: float | None = None
         self.least_idle = math.inf
-        self._last_wait = 0.0
+        self._last_wait = 0.0  # The part of the last wait that is not yet attributed to stragglers.
 
         self.steps = 0
         self.own_steps = 0
@@ -69,9 +73,9 @@ class TimeSplit:
         self._overlapped_steps = 0
 
         self.shortest_step = math.inf
-        self._trained_at_step_end = 0.0
-        self._since = now
-        self._depth = 0
+        self._trained_at_step_end = 0.0  # The total training time when the last step ended.
+        self._since = now  # When the current interval of training or blocking began.
+        self._depth = 0  # The number of nested `block` calls. It is 0 during training.
         self._waited_in_block = 0.0
 
     def count_own_step(self, parts: float = 1.0) -> None:
@@ -83,6 +87,7 @@ class TimeSplit:
 
     def seconds_in_step(self, now: float) -> float:
         """Return the seconds of training since the last `note_step_end`, without the blocked time."""
+        # Outside a block, the current interval is training that has not been added to the counter yet.
         return self.training_seconds + (0.0 if self._depth else now - self._since) - self._trained_at_step_end
 
     def note_step_end(self, now: float) -> None:
@@ -164,6 +169,7 @@ class LapTimer:
     """Measures how much the counters of a `TimeSplit` increase between calls of `take`."""
 
     def __init__(self, time: TimeSplit) -> None:
+        """Begin the first lap at the current counters of `time`."""
         self._time = time
         self._last = time.totals()
 

@@ -21,6 +21,7 @@ def fixed_slices(sizes: Mapping[Key, int], step: int) -> Iterator[tuple[Key, sli
     most = max([COORDINATES, *sorted(sizes.values())[-3:][:1]])
     total = max(sum(min(size, most) for size in sizes.values()), COORDINATES)
 
+    # Lay the capped arrays end to end. Each gets the number of evenly spaced sample points that fall into its span.
     end = 0
     for key, size in sizes.items():
         start = end

@@ -38,6 +38,7 @@ More would hardly change G, and far links compress the zeros that follow.
 _MAX_COORDINATE = 2.0**10
 """Coordinates are clipped to this magnitude, so that the sum of thousands of workers fits the table's integers."""
 _WIDTH = COORDINATES // SECTIONS
+"""The number of coordinates in a section. In a row of the table, the three kinds of columns below follow them."""
 _PROJECTION, _LACKS_DIRECTION, _NORMS = range(_WIDTH, _WIDTH + 3)
 
 
@@ -52,6 +53,7 @@ class Diversity(Piggyback):
     """
 
     def __init__(self, rank: int, workers: int) -> None:
+        """Create the table, with a row for each section and a norm column for each of the `workers`."""
         super().__init__("diversity", (SECTIONS, _NORMS + workers))
         self.direction = b""
         self._rank = rank
@@ -60,10 +62,13 @@ class Diversity(Piggyback):
         self, gradients: Mapping[Key, PseudoGradient | DevicePseudoGradient], step: int, version: int = RULE_VERSION
     ) -> None:
         """Fill this worker's table from a sample of its pseudo-gradients, for the round that begins at `step`."""
+        # Sort the keys, so that all workers sample the same coordinates.
         sizes = {key: gradients[key].size for key in sorted(gradients, key=str)}
         slices = rule_of_version(version).sample_slices(sizes, step)
         parts = {key: gradients[key].elements(part) for key, part in slices}
         on_host = dict(read(parts))
+
+        # The empty array keeps `concatenate` valid if nothing was sampled.
         self.set_coordinates(np.concatenate([np.zeros(0), *(on_host[key].astype(np.float64) for key in parts)]))
 
     def set_coordinates(self, values: NDArray) -> None:
@@ -75,6 +80,7 @@ class Diversity(Piggyback):
         unit = np.ldexp(1.0, np.maximum(bits - _SIGNIFICANT_BITS, 0))
         sections = np.rint(sections / unit) * unit
 
+        # Only this rank writes its norm column, so the servers' integer sum leaves the float's bits intact.
         self.own[:, :_WIDTH] = sections
         self.own[:, _NORMS + self._rank] = np.square(sections).sum(axis=1).view(np.int64)
 
@@ -87,6 +93,8 @@ class Diversity(Piggyback):
     def keep_direction(self) -> None:
         """Store the completed round's summed coordinates as the `direction` with which the next round is compared."""
         sums = self.result[:, :_WIDTH]
+
+        # Scale each section so that its largest sum fills the int8 range.
         largest = np.maximum(np.abs(sums).max(axis=1, keepdims=True), 1)
         self.direction = np.rint(sums / largest * np.iinfo(np.int8).max).astype(np.int8).tobytes()
 

@@ -58,6 +58,7 @@ def next_division(
         diversity: The gradient diversity of a round with the current parts, or None if there is none.
         halve_above: The disagreement above which the parts halve.
     """
+    # There are at most as many parts as machines, and each part has a whole number of batches.
     fewest_batches = math.ceil(accumulation / round(machines))
     most = accumulation / fewest_batches
 

@@ -73,6 +73,8 @@ def next_gain(gain: float, machines: float, parts: float, diversity: float, pers
         return 1.0
 
     usual = usual_gain(machines, parts)
+
+    # Noise and a persistent direction are the shares of the update that tolerate a longer step.
     safe_share = disagreement(diversity, machines) + persists
 
     # A low learning rate is raised further. A raised gain stays until a round overshoots.
@@ -83,5 +85,6 @@ def next_gain(gain: float, machines: float, parts: float, diversity: float, pers
     elif may_raise and gain > _JITTER * usual:
         raised = gain * DECAY if safe_share < OVERSHOOTING else gain
 
+    # The base gain is 1 at `OVERSHOOTING`, lower below it, and reaches the usual gain at a safe share 0.5 above it.
     base = math.pow(usual, min(2 * (safe_share - OVERSHOOTING), 1.0))
     return limited_gain(max(raised, base), machines, parts, diversity)

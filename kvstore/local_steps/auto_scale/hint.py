@@ -17,6 +17,7 @@ class DivisionHint:
     """
 
     def __init__(self, settings: Settings, ends_by_data: bool) -> None:
+        """Make the hint due only if `settings` would allow `divide_accumulation=True`."""
         self._is_due = replace(settings, divide_accumulation=True).follows_diversity
         self._ends_by_data = ends_by_data
 
@@ -29,6 +30,7 @@ class DivisionHint:
         if not self._is_due or fewest < 2 or (auto_scale is not None and auto_scale.obstacle):
             return None
 
+        # Find the parts with which a job that divides its accumulation would begin.
         machines = len(accumulations) if auto_scale is None else min(auto_scale.machines, len(accumulations))
         parts = next_division(Division(), machines, fewest).parts
         if parts == 1:

@@ -31,6 +31,10 @@ class MachineCounter(Piggyback):
     """
 
     def __init__(self, rank: int, slots: int, present: int, time: TimeSplit) -> None:
+        """Create a table with a row for each of the job's `slots`, and start from `present` equal machines.
+
+        `time` supplies this worker's step counts.
+        """
         super().__init__("machines", (slots, 1))
         self.outer_obstacle: str | None = None
         self.inner_obstacle: str | None = None
@@ -38,8 +42,8 @@ class MachineCounter(Piggyback):
         self._rank = rank
         self.machines = float(present)
         self._laps = LapTimer(time)
-        self._reported: Scaling | str | None = None
-        self._changed_rounds = 0
+        self._reported: Scaling | str | None = None  # The last scaling or obstacle that was reported.
+        self._changed_rounds = 0  # The consecutive rounds in which the scaling has differed markedly from it.
 
     @property
     def obstacle(self) -> str | None:
@@ -75,6 +79,7 @@ class MachineCounter(Piggyback):
                 gradient diversity. The message then gives only the upper bounds of the factors.
             may_raise: Whether the job raises a low learning rate, up to `full_gain`.
         """
+        # The current state is either the reason why `auto_scale` is off, or the factors to report.
         current = self.obstacle or scaling_for(self.machines, sync_every if accumulation is None else 1)
         if may_raise and isinstance(current, Scaling):
             current = current._replace(lr_factor=full_gain(self.machines, parts=1, diversity=1))
@@ -116,6 +121,7 @@ def _describe(scaling: Scaling | str, accumulation: tuple[int, int] | None) -> s
     if scaling.machines == 1:
         return "auto_scale for 1 machine: the optimizer's settings apply unchanged"
 
+    # Show decimals unless the count is a whole number of at least 2, to within one decimal.
     heading = f"auto_scale for {scaling.machines:.0f} machines, counted by speed"
     if scaling.machines < 1.5 or round(scaling.machines, 1) % 1:
         heading = f"auto_scale for unequal machines, together {scaling.machines:.3g} times as fast as the fastest"

@@ -89,6 +89,7 @@ def scaling_for(
         gain: The factor of the learning rate that follows the updates. It applies only with a `diversity`.
         has_gained: Whether the gain has ever been above 1.
     """
+    # For orthogonal updates, the learning rate and the outer momentum each contribute this factor.
     usual_factor = max(machines / parts, 1.0) ** 0.25
 
     if diversity is None:
@@ -106,6 +107,8 @@ def scaling_for(
     # A momentum of 1 - 1/x lengthens a steady step x times.
     exponent = max(MOMENTUM_EXPONENT * math.sqrt(min(FRESH_ROUND / sync_every, 1)), MIN_MOMENTUM_EXPONENT)
     momentum = 1 - 1 / (momentum_factor * parts**exponent)
+
+    # In rounds longer than `SHORT_ROUND` undivided steps, the momentum decays per step instead of per round.
     faded_momentum = momentum ** max(sync_every / parts / SHORT_ROUND, 1)
 
     return Scaling(machines, rate_factor * parts**-RATE_EXPONENT, beta1_power, faded_momentum)

@@ -15,6 +15,8 @@ def reach(scaling: Scaling, machines: float, parts: float, diversity: float) -> 
     """Estimate how far a round moves the weights, as a share from 0 to 1 of one machine's distance on the same data."""
     if round(machines) < max(2 * parts, 3):  # Few steps are missing.
         return 1.0
+
+    # Multiply the lengthening by the learning rate, the merge and the outer momentum. It should equal `machines`.
     gain = scaling.lr_factor * math.pow(parts, RATE_EXPONENT)
     return min(gain * math.sqrt(diversity) / (1 - scaling.outer_momentum) / machines, 1.0)
 

@@ -57,5 +57,8 @@ _EARLIER_RULES = {
 
 
 def rule_of_version(version: int) -> ScalingRule:
-    """Return the scaling rule that a job with this `Agreement.rule_version` follows."""
+    """Return the scaling rule that a job with this `Agreement.rule_version` follows.
+
+    An unknown version gets the current rule.
+    """
     return _EARLIER_RULES.get(version, _CURRENT_RULE)

@@ -47,6 +47,7 @@ def find_rise(losses: Sequence[float]) -> Rise | None:
     if not size:
         return None
 
+    # Average the losses in parts of equal size, counted back from the last round and keyed by their ends.
     means = {end: fmean(losses[end - size : end]) for end in range(len(losses), size - 1, -size)}
     end = min(means, key=means.__getitem__)
     best = means[end]
@@ -54,6 +55,8 @@ def find_rise(losses: Sequence[float]) -> Rise | None:
 
     # Estimate the noise from the differences between consecutive rounds.
     deviation = median(abs(after - before) for before, after in pairwise(losses)) / _MEDIAN_DIFFERENCE
+
+    # The difference of two means of `part_size` losses has sqrt(2 / part_size) times the deviation of one loss.
     noise = STANDARD_ERRORS * deviation * math.sqrt(2 / size)
     if last - best <= max(noise, MIN_RISE_OF_BEST_LOSS * abs(best), MIN_RISE_OF_PROGRESS * (losses[0] - best)):
         return None

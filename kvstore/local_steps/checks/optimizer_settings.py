@@ -15,12 +15,14 @@ NAMES = ("learning rate", "beta1", "beta2", "weight decay")
 GROUPS = 4
 """The number of parameter groups that are compared, each by `NAMES`. A setting that an optimizer lacks is NaN."""
 WIDTH = GROUPS * len(NAMES)
+"""The number of values that a worker sends: one for each name in each group."""
 STEADY_ROUNDS = 2
 """The number of consecutive comparisons in which a setting must differ before it is reported.
 
 A joiner's learning-rate scheduler may follow the job only after a round.
 """
 _TOLERANCE = 1e-4
+"""The relative difference up to which two values of a setting count as equal."""
 
 
 class SettingDifference(NamedTuple):
@@ -38,7 +40,7 @@ class SettingsComparison:
         self._history: dict[int, Sequence[float]] = {}
         self._rounds: Counter[tuple[int, int]] = Counter()
         """The number of consecutive comparisons that found a difference, by rank and index of the setting."""
-        self._named: set[tuple[int, str]] = set()
+        self._named: set[tuple[int, str]] = set()  # The ranks and setting names that were already reported.
 
     def note_step(self, step: int, values: Sequence[float]) -> None:
         """Record this worker's optimizer settings at `step`."""
@@ -55,6 +57,8 @@ class SettingsComparison:
         name. NaN values are ignored, and so is a step that this worker has not recorded.
         """
         found = []
+
+        # The values are flat: all settings of group 0, then those of group 1, and so on.
         for place, (own, other) in enumerate(zip(self._history.get(step, ()), values, strict=False)):
             group, index = divmod(place, len(NAMES))
             differs = not (math.isnan(own - other) or math.isclose(own, other, rel_tol=_TOLERANCE, abs_tol=1e-30))

@@ -30,10 +30,12 @@ class PauseTracker:
     """Measures this worker's pauses, and adds up how much longer each worker pauses than the others."""
 
     def __init__(self) -> None:
-        self._recent: deque[float] = deque(maxlen=_RECENT_STEPS)
-        self._own = 0.0
+        self._recent: deque[float] = deque(maxlen=_RECENT_STEPS)  # The durations of recent steps without a pause.
+        self._own = 0.0  # This worker's seconds of pauses since `take_own`.
+
+        # By rank, the seconds above each round's shortest pause.
         self._excess: defaultdict[int, float] = defaultdict(float)
-        self._named: set[int] = set()
+        self._named: set[int] = set()  # The ranks that were already reported.
 
     def note_step(self, seconds: float, follows_common_step: bool) -> None:
         """Record a step's duration.
