@@ -267,9 +267,7 @@ class Engine:
 
         # A worker announces its step count to the servers in its first step, so `has_announced` means that training has
         # begun.
-        if self._catch_up.has_announced or any(
-            piggyback.name == piggyback_before.name for piggyback_before in attached
-        ):
+        if self._catch_up.has_announced or any(piggyback.name == other.name for other in attached):
             raise ConfigError(f"LocalSteps takes one {piggyback.name}, which must be created before the first step")
 
     def set_delay(self, steps: int) -> None:
@@ -497,7 +495,9 @@ class Engine:
             with self._label("gradkv::wait"), self.schedule.time.waiting(self.clock):
                 for fragment in fragments:
                     fragment.wait()
-                flight_times = {one: one.pending.stopwatch.flight() for one in fragments if one.pending is not None}
+                flight_times = {
+                    ended: ended.pending.stopwatch.flight() for ended in fragments if ended.pending is not None
+                }
         except KVStoreError as error:
             if is_aborted(error):
                 self._synced = False

@@ -314,11 +314,11 @@ class LoopEngine(Engine):
 
     def note_pause(self, began: float) -> None:
         """Count the time since `began`, a reading of `clock`, as waiting, so that it does not look like a slow step."""
-        time = self.schedule.time
+        time_split = self.schedule.time
         now = self.clock()
-        time.block(began)
-        time.note_wait(now - began)
-        time.unblock(now)
+        time_split.block(began)
+        time_split.note_wait(now - began)
+        time_split.unblock(now)
 
     def note_step(self, optimizer_settings: Sequence[float]) -> None:
         """Record that the script has trained a step, for the timing, the shared data and the job's health checks.
@@ -328,7 +328,7 @@ class LoopEngine(Engine):
         """
         self.note_training()
         steps = self.steps
-        time = self.schedule.time
+        time_split = self.schedule.time
         balancer = self.schedule.balancer
 
         self._checks.note_step(steps, optimizer_settings)
@@ -340,8 +340,10 @@ class LoopEngine(Engine):
         if self._ledger is not None:
             self._ledger.time_step(self.clock())
         if balancer is not None:
-            job_seconds = time.training_seconds + time.blocked_seconds
-            self._checks.note_duration(time.seconds_in_step(self.clock()), balancer.is_common_step(steps), job_seconds)
+            job_seconds = time_split.training_seconds + time_split.blocked_seconds
+            self._checks.note_duration(
+                time_split.seconds_in_step(self.clock()), balancer.is_common_step(steps), job_seconds
+            )
 
     def take_step(self, arrays: Arrays) -> bool:
         """Run `step` on `arrays` in place, and return whether that step was due to write them.
@@ -401,26 +403,26 @@ class LoopEngine(Engine):
             stops_others: Whether to ask workers that are still training to stop after their next round, instead of
                 waiting for their loops to end.
         """
-        if stoppers := [rank for rank, stops in self._facts.received(Fact.STOP).items() if stops]:
-            log.warning("the job stops at step %d, because worker %d has ended its loop", self.steps, stoppers[0])
+        if stopping_ranks := [rank for rank, stops in self._facts.received(Fact.STOP).items() if stops]:
+            log.warning("the job stops at step %d, because worker %d has ended its loop", self.steps, stopping_ranks[0])
 
         self.catch_up(arrays)
         self._stops_others = stops_others
         schedule = self.schedule
-        target = self.steps
+        target_step = self.steps
 
         # Idle up to the target, then ask the scheduler for the furthest step. Stop when no worker is further.
         while self.kvstore.num_workers > 1:
             with schedule.idling():
-                while schedule.steps < max(target, schedule.common_step()):
+                while schedule.steps < max(target_step, schedule.common_step()):
                     idle_step()
 
             # `_has_asked` is already set if `finish` is repeated after Ctrl-C.
             if self._others_have_finished or self._has_asked:
                 break
             self._has_asked = True
-            target = self.departure.wait_for_furthest_step(schedule.steps, f"finish {self.departure.finishes + 1}")
-            if target == schedule.steps:
+            target_step = self.departure.wait_for_furthest_step(schedule.steps, f"finish {self.departure.finishes + 1}")
+            if target_step == schedule.steps:
                 break
 
             if not self._is_early:
@@ -432,7 +434,7 @@ class LoopEngine(Engine):
 
             # Idle up to the next round. A worker that only followed the heartbeats could be late for every round.
             if self._catch_up.round_deadline is not None:
-                target = schedule.grid.next_start(target - 1)
+                target_step = schedule.grid.next_start(target_step - 1)
 
         self._is_early = False
 
@@ -451,8 +453,8 @@ class LoopEngine(Engine):
         try:
             super()._start_rounds(fragments, weights, is_final)
         finally:
-            rounds = [fragment.pending for fragment in fragments if fragment.pending is not None]
-            self.departure.exchanges.update(one.handle for one in rounds if one.handle is not None)
+            pending_rounds = [fragment.pending for fragment in fragments if fragment.pending is not None]
+            self.departure.exchanges.update(pending.handle for pending in pending_rounds if pending.handle is not None)
 
     def finish(self, arrays: Arrays) -> Arrays:
         """Run the final round, count the finish, and run the final checks of the loss and the trained samples.
@@ -566,5 +568,8 @@ def _count_bytes(store: KVStore) -> dict[str, int]:
     `LocalSteps.stats` reports only the traffic of the model.
     """
     stats = store.stats()
-    tables = [counts for key, counts in stats["keys"].items() if is_piggyback_key(key)]
-    return {name: stats["total"][name] - sum(table.get(name, 0) for table in tables) for name in _BYTE_COUNTERS}
+    piggyback_counts = [counts for key, counts in stats["keys"].items() if is_piggyback_key(key)]
+    return {
+        name: stats["total"][name] - sum(counts_of_key.get(name, 0) for counts_of_key in piggyback_counts)
+        for name in _BYTE_COUNTERS
+    }

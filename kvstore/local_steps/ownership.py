@@ -72,7 +72,8 @@ def keep_auto_scale(kv: KVStore, outer: OptimizerSpec) -> None:
         return
 
     # The collective makes all ranks read the servers' optimizer before the first rank changes it.
-    if not all(kv.group.all_gather(is_auto_scaled(kv.server_optimizer()), "auto_scale", bool).values()):
+    scaled_by_rank = kv.group.all_gather(is_auto_scaled(kv.server_optimizer()), "auto_scale", bool)
+    if not all(scaled_by_rank.values()):
         kv.set_optimizer(outer)
 
 

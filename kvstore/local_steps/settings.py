@@ -245,24 +245,26 @@ class Settings:
         Raises:
             ParameterError: A name is unknown, both a name and its alias are given, or a value is invalid.
         """
-        takes = names_of(interface)
+        valid_names = names_of(interface)
         for name in given:
-            if name not in takes:
-                listed = ", ".join(nearest_first(name, takes))
-                text = f"{owner} has no setting {name!r}; available, closest first: {listed}"
-                raise ParameterError(text, parameter=name)
+            if name not in valid_names:
+                listed = ", ".join(nearest_first(name, valid_names))
+                message = f"{owner} has no setting {name!r}; available, closest first: {listed}"
+                raise ParameterError(message, parameter=name)
 
         # Find each setting under its name or its alias, and convert it. With an alias, None counts as not given.
         values = {}
         for name, declaration in DECLARATIONS.items():
-            used = [one for one in (name, declaration.alias) if one is not None and one in given]
+            spellings = [
+                spelling for spelling in (name, declaration.alias) if spelling is not None and spelling in given
+            ]
             if declaration.alias is not None:
-                used = [one for one in used if given[one] is not None]
-            if len(used) > 1:
-                allowed = f"only one of {name!r} and its alias {used[1]!r}"
-                raise wrong_parameter(owner, used[1], given[used[1]], allowed)
-            if used:
-                values[name] = _converted(name, used[0], given[used[0]], owner, interface)
+                spellings = [spelling for spelling in spellings if given[spelling] is not None]
+            if len(spellings) > 1:
+                allowed = f"only one of {name!r} and its alias {spellings[1]!r}"
+                raise wrong_parameter(owner, spellings[1], given[spellings[1]], allowed)
+            if spellings:
+                values[name] = _converted(name, spellings[0], given[spellings[0]], owner, interface)
 
         # Check the combinations of settings.
         settings = cls(**values)
@@ -301,7 +303,9 @@ class Settings:
         # Both options need the scaling that follows the gradient diversity. Name the setting that prevents it.
         if (self.divide_accumulation or self.auto_scale == "diversity") and not self.follows_diversity:
             name = "divide_accumulation" if self.divide_accumulation else "auto_scale"
-            cause = next((f"{one} and any other outer_* setting" for one in self._outer_settings), None)
+            cause = next(
+                (f"{outer_setting} and any other outer_* setting" for outer_setting in self._outer_settings), None
+            )
             cause = "auto_scale=False" if self.auto_scale is False else cause or "a codec with error feedback"
             allowed = f"False with {cause}, since it needs the default scaling of the outer optimizer"
             raise wrong_parameter("LocalSteps", name, getattr(self, name), allowed)
@@ -358,16 +362,16 @@ class Settings:
         values = {name: getattr(self, name) for name, declaration in DECLARATIONS.items() if declaration.must_match}
 
         # Compare the effective values, so that a default equals the same value given explicitly.
-        outer = self.outer.params
+        outer_params = self.outer.params
         codec = RAW if self.compression_params is None else parse_params(self.compression_params)
         is_pinned_to_diversity = self.follows_diversity and self.sync_every != "auto"
         values |= {
             "fragments": "auto" if self.may_split else self.fragments or 1,
             "balance": bool(self.balance),
-            "outer_lr": outer["learning_rate"],
-            "outer_momentum": outer["momentum"],
-            "outer momentum warm-up": outer.get("momentum_warmup"),
-            "outer_merge": outer.get("merge") or "mean",
+            "outer_lr": outer_params["learning_rate"],
+            "outer_momentum": outer_params["momentum"],
+            "outer momentum warm-up": outer_params.get("momentum_warmup"),
+            "outer_merge": outer_params.get("merge") or "mean",
             "auto_scale": "diversity" if is_pinned_to_diversity else self.wants_auto_scale,
             "compression_params": params_to_strings(codec) | {"type": type_name(codec)},
         }

@@ -32,8 +32,8 @@ class Lap(NamedTuple):
         other_steps = self.own_steps - self.overlapped_steps
         if not other_steps:
             return 0.0
-        usual = (self.training_seconds - self.overlapped_seconds) / other_steps
-        return max(self.overlapped_seconds - self.overlapped_steps * usual, 0.0)
+        usual_step_seconds = (self.training_seconds - self.overlapped_seconds) / other_steps
+        return max(self.overlapped_seconds - self.overlapped_steps * usual_step_seconds, 0.0)
 
 
 class TimeSplit:
@@ -88,7 +88,8 @@ class TimeSplit:
     def seconds_in_step(self, now: float) -> float:
         """Return the seconds of training since the last `note_step_end`, without the blocked time."""
         # Outside a block, the current interval is training that has not been added to the counter yet.
-        return self.training_seconds + (0.0 if self._depth else now - self._since) - self._trained_at_step_end
+        uncounted = 0.0 if self._depth else now - self._since
+        return self.training_seconds + uncounted - self._trained_at_step_end
 
     def note_step_end(self, now: float) -> None:
         """Mark the end of a training step at time `now`, and update `shortest_step`."""
@@ -138,7 +139,8 @@ class TimeSplit:
         Call this for each round that the last wait was for.
         """
         self.last_idle = flight.idle_seconds
-        for_stragglers = min(max(flight.idle_seconds - self.least_idle, 0.0), self._last_wait)
+        excess_idle = max(flight.idle_seconds - self.least_idle, 0.0)
+        for_stragglers = min(excess_idle, self._last_wait)
         self.straggler_seconds += for_stragglers
         self._last_wait -= for_stragglers
 

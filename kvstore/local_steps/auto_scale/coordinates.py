@@ -18,14 +18,15 @@ def fixed_slices(sizes: Mapping[Key, int], step: int) -> Iterator[tuple[Key, sli
     """
     # No array counts for more than the third largest. The two embeddings may hold most weights, and the rows of rare
     # tokens move steadily at any learning rate.
-    most = max([COORDINATES, *sorted(sizes.values())[-3:][:1]])
-    total = max(sum(min(size, most) for size in sizes.values()), COORDINATES)
+    third_largest = sorted(sizes.values())[-3:][:1]
+    size_cap = max([COORDINATES, *third_largest])
+    total = max(sum(min(size, size_cap) for size in sizes.values()), COORDINATES)
 
     # Lay the capped arrays end to end. Each gets the number of evenly spaced sample points that fall into its span.
     end = 0
     for key, size in sizes.items():
         start = end
-        end = end + min(size, most)
+        end = end + min(size, size_cap)
         if count := end * COORDINATES // total - start * COORDINATES // total:
-            distance = (size // count - 1) | 1  # An odd stride does not stay within a few columns of a matrix.
-            yield key, slice(distance // 2, count * distance, distance)
+            stride = (size // count - 1) | 1  # An odd stride does not stay within a few columns of a matrix.
+            yield key, slice(stride // 2, count * stride, stride)

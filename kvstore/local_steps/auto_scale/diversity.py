@@ -65,19 +65,19 @@ class Diversity(Piggyback):
         # Sort the keys, so that all workers sample the same coordinates.
         sizes = {key: gradients[key].size for key in sorted(gradients, key=str)}
         slices = rule_of_version(version).sample_slices(sizes, step)
-        parts = {key: gradients[key].elements(part) for key, part in slices}
-        on_host = dict(read(parts))
+        samples = {key: gradients[key].elements(sample_slice) for key, sample_slice in slices}
+        on_host = dict(read(samples))
 
         # The empty array keeps `concatenate` valid if nothing was sampled.
-        self.set_coordinates(np.concatenate([np.zeros(0), *(on_host[key].astype(np.float64) for key in parts)]))
+        self.set_coordinates(np.concatenate([np.zeros(0), *(on_host[key].astype(np.float64) for key in samples)]))
 
     def set_coordinates(self, values: NDArray) -> None:
         """Fill this worker's table from its sampled `values`: their fixed-point form, norms and projections."""
         # Convert to fixed point, and keep only the leading bits of each section.
         values = np.rint(np.nan_to_num(values).clip(-_MAX_COORDINATE, _MAX_COORDINATE) * _FIXED_POINT)
         sections = np.pad(values, (0, COORDINATES - len(values))).reshape(SECTIONS, -1)
-        _, bits = np.frexp(np.abs(sections).max(axis=1, keepdims=True))
-        unit = np.ldexp(1.0, np.maximum(bits - _SIGNIFICANT_BITS, 0))
+        _, exponents = np.frexp(np.abs(sections).max(axis=1, keepdims=True))
+        unit = np.ldexp(1.0, np.maximum(exponents - _SIGNIFICANT_BITS, 0))
         sections = np.rint(sections / unit) * unit
 
         # Only this rank writes its norm column, so the servers' integer sum leaves the float's bits intact.
@@ -86,9 +86,9 @@ class Diversity(Piggyback):
 
         # Project each section onto the last round's mean, if this worker knows it.
         direction = np.frombuffer(self.direction or bytes(COORDINATES), np.int8).reshape(SECTIONS, -1).astype(float)
-        norms = np.sqrt(np.square(direction).sum(axis=1))
-        self.own[:, _PROJECTION] = (sections * direction).sum(axis=1) / np.maximum(norms, 1)
-        self.own[:, _LACKS_DIRECTION] = norms == 0
+        direction_norms = np.sqrt(np.square(direction).sum(axis=1))
+        self.own[:, _PROJECTION] = (sections * direction).sum(axis=1) / np.maximum(direction_norms, 1)
+        self.own[:, _LACKS_DIRECTION] = direction_norms == 0
 
     def keep_direction(self) -> None:
         """Store the completed round's summed coordinates as the `direction` with which the next round is compared."""
@@ -115,8 +115,9 @@ class Diversity(Piggyback):
         by_section = []
         for row in self.result:
             # Both sums are exact, so machines of any kind get the same result.
-            squares = math.fsum(row[_NORMS:].view(np.float64))
+            sum_of_squares = math.fsum(row[_NORMS:].view(np.float64))
             square_of_sum = sum(cell * cell for cell in row[:_WIDTH].tolist())
-            if squares:
-                by_section.append(min(max(machines * squares / max(square_of_sum, 1), 1.0), machines))
+            if sum_of_squares:
+                diversity = machines * sum_of_squares / max(square_of_sum, 1)
+                by_section.append(min(max(diversity, 1.0), machines))
         return math.fsum(by_section) / len(by_section) if by_section else None

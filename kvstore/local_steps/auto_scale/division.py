@@ -60,18 +60,18 @@ def next_division(
     """
     # There are at most as many parts as machines, and each part has a whole number of batches.
     fewest_batches = math.ceil(accumulation / round(machines))
-    most = accumulation / fewest_batches
+    max_parts = accumulation / fewest_batches
 
-    wanted = current.parts
-    if not math.isclose(most, current.max_parts, rel_tol=0.01):
+    wanted_parts = current.parts
+    if not math.isclose(max_parts, current.max_parts, rel_tol=0.01):
         # Machines have come or gone. Keep the batch size of the job as a whole.
-        wanted *= most / current.max_parts
-    elif diversity is not None and most > 1:
+        wanted_parts *= max_parts / current.max_parts
+    elif diversity is not None and max_parts > 1:
         if disagreement(diversity, machines) < AGREEING:
-            wanted *= 2
+            wanted_parts *= 2
         elif disagreement(diversity, machines) > halve_above:
-            wanted /= 2
+            wanted_parts /= 2
 
     # A step has a whole number of batches.
-    batches = min(max(batches_per_step(accumulation, wanted), fewest_batches), accumulation)
-    return Division(accumulation / batches, most)
+    batches = min(max(batches_per_step(accumulation, wanted_parts), fewest_batches), accumulation)
+    return Division(accumulation / batches, max_parts)

@@ -35,8 +35,8 @@ def persistence(cosine: float, beta1: float, length: int) -> float:
     Noise has a positive cosine, because Adam's momentum `beta1` carries it from a round of `length` steps into the
     next.
     """
-    of_noise = math.pow(beta1, 2 * length / 3)
-    return (cosine - of_noise) / (1 - of_noise)
+    noise_cosine = math.pow(beta1, 2 * length / 3)
+    return (cosine - noise_cosine) / (1 - noise_cosine)
 
 
 def usual_gain(machines: float, parts: float) -> float:
@@ -86,5 +86,6 @@ def next_gain(gain: float, machines: float, parts: float, diversity: float, pers
         raised = gain * DECAY if safe_share < OVERSHOOTING else gain
 
     # The base gain is 1 at `OVERSHOOTING`, lower below it, and reaches the usual gain at a safe share 0.5 above it.
-    base = math.pow(usual, min(2 * (safe_share - OVERSHOOTING), 1.0))
+    exponent = min(2 * (safe_share - OVERSHOOTING), 1.0)
+    base = math.pow(usual, exponent)
     return limited_gain(max(raised, base), machines, parts, diversity)

@@ -26,13 +26,13 @@ class DivisionHint:
 
         `accumulations` has the batches per step of each worker in the last round, with 0 for a worker that opts out.
         """
-        fewest = min(accumulations, default=0)
-        if not self._is_due or fewest < 2 or (auto_scale is not None and auto_scale.obstacle):
+        accumulation = min(accumulations, default=0)
+        if not self._is_due or accumulation < 2 or (auto_scale is not None and auto_scale.obstacle):
             return None
 
         # Find the parts with which a job that divides its accumulation would begin.
         machines = len(accumulations) if auto_scale is None else min(auto_scale.machines, len(accumulations))
-        parts = next_division(Division(), machines, fewest).parts
+        parts = next_division(Division(), machines, accumulation).parts
         if parts == 1:
             return None
 
@@ -40,7 +40,7 @@ class DivisionHint:
         text = (
             f"with share_data(..., divide_accumulation=True), these {len(accumulations)} machines would take up to "
             f"{parts:.3g} times as many optimizer steps on the same data, by accumulating "
-            f"{batches_per_step(fewest, parts)} of {fewest} batches. The loop must then step after "
+            f"{batches_per_step(accumulation, parts)} of {accumulation} batches. The loop must then step after "
             "loader.accumulation_steps batches, as accelerator.accumulate does, and run until the loader ends. "
         )
         if auto_scale is None:  # Such a job has not looked at its optimizer.

@@ -106,12 +106,12 @@ class MachineCounter(Piggyback):
         return None if begins_alone else _describe(current, accumulation)
 
 
-def _differ_markedly(one: Scaling, other: Scaling) -> bool:
+def _differ_markedly(first: Scaling, second: Scaling) -> bool:
     """Return whether two scalings differ enough to report: one machine or several, their number, or the momentum."""
-    fewer, more = sorted((one.machines, other.machines))
+    fewer, more = sorted((first.machines, second.machines))
     if fewer == 1 < more:
         return True
-    return more >= MARKED_RATIO * fewer or abs(one.outer_momentum - other.outer_momentum) >= MARKED_MOMENTUM
+    return more >= MARKED_RATIO * fewer or abs(first.outer_momentum - second.outer_momentum) >= MARKED_MOMENTUM
 
 
 def _describe(scaling: Scaling | str, accumulation: tuple[int, int] | None) -> str:

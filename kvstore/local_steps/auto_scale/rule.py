@@ -102,10 +102,12 @@ def scaling_for(
 
         # A compiled optimizer recompiles for each new beta1, so the power takes only a few values.
         wanted_power = machines if has_gained else min(machines, FIRST_BETA1_POWER)
-        beta1_power = min(round(machines), 1 << round(math.log2(max(wanted_power, parts))))
+        power_of_two = 1 << round(math.log2(max(wanted_power, parts)))
+        beta1_power = min(round(machines), power_of_two)
 
     # A momentum of 1 - 1/x lengthens a steady step x times.
-    exponent = max(MOMENTUM_EXPONENT * math.sqrt(min(FRESH_ROUND / sync_every, 1)), MIN_MOMENTUM_EXPONENT)
+    freshness = math.sqrt(min(FRESH_ROUND / sync_every, 1))
+    exponent = max(MOMENTUM_EXPONENT * freshness, MIN_MOMENTUM_EXPONENT)
     momentum = 1 - 1 / (momentum_factor * parts**exponent)
 
     # In rounds longer than `SHORT_ROUND` undivided steps, the momentum decays per step instead of per round.

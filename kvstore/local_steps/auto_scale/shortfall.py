@@ -18,7 +18,8 @@ def reach(scaling: Scaling, machines: float, parts: float, diversity: float) -> 
 
     # Multiply the lengthening by the learning rate, the merge and the outer momentum. It should equal `machines`.
     gain = scaling.lr_factor * math.pow(parts, RATE_EXPONENT)
-    return min(gain * math.sqrt(diversity) / (1 - scaling.outer_momentum) / machines, 1.0)
+    lengthening = gain * math.sqrt(diversity) / (1 - scaling.outer_momentum)
+    return min(lengthening / machines, 1.0)
 
 
 class Shortfall:
@@ -42,7 +43,8 @@ class Shortfall:
 
         `obstacle` is the reason why `auto_scale` is off, if it is. The remaining steps then cannot help.
         """
-        if self._lost_steps <= (1 - MIN_MEAN_REACH) * (self.steps + (0 if obstacle else remaining_steps)):
+        total_steps = self.steps + (0 if obstacle else remaining_steps)
+        if self._lost_steps <= (1 - MIN_MEAN_REACH) * total_steps:
             return None
 
         remedy = (
@@ -52,8 +54,8 @@ class Shortfall:
         if obstacle:
             remedy = f"Use fewer machines, or let auto_scale apply: {obstacle}"
 
-        mean = 1 - self._lost_steps / self.steps
+        mean_reach = 1 - self._lost_steps / self.steps
         return (
             "the model may be worse than one machine's on the same data: the job takes fewer optimizer steps, and "
-            f"could lengthen them to only {100 * mean:.0f} % of what that needs. {remedy}"
+            f"could lengthen them to only {100 * mean_reach:.0f} % of what that needs. {remedy}"
         )

@@ -43,12 +43,12 @@ def find_rise(losses: Sequence[float]) -> Rise | None:
     `losses` has the mean loss of each round, and needs at least `PARTS` entries. The rise must exceed the noise, and
     minimum fractions of both the best loss and the progress up to it.
     """
-    size = len(losses) // PARTS
-    if not size:
+    part_size = len(losses) // PARTS
+    if not part_size:
         return None
 
     # Average the losses in parts of equal size, counted back from the last round and keyed by their ends.
-    means = {end: fmean(losses[end - size : end]) for end in range(len(losses), size - 1, -size)}
+    means = {end: fmean(losses[end - part_size : end]) for end in range(len(losses), part_size - 1, -part_size)}
     end = min(means, key=means.__getitem__)
     best = means[end]
     last = means[len(losses)]
@@ -57,7 +57,8 @@ def find_rise(losses: Sequence[float]) -> Rise | None:
     deviation = median(abs(after - before) for before, after in pairwise(losses)) / _MEDIAN_DIFFERENCE
 
     # The difference of two means of `part_size` losses has sqrt(2 / part_size) times the deviation of one loss.
-    noise = STANDARD_ERRORS * deviation * math.sqrt(2 / size)
-    if last - best <= max(noise, MIN_RISE_OF_BEST_LOSS * abs(best), MIN_RISE_OF_PROGRESS * (losses[0] - best)):
+    noise = STANDARD_ERRORS * deviation * math.sqrt(2 / part_size)
+    threshold = max(noise, MIN_RISE_OF_BEST_LOSS * abs(best), MIN_RISE_OF_PROGRESS * (losses[0] - best))
+    if last - best <= threshold:
         return None
     return Rise(best, end / len(losses), last)

@@ -48,7 +48,9 @@ class SettingsComparison:
 
     def forget_before(self, step: int) -> None:
         """Drop the recorded settings of the steps before `step`."""
-        self._history = {one: values for one, values in self._history.items() if one >= step}
+        self._history = {
+            recorded_step: values for recorded_step, values in self._history.items() if recorded_step >= step
+        }
 
     def compare(self, rank: int, step: int, values: Sequence[float]) -> list[SettingDifference]:
         """Compare the settings of worker `rank` at `step` with this worker's, and return the differences to report.
@@ -56,16 +58,16 @@ class SettingsComparison:
         A difference is reported after `STEADY_ROUNDS` consecutive comparisons, and only once for each rank and setting
         name. NaN values are ignored, and so is a step that this worker has not recorded.
         """
-        found = []
+        differences = []
 
         # The values are flat: all settings of group 0, then those of group 1, and so on.
-        for place, (own, other) in enumerate(zip(self._history.get(step, ()), values, strict=False)):
-            group, index = divmod(place, len(NAMES))
+        for column, (own, other) in enumerate(zip(self._history.get(step, ()), values, strict=False)):
+            group, name_index = divmod(column, len(NAMES))
             differs = not (math.isnan(own - other) or math.isclose(own, other, rel_tol=_TOLERANCE, abs_tol=1e-30))
-            self._rounds[rank, place] = self._rounds[rank, place] + 1 if differs else 0
+            self._rounds[rank, column] = self._rounds[rank, column] + 1 if differs else 0
 
-            if self._rounds[rank, place] >= STEADY_ROUNDS and (rank, NAMES[index]) not in self._named:
-                self._named.add((rank, NAMES[index]))
-                name = f"{NAMES[index]} of parameter group {group}" if group else NAMES[index]
-                found.append(SettingDifference(name, own, other))
-        return found
+            if self._rounds[rank, column] >= STEADY_ROUNDS and (rank, NAMES[name_index]) not in self._named:
+                self._named.add((rank, NAMES[name_index]))
+                name = f"{NAMES[name_index]} of parameter group {group}" if group else NAMES[name_index]
+                differences.append(SettingDifference(name, own, other))
+        return differences

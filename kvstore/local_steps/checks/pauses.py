@@ -49,9 +49,9 @@ class PauseTracker:
 
     def take_own(self) -> float:
         """Return the seconds of this worker's pauses since the last call, and reset them."""
-        own = self._own
+        seconds = self._own
         self._own = 0.0
-        return own
+        return seconds
 
     def after_round(self, pauses: Mapping[int, float], job_seconds: float) -> Holdup | None:
         """Add up each worker's excess over the round's shortest pause, and return a worker to warn about, or None.
