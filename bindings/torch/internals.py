@@ -64,6 +64,7 @@ def backward_pass_id() -> int:
 
 
 def is_in_backward() -> bool:
+    """Return whether this thread is in a backward pass, including the callbacks at its end."""
     return backward_pass_id() != -1
 
 
@@ -84,7 +85,10 @@ def after_backward(call: Callable[[], None]) -> None:
     """Queue `call` to run at the end of the outermost backward pass. Reentrant checkpointing nests passes."""
 
     def ended() -> None:
-        """Run `call` if the outermost pass has ended. Otherwise, wait for the node that started the nested pass."""
+        """Run `call` if the outermost pass has ended.
+
+        Otherwise, hook the node that started the nested pass to queue it again.
+        """
         outer = torch._C._current_autograd_node()
         if outer is None:
             call()
@@ -195,6 +199,7 @@ def gloo_options(host: str, timeout: timedelta) -> Any:
 
 
 def nccl_options(timeout: timedelta) -> Any:
+    """Return the options for an NCCL backend with this timeout."""
     options = dist.ProcessGroupNCCL.Options()
     options._timeout = timeout
     return options
@@ -246,6 +251,7 @@ def names_that_ddp_ignores(module: nn.Module) -> Collection[str]:
 
 
 def is_ignored_by_ddp(tensor: Tensor) -> bool:
+    """Return whether the tensor has been marked as one that DDP does not synchronize."""
     return getattr(tensor, "_ddp_ignored", False)
 
 
@@ -273,6 +279,7 @@ def set_ddp_process_group(ddp: Any, group: Any) -> None:
 
 
 def is_under_fsdp1(parameter: Tensor) -> bool:
+    """Return whether the parameter is a flat parameter of FSDP1, or has been flattened into one."""
     return getattr(parameter, "_is_flat_param", False) or getattr(parameter, "_fsdp_flattened", False)
 
 
@@ -281,6 +288,7 @@ def parameter_groups(model: object) -> list[ParameterGroup]:
     # FSDP is slow to import, and a model can only be sharded if it has been imported already.
     kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
 
+    # Depending on the version of PyTorch, a module has a list of groups or a single one, which may be None.
     found: dict[Any, ParameterGroup] = {}
     for name, module in model.named_modules() if isinstance(model, nn.Module) else ():
         if isinstance(module, kind):
@@ -301,6 +309,7 @@ class ParameterGroup:
     """
 
     def __init__(self, group: Any, name: str, module: Any) -> None:
+        """Read the device, mesh and process groups of FSDP2's `group`, and keep its mesh info for `restore_mesh`."""
         self.name = name
         self.module = module
         self._group = group
@@ -360,6 +369,7 @@ class ParameterGroup:
         """Turn off HSDP's all-reduce over replicas, until `restore_mesh` is called."""
         from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo
 
+        # FSDP2 recognizes HSDP by the class of the mesh info, so a copy with the plain class only shards.
         if self.replicas is not None:
             only_shards = copy.copy(self._mesh_info)
             only_shards.__class__ = FSDPMeshInfo
@@ -391,6 +401,10 @@ class _WrappedSave:
     """
 
     def __init__(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+        """Keep the current method `name` of `owner`, take over its metadata, and prepare how it is pickled.
+
+        `owner` is not changed.
+        """
         self._method = getattr(owner, name)
         self._wrapper = wrapper
         functools.update_wrapper(self, self._method, updated=())
@@ -400,9 +414,11 @@ class _WrappedSave:
         self._reduced = (functools.partial, (self._method,)) if is_assigned else (getattr, (owner, name))
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Return `wrapper(method, *args, **kwargs)`, where `method` is the original save method."""
         return self._wrapper(self._method, *args, **kwargs)
 
     def __reduce__(self) -> tuple[Any, ...]:
+        """Have pickles and copies restore the original save method, without the wrapper."""
         return self._reduced
 
 

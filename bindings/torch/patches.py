@@ -31,6 +31,8 @@ class Patches(contextlib.ExitStack):
         Copies and pickles of `owner` have the original class.
         """
         plain = type(owner)
+
+        # The subclass takes the original's names, and has copies and pickles recreate the original class.
         members["__module__"] = plain.__module__
         members["__qualname__"] = plain.__qualname__
         members["__reduce_ex__"] = lambda this, _: (object.__new__, (plain,), this.__getstate__())

@@ -23,6 +23,7 @@ def safe_classes() -> dict[str, type]:
 
     These are the additional classes that `torch.load(weights_only=True)` accepts.
     """
+    # An entry is a class or function, or a tuple of one and its alias.
     entries = [entry if isinstance(entry, tuple) else (entry,) for entry in torch.serialization.get_safe_globals()]
     return {name: kind for kind, *aliases in entries if isinstance(kind, type) for name in (name_of(kind), *aliases)}
 
@@ -51,4 +52,6 @@ def _traceable_in(state: Any) -> Iterator[torch.Tensor]:
             yield from _traceable_in(item)
     elif isinstance(state, torch.Tensor) and is_traceable(state):
         yield state
+
+        # `__tensor_flatten__` first returns the names of the attributes that hold the inner tensors.
         yield from _traceable_in([getattr(state, name) for name in state.__tensor_flatten__()[0]])

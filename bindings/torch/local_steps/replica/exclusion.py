@@ -23,12 +23,14 @@ def parameters_of(model: Source, exclude: Exclude, ddp: Any) -> tuple[Parameters
     Besides `exclude`, the parameters exclude the tensors that DDP ignores and, with a warning, those outside of the
     part that it wraps. An empty collection as `exclude` shares the latter instead.
     """
+    # `exclude` is None, one item, or a collection of items. Strings, modules and tensors are single items.
     is_collection = isinstance(exclude, Iterable) and not isinstance(exclude, str | nn.Module | Tensor)
     items: list[Any] = [] if exclude is None else [*exclude] if is_collection else [exclude]
     parameters = Parameters(model, items)
     wrappers = Wrappers(ddp, parameters)
     ddps = wrappers.of(parameters)
 
+    # An explicitly empty `exclude` asks to share the tensors outside of the wrappers.
     outside = _outside_of(ddps, parameters.source) if items or exclude is None else []
     if names := _shared_names(parameters, outside):
         _warn(
@@ -37,6 +39,7 @@ def parameters_of(model: Source, exclude: Exclude, ddp: Any) -> tuple[Parameters
             f"{setting('exclude', ())} to share them between the ranks",
         )
 
+    # Build the parameters again only if there is more to exclude.
     ignored = [tensor for tensor in _ignored_by(ddps) if _shared_names(parameters, [tensor])]
     if names or ignored:
         parameters = Parameters(parameters.source, [*items, *outside, *ignored])
@@ -45,6 +48,7 @@ def parameters_of(model: Source, exclude: Exclude, ddp: Any) -> tuple[Parameters
 
 def check_left_alone(parameters: Parameters, ddps: Iterable[Any]) -> None:
     """Raise `ConfigError` if a DDP wrapper, narrowed to its replica, would still average an excluded parameter."""
+    # A wrapper over a single process averages nothing.
     for ddp in (ddp for ddp in ddps if len(ranks_of(ddp)) > 1):
         excluded = set(map(id, parameters.excluded.values())) - set(map(id, _ignored_by([ddp])))
         if names := [name for name, p in ddp.module.named_parameters() if p.requires_grad and id(p) in excluded]:
@@ -102,6 +106,8 @@ def _outside_of(ddps: Iterable[Any], source: Source) -> list[nn.Module | Tensor]
             return []
         if tensors.isdisjoint(covered):
             return [module]
+
+        # The module is partly covered, so take its own uncovered tensors, and search its children.
         own = [t for t in (*module.parameters(recurse=False), *module.buffers(recurse=False)) if id(t) not in covered]
         return [*own, *(part for child in module.children() for part in search(child))]
 

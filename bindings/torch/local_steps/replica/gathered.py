@@ -34,6 +34,7 @@ class GatheredParameters:
     """
 
     def __init__(self, parameters: Parameters, replica: Replica, requests: LeaderRequests) -> None:
+        """Register the gather and scatter requests with `requests`, and create `modified`. Nothing is gathered yet."""
         self.requests = requests
         self.may_gather = True
         self.next_step_reads = True
@@ -42,6 +43,7 @@ class GatheredParameters:
         self._trained: dict[str, Tensor] | None = None
         """The whole trained parameters, or None unless they have been gathered since the shards last changed."""
         self._frozen: dict[str, Tensor] = {}
+        """The frozen parameters that have been gathered in this call, which the next `scatter` sends back."""
         self._memory: dict[str, Tensor] = {}
         """The tensors into which the trained parameters are gathered."""
         self._received: dict[str, Tensor] = {}
@@ -99,6 +101,8 @@ class GatheredParameters:
         """
         frozen = self._parameters.frozen
         names = list(self._frozen)
+
+        # A written trained parameter can be sent only if it has been gathered. A buffer is the leader's own tensor.
         for name in written:
             is_buffer = name in frozen and not _is_gathered(frozen[name])
             if is_buffer or name in (self._trained or ()):
@@ -132,6 +136,7 @@ class GatheredParameters:
         Within the block, `tensors` has only those parameters. A shard in which its process has noticed no edit
         contributes its current values.
         """
+        # Every process returns the names that it has noted. Their union is put into the model's order.
         noted = set[str]().union(*self.requests.run("loaded names"))
         names = [name for name in self._parameters.tensors if name in noted]
         self._trained = self._gather(names, loaded=True) if names else None
@@ -157,11 +162,13 @@ class GatheredParameters:
         This request runs in every process. With `loaded`, the copies from `note_loaded` are used up in place of the
         current shards.
         """
+        # Free the host memory of parameters that are no longer trained.
         self._memory = {name: memory for name, memory in self._memory.items() if name in self._parameters.tensors}
         parts = {name: _local(self._own(name)) for name in names}
         if loaded:
             parts = {name: self._loaded.pop(name, part) for name, part in parts.items()}
 
+        # Every process takes part in the all-gather, but only the leader, at position 0, keeps the whole tensors.
         if self._replica.position == 0:
             self._received = {name: self._host_tensor(name, self._own(name)) for name in names}
         wholes = shards.all_gather((name, self._own(name), part) for name, part in parts.items())
@@ -181,9 +188,12 @@ class GatheredParameters:
 
         Sharded tensors get their part, and the others are broadcast from the leader.
         """
+        # Only the leader has whole tensors. In a follower, each `whole` is None.
         gathered = self._frozen | (self._trained or {})
         pairs = [(self._own(name), gathered.get(name)) for name in names]
         shards.scatter(((tensor, whole) for tensor, whole in pairs if is_sharded(tensor)), self._replica)
+
+        # The leader writes an unsharded tensor into its own model, and then broadcasts it.
         if unsharded := [(tensor, whole) for tensor, whole in pairs if not is_sharded(tensor)]:
             copy_all((tensor.detach(), whole.detach()) for tensor, whole in unsharded if whole is not None)
             self._replica.broadcast(tensor for tensor, _ in unsharded)
@@ -201,6 +211,7 @@ class _ModifiedShards(ModifiedFrozen):
     """
 
     def __init__(self, gathered: GatheredParameters, parameters: Parameters) -> None:
+        """Set up `ModifiedFrozen` on this process's shards, and register the requests that record and examine them."""
         super().__init__(parameters.frozen, lambda: parameters.tensors.values())
         self._gathered = gathered
         gathered.requests.add("record frozen", super().record)
@@ -243,6 +254,7 @@ class _Frozen(Mapping[str, Tensor]):
         self._names = names
 
     def __getitem__(self, name: str) -> Tensor:
+        """Return the frozen tensor `name`, gathered whole unless it is an ordinary buffer or was already gathered."""
         return self._gathered.frozen_tensor(name)
 
     def __contains__(self, name: object) -> bool:

@@ -25,6 +25,7 @@ log = logging.getLogger("kvstore")
 BARRIER_WARNING_SECONDS = 60.0
 """How long a process waits in `barrier` before it warns."""
 _SIZE_BYTES = 8
+"""The length of the int64 that holds a message's size."""
 _HEAD_BYTES = 4096
 """The bytes of a message that are gathered together with its size. Most messages then need only one collective."""
 
@@ -92,11 +93,13 @@ class Replica(Group):
     def barrier(self, call: str) -> None:
         """Wait until every process has entered the public method `call`, and warn if that takes long.
 
-        Raises `ConfigError` if a process is in another method.
+        The warning comes after `BARRIER_WARNING_SECONDS`, and the wait continues. Raises `ConfigError` if a process is
+        in another method. A replica of one process returns at once.
         """
         if self.size == 1:
             return
 
+        # This thread blocks in the collective, so a timer's thread logs the warning.
         remedy = f"call {call} in every process, not only on rank 0"
         text = "rank %d is waiting for the other processes of its replica: %s"
         warning = threading.Timer(BARRIER_WARNING_SECONDS, log.warning, (text, dist.get_rank(), remedy))
@@ -125,6 +128,7 @@ class Replica(Group):
 
     def _all_gather_padded(self, data: NDArray, length: int) -> NDArray:
         """All-gather `data`, padded with zeros to `length` bytes, and return an array with a row for each process."""
+        # The extra last row is the send buffer, and the others receive.
         rows = np.zeros((self.size + 1, length), np.uint8)
         rows[-1, : len(data)] = data
         *received, own = map(torch.from_numpy, rows)
@@ -141,6 +145,9 @@ class Replica(Group):
 
         tensors = [tensor for tensor in tensors if has_elements(tensor)]
         shapes, devices = self._survey(tensors, lambda: [list(tensor.shape) for tensor in tensors])
+
+        # Describe each tensor for `buckets`. Only plain tensors with the same devices and dtype are packed together.
+        # The first shape of each tensor is the leader's.
         items = []
         for tensor, (shape, *_), its_devices in zip(tensors, shapes, devices, strict=True):
             if list(tensor.shape) != shape and not is_sharded(tensor):
@@ -159,6 +166,8 @@ class Replica(Group):
     def _broadcast_one(self, tensor: torch.Tensor, uses_host: bool) -> None:
         """Broadcast the leader's bytes into `tensor`, through a copy on the CPU if `uses_host`."""
         dense = (tensor.cpu() if uses_host else tensor).contiguous()
+
+        # The tensor is sent as raw bytes, whatever its dtype.
         dist.broadcast(dense.view(-1).view(torch.uint8), self._ranks[0], self._group_for(dense))
         if dense is not tensor:
             tensor.copy_(dense)
@@ -204,6 +213,8 @@ class Replica(Group):
         """
         by_process = self.run_on_all_ranks(lambda: (describe(), [str(tensor.device) for tensor in tensors]))
         descriptions, devices = zip(*by_process, strict=True)
+
+        # Transpose both from lists by process to lists by tensor.
         return list(zip(*descriptions, strict=True)), list(zip(*devices, strict=True))
 
     def _group_for(self, tensor: torch.Tensor) -> Any:

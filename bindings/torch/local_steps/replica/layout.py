@@ -133,6 +133,7 @@ class Layout:
         self._seen_wrappers: WeakSet[Any] = WeakSet()
         self._narrowed_wrappers: WeakSet[Any] = WeakSet()
 
+        # `shards` lists the ranks over which FSDP2 shards the model.
         shards = wrappers.sharding_ranks(parameters)
         check_averaging(parameters.source)
         if not ddps and (replica_size or 1) not in (1, len(shards)):
@@ -142,12 +143,14 @@ class Layout:
                 "None, since no DDP wraps the model: wrap it first, and pass the wrapper as `ddp`",
             )
 
+        # Start as a single replica, and then join or start the job, which sets the final ranks and counts.
         self.rank, self.processes = rank_and_size() or (0, 1)
         self.index = 0
         self.count = 1
         if self.processes == 1:
             self._join_as_worker(kvstore)
         elif _job_exists(kvstore, self.processes):
+            # A sharded model can join an existing job only as one worker, whose leader gathers the shards.
             if wrappers.is_split(parameters) and _is_one_worker(self.processes):
                 wrappers.check_sharded_over_all(parameters)
                 self.gathers_shards = True
@@ -247,10 +250,12 @@ class Layout:
                 f"{USE_LAUNCH}"
             )
 
+        # Each process publishes its machine, and the worker name that the launcher has given it.
         rendezvous = StoreExchange("LocalSteps", [node_name(), worker_name()])
         if rank == 0:  # It is a worker in any case, and the job should not wait for it.
             self.store = open_store(kvstore)
 
+        # The script may have created `LocalSteps` in only some processes of a DDP. That wrapper is then left alone.
         spanning = [ddp for ddp in ddps if len(wrappers.ranks_of(ddp)) == size]
         if spanning and not _all_arrived(rendezvous, size):
             log.warning("not all processes of this DDP model created LocalSteps, so the script must update the others")
@@ -262,6 +267,8 @@ class Layout:
         names = {name for _, name in rendezvous.values(range(size), 0)} if spanning else {None}
         if len(names) > 1 or None in names:
             self._join_as_worker(kvstore)
+
+            # If the job consists of exactly these processes, a DDP over all of them can be narrowed to replicas.
             if self.count == size:
                 self._replicas = split_into_replicas(
                     [node for node, _ in rendezvous.values(range(size), _join_timeout())], self._replica_size
@@ -283,6 +290,8 @@ class Layout:
         self.nested = True
         self.replica = Replica([range(size)], device_group)
         self.replica.run_on_all_ranks(partial(self._open_in_leader, kvstore))
+
+        # Only the leader has a store, so it tells the followers the replica's index and the number of replicas.
         place = None if self.store is None else (self.store.rank, self.store.num_workers)
         self.index, self.count = self.replica.leader_value(place)
         self.rank = self.index * size + rank
@@ -314,6 +323,7 @@ class Layout:
         rendezvous = StoreExchange("LocalSteps", [node_name(), own, per_process])
         nodes, groups, per_process_by_rank = zip(*rendezvous.values(range(size), start_timeout(config)), strict=True)
 
+        # A model that spans all processes is split into replicas. Otherwise the model's own groups are the replicas.
         if len(own) == size:
             replicas = split_into_replicas(nodes, self._replica_size)
         else:
@@ -321,6 +331,8 @@ class Layout:
             if self._replica_size not in (None, len(own)):
                 raise refused("replica_size", self._replica_size, f"None: the model's group has {len(own)} processes")
 
+        # Every process becomes a worker if replicas are single processes, the checkpoint requires it, or the groups do
+        # not partition the ranks.
         self.job_per_shard = len(shards) > 1
         if self.job_per_shard:
             _check_sharded(replicas, config)
@@ -329,12 +341,15 @@ class Layout:
             self._join_as_worker(name)
             return
 
+        # Otherwise the leaders form a separate job, or with a sharded model the processes at each position do.
         self._replicas = replicas
         self._narrow(ddps)
         self.replica = Replica(replicas, None if widest is None else widest.process_group)
         self.index = next(i for i, ranks in enumerate(replicas) if rank in ranks)
         self.count = len(replicas)
         self.replica.run_on_all_ranks(partial(self._start_separate_job, name, config))
+
+        # A store that the script creates later must not use these jobs' ports, checkpoints or dashboard.
         next_port = config.root_port and config.root_port + self.shards
         BESIDE_SEPARATE_JOBS.update(snapshot_dir="", resume="", dashboard="off", root_port=next_port)
 
@@ -345,6 +360,8 @@ class Layout:
         directory.
         """
         position = self.replica.position
+
+        # Every process introduces itself, including the followers, which then have nothing more to do.
         introduction = introduce()
         if position and not self.job_per_shard:
             return
@@ -356,6 +373,7 @@ class Layout:
                 f"with a KVSTORE_CHECKPOINT_DIR of its own, or {USE_LAUNCH}"
             )
 
+        # The job of each position has its own port, and only the first job has a dashboard.
         settings = {"root_port": config.root_port and config.root_port + position}
         adapter = ProcessGroupAdapter(
             introduction, [ranks[position] for ranks in self._replicas], start_timeout(config)
@@ -370,6 +388,7 @@ class Layout:
         The subgroups are created on first use. If several workers still share a DDP model, the store is told to expect
         identical pushes, and rank 0 warns.
         """
+        # Check all spanning wrappers before any is changed.
         new = [ddp for ddp in ddps if ddp not in self._seen_wrappers]
         size = sum(map(len, self._replicas))
         spanning = [ddp for ddp in new if len(wrappers.ranks_of(ddp)) == size]
@@ -385,6 +404,7 @@ class Layout:
             self._narrowed_wrappers.add(ddp)
         self._seen_wrappers.update(new)
 
+        # A wrapper that is still wider than the replica keeps the weights of several workers identical.
         shared_by = max((len(wrappers.ranks_of(ddp)) for ddp in new), default=1)
         if not isinstance(self.store, DistStore) or shared_by <= self.replica.size:
             return
@@ -439,6 +459,8 @@ def _all_arrived(rendezvous: StoreExchange, size: int) -> bool:
     stored for all processes. One that arrives after the others have given up raises `ConfigError`.
     """
     arrived = not rendezvous.missing([str(rank) for rank in range(size)], _join_timeout())
+
+    # `compare_set` writes a verdict only if there is none yet, and returns the one that is stored.
     if arrived and rendezvous.store.compare_set("came", "", "all") != b"all":
         raise ConfigError(
             "this process created LocalSteps after the others had stopped waiting for it: raise KVSTORE_JOIN_TIMEOUT"

@@ -52,9 +52,11 @@ class LeaderRequests:
         self._functions[name] = function
 
     def remove(self, name: str) -> None:
+        """Unregister the function `name` in this process. Raises `KeyError` if there is none."""
         del self._functions[name]
 
     def clear(self) -> None:
+        """Unregister all functions in this process."""
         self._functions.clear()
 
     @contextmanager
@@ -73,6 +75,8 @@ class LeaderRequests:
         """
         assert self.are_served, "no follower would answer"
         request = _Request(name, list(arguments))
+
+        # The followers wait in `exchange_outcomes`, whose all-gather delivers this request to them.
         self._replica.all_gather(_Message(request=request), _TOPIC)
         return self._execute(request)
 
@@ -83,6 +87,8 @@ class LeaderRequests:
         """
         while True:
             messages: list[_Message] = list(self._replica.all_gather(_Message(outcome=own), _TOPIC, _Message).values())
+
+            # The first message is the leader's.
             request = messages[0].request
             if request is None:
                 return [message.outcome for message in messages]

@@ -19,6 +19,7 @@ def all_gather(items: Iterable[tuple[str, Tensor, Tensor]]) -> Iterator[tuple[st
     Each item is a name, a tensor, and this process's part of that tensor on any device. For a tensor that is not
     sharded, the part itself is yielded.
     """
+    # Only tensors with the same sharding by rows share a bucket. Any other tensor is gathered alone.
     by_sharding = (((name, tensor, part), _row_sharding(tensor), _whole_bytes(tensor)) for name, tensor, part in items)
     for bucket in buckets(by_sharding):
         names, tensors, parts = zip(*bucket, strict=True)
@@ -34,6 +35,7 @@ def scatter(pairs: Iterable[tuple[Any, Tensor | None]], replica: Replica) -> Non
     from torch.distributed.tensor import DTensor, Replicate
 
     for bucket in buckets(((tensor, whole), tensor.dtype, _whole_bytes(tensor)) for tensor, whole in pairs):
+        # The leader fills whole tensors on its device, and broadcasts them into the followers' empty ones.
         tensors, wholes = zip(*bucket, strict=True)
         on_device = [torch.empty(one.shape, dtype=one.dtype, device=one.device_mesh.device_type) for one in tensors]
         copy_all((target, whole.detach()) for target, whole in zip(on_device, wholes, strict=True) if whole is not None)
@@ -49,6 +51,7 @@ def scatter(pairs: Iterable[tuple[Any, Tensor | None]], replica: Replica) -> Non
 
 
 def _whole_bytes(tensor: Tensor) -> int:
+    """Return the size of the tensor in bytes. For a DTensor, that is the size of all shards together."""
     return int(tensor.numel() * tensor.element_size())
 
 
@@ -89,12 +92,16 @@ def _gather_rows(tensors: Sequence[Any], parts: Sequence[Tensor]) -> list[Tensor
 
     mesh = tensors[0].device_mesh
     placements = tensors[0].placements
+
+    # Each tensor gets a slot with room for its largest shard, which has its rows divided by the processes, rounded up.
     count = next(mesh.size(dim) for dim, placement in enumerate(placements) if placement.is_shard())
     sizes = [math.ceil(tensor.shape[0] / count) * math.prod(tensor.shape[1:]) for tensor in tensors]
 
     own = torch.zeros(sum(sizes), dtype=tensors[0].dtype, device=mesh.device_type)
     copy_all((slot[: part.numel()].view(part.shape), part) for slot, part in zip(own.split(sizes), parts, strict=True))
 
+    # The result has a row for each process. A tensor is its slots from all rows in order, without the padding at the
+    # end.
     by_process = DTensor.from_local(own, mesh, placements, run_check=False).full_tensor().view(count, -1)
     padded = zip(by_process.split(sizes, dim=1), tensors, strict=True)
     return [slots.reshape(-1)[: tensor.numel()].view(tensor.shape) for slots, tensor in padded]

@@ -56,8 +56,8 @@ class Wrappers:
     def of(self, parameters: Parameters, known: Container[Any] = ()) -> list[Any]:
         """Return the live DDP wrappers that all-reduce some of these parameters, except the `known` ones.
 
-        If the script has given none, all wrappers in the process are searched. Without a process group, the list is
-        empty.
+        Wrappers inside the model are recorded first. If the script has given none, all wrappers in the process are
+        searched. Without a process group, the list is empty.
         """
         if not (dist.is_available() and dist.is_initialized()):
             return []
@@ -102,7 +102,7 @@ def check_hooks(ddp: Any) -> None:
 def check_narrowable(ddp: Any) -> None:
     """Raise `ConfigError` if `ddp` has a communication hook, or a SyncBatchNorm layer over all processes.
 
-    `narrow` would leave their collectives in every step.
+    Narrowing the wrapper to one replica would leave their collectives in every step.
     """
     if hook := comm_hook_name(ddp):
         _refuse_hook(hook)
@@ -168,6 +168,7 @@ def check_sharded_over_all(parameters: Parameters) -> None:
 
 def reshard(model: object) -> None:
     """Reshard all FSDP2 modules of `model`, which may still hold gathered parameters after a forward pass."""
+    # Look FSDP up without importing it. A model can only be sharded if it has been imported already.
     kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", None)
     if kind is not None and isinstance(model, nn.Module):
         for module in model.modules():

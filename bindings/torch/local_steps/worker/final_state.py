@@ -28,6 +28,7 @@ class FinalState:
     def __init__(
         self, store: KVStore, parameters: Parameters, modified: ModifiedFrozen, round_deadline: float | None
     ) -> None:
+        """Start without notes. `round_deadline` is kept only if the job's workers are replaceable."""
         self._store = store
         # Only a job that can continue without a worker also finishes without one that is late.
         self._deadline = round_deadline if store.checkpoints.workers_replaceable else None
@@ -55,10 +56,14 @@ class FinalState:
         if self._store.num_workers > 1:
             changed = self._changed_on_any_worker()
             untrained = {**buffers, **{name: frozen[name] for name in changed}}
+
+            # A parameter whose dtype differs from the job's is compared through a stand-in of the job's dtype.
             stand_ins = {name: nn.Parameter(torch_tensor(array)) for name, array in in_job_dtypes.items()}
             tensors = {**self._parameters.tensors, **stand_ins, **untrained}
             stale = untrained if is_stale else ()
             differed = equalize_workers(self._store, tensors, "the final model", untrained, stale, any_precision=True)
+
+            # Copy the stand-ins that differed between the workers back into the model.
             for name in stand_ins.keys() & differed:
                 as_stored(self._parameters.tensors[name]).copy_(stand_ins[name].detach())
 

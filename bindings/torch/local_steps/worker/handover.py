@@ -26,6 +26,9 @@ log = logging.getLogger("kvstore")
 class Handover:
     """Requests the job's untrained state while this worker's is stale, and serves other workers' requests.
 
+    Untrained state is frozen parameters and modules that no round exchanges. A request is a number in the round's
+    `facts`, which all workers receive.
+
     Attributes:
         is_stale: Whether this worker's untrained state is not the job's. The owner sets it, and a fetch clears it.
     """
@@ -40,7 +43,9 @@ class Handover:
         self._frozen = frozen
         self._modules = modules
         self._own_requests: set[int] = set()
+        """The ids of the requests that this worker has made since it last loaded state."""
         self._last_requests: dict[int, int] = {}
+        """The request ids by rank that `after_round` saw last, so that it handles each round only once."""
 
     @property
     def has_state(self) -> bool:
@@ -64,6 +69,8 @@ class Handover:
         stale, the lowest rank's state becomes the job's.
         """
         store = self._store
+
+        # An id of 0 means that the rank has made no request.
         received = self._facts.received(Fact.STATE_REQUEST)
         requests = {rank: value for rank, value in received.items() if value}
         is_new = requests != self._last_requests
@@ -71,6 +78,7 @@ class Handover:
         if not (requests and is_new):
             return False
 
+        # The sender is the lowest rank without a request. All workers see the same table, so they agree on it.
         is_requester = self.is_stale and requests.get(store.rank) in self._own_requests
         sender = min(received.keys() - requests.keys(), default=None)
         if sender is None:
@@ -78,6 +86,7 @@ class Handover:
                 self.is_stale = False  # No worker has better state, so this one's is the job's from now on.
             return False
 
+        # The name under which the state is posted contains the first requester's id, which is new in each round.
         group = cast(StoreGroup, store.group_at_round())
         parcel = f"the untrained state for request {requests[min(requests)]}"
         if store.rank == sender and not self.is_stale:

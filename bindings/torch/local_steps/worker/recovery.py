@@ -24,6 +24,7 @@ def recover(parameters: Parameters, optimizers: InnerOptimizers) -> None:
     Finite state is reset too: after a huge gradient, momentum would repeat the fault, and Adam would stall. An excluded
     parameter that is not finite cannot be repaired, and is logged as an error.
     """
+    # The leader of a sharded model has every process call this function with its own shards.
     if isinstance(parameters, GatheredParameters):
         parameters.requests.run(RECOVER_SHARDS)
         return
@@ -68,4 +69,5 @@ def _repair_buffers(module: torch.nn.Module) -> None:
 
 
 def _is_finite(tensor: torch.Tensor) -> bool:
+    """Return whether the tensor, or this process's shard of it, has no NaN or infinity. True if it has no elements."""
     return not has_elements(tensor) or bool(as_stored(tensor).isfinite().all())

@@ -54,13 +54,17 @@ class UntrainedState:
         facts: RoundFacts,
         settings: Settings,
     ) -> None:
-        """Broadcast the frozen tensors if `sync_frozen` is set, and register them for checkpoints.
+        """Broadcast the frozen tensors if `sync_frozen` is set, register them for checkpoints, and create the
+        `Handover`.
 
-        All workers must call it. Raises MismatchError if the frozen weights are not those of the job.
+        All workers must call it. A worker that has joined later starts as stale. Raises MismatchError if the frozen
+        weights are not those of the job.
         """
         self._store = store
         self._parameters = parameters
         self._description = description
+
+        # The servers leave a faulty worker out of a round only if there are enough workers to compare it with.
         self._may_be_left_out = store.num_workers >= MIN_WORKERS and settings.outlier_factor is not None
 
         if settings.sync_frozen:
@@ -89,6 +93,7 @@ class UntrainedState:
         handover. The check is skipped in a job that leaves no worker out.
         """
         if self._may_be_left_out and self._handover.has_state and not self._handover.is_stale:
+            # A norm is NaN if any element of its tensor is.
             self._handover.is_stale = any(map(math.isnan, norms(list(trained_tensors(self._parameters).values()))))
         return self.is_stale
 
@@ -125,6 +130,8 @@ class UntrainedState:
         All workers must call it with the same names. Rank 0 warns if the values differed.
         """
         tensors = {name: self._parameters.frozen[name] for name in names}
+
+        # A stale worker marks its values as such, because they may not be the job's.
         stale = tensors if self.is_stale else ()
         differed = equalize_workers(
             self._store, tensors, "edited frozen parameters", tensors, stale, any_precision=True

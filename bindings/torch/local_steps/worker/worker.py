@@ -67,6 +67,7 @@ class LocalStepsWorker:
         self._keys = BindingKeys(store, succeeds=True)
         self._keys.claim_optimizer()
 
+        # Piggybacks are small tables that are sent with each round, so that every worker receives every worker's row.
         self.facts = RoundFacts(store)
         self.schedule_reports = ScheduleReports(store)
         self.checks = JobChecks(store.rank, store.num_workers)
@@ -102,8 +103,13 @@ class LocalStepsWorker:
 
         self.engine.recovery = RECOVERY
         self._times_left_out = 0
+        """How often the servers have left this worker out of a round as faulty, as far as it has recovered."""
         self._was_sharded = any(map(_is_split, parameters.tensors.values()))
         self._written = {*parameters.tensors, *parameters.frozen}
+        """The names of the tensors with new values for the followers.
+
+        `checkpoints` shares this set, so never replace it.
+        """
 
         # This is a collective, so it also holds all workers until the slowest has the model.
         for_others = (self.facts, self.schedule_reports) if store.num_workers > 1 else ()
@@ -123,6 +129,7 @@ class LocalStepsWorker:
 
     @property
     def trained_names(self) -> list[str]:
+        """The names of the model's trained parameters, in order."""
         return list(self._parameters.tensors)
 
     def status(self) -> EngineStatus:
@@ -178,9 +185,12 @@ class LocalStepsWorker:
             idle_step: Takes one step without training.
             stops_others: Whether to ask workers that are still training to stop after their next round.
         """
+        # Stop watching for changes that the script makes after a checkpoint has copied its state.
         self.checkpoints.late_changes.before_step()
         self.checkpoints.late_changes.close()
         self.untrained.check_stale()
+
+        # All workers must run the last round at the same step.
         self.engine.reach_last_step(self._tensors(), idle_step, stops_others)
         self._before_round()
         self.engine.finish(self._tensors())
@@ -259,6 +269,8 @@ class LocalStepsWorker:
         if has_written:
             self._written.update(self._parameters.tensors)
 
+        # The servers leave a faulty push out of a round, and the fault may have corrupted this worker's other state
+        # too.
         was_left_out = self.engine.times_left_out > self._times_left_out
         if was_left_out:
             self._times_left_out = self.engine.times_left_out
