@@ -89,8 +89,8 @@ def after_backward(call: Callable[[], None]) -> None:
 
         Otherwise, hook the node that started the nested pass to queue it again.
         """
-        outer = torch._C._current_autograd_node()
-        if outer is None:
+        outer_node = torch._C._current_autograd_node()
+        if outer_node is None:
             call()
             return
 
@@ -99,7 +99,7 @@ def after_backward(call: Callable[[], None]) -> None:
             hook.remove()
             after_backward(call)
 
-        hook = outer.register_hook(resumed)
+        hook = outer_node.register_hook(resumed)
 
     at_end_of_pass(ended)
 
@@ -286,17 +286,17 @@ def is_under_fsdp1(parameter: Tensor) -> bool:
 def parameter_groups(model: object) -> list[ParameterGroup]:
     """Return FSDP2's distinct parameter groups in module order, or [] if `model` is not sharded."""
     # FSDP is slow to import, and a model can only be sharded if it has been imported already.
-    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
+    fsdp_class = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
 
     # Depending on the version of PyTorch, a module has a list of groups or a single one, which may be None.
-    found: dict[Any, ParameterGroup] = {}
+    views: dict[Any, ParameterGroup] = {}
     for name, module in model.named_modules() if isinstance(model, nn.Module) else ():
-        if isinstance(module, kind):
+        if isinstance(module, fsdp_class):
             state = module._get_fsdp_state()
             groups = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
             for group in filter(None, groups):
-                found.setdefault(group, ParameterGroup(group, name, module))
-    return list(found.values())
+                views.setdefault(group, ParameterGroup(group, name, module))
+    return list(views.values())
 
 
 class ParameterGroup:

@@ -30,13 +30,13 @@ class Patches(contextlib.ExitStack):
 
         Copies and pickles of `owner` have the original class.
         """
-        plain = type(owner)
+        original_class = type(owner)
 
         # The subclass takes the original's names, and has copies and pickles recreate the original class.
-        members["__module__"] = plain.__module__
-        members["__qualname__"] = plain.__qualname__
-        members["__reduce_ex__"] = lambda this, _: (object.__new__, (plain,), this.__getstate__())
-        self.set_class(owner, type(plain.__name__, (plain,), members))
+        members["__module__"] = original_class.__module__
+        members["__qualname__"] = original_class.__qualname__
+        members["__reduce_ex__"] = lambda this, _: (object.__new__, (original_class,), this.__getstate__())
+        self.set_class(owner, type(original_class.__name__, (original_class,), members))
 
     def wrap(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
         """Turn calls of a method into `wrapper(method, *args, **kwargs)`. Copies of `owner` keep the plain method."""

@@ -257,9 +257,9 @@ class _FrozenObserver:
         if is_same_edit:
             self._equalize(edited_names)
         elif store.rank in votes and not (self._abstains or self._worker.untrained.is_stale):
-            other_rank = next(rank for rank in votes if votes[rank] != votes[store.rank])
+            peer = next(rank for rank in votes if votes[rank] != votes[store.rank])
             raise ConfigError(
-                f"worker {store.rank} changed the frozen parameter {edited_names[0]!r}, but worker {other_rank} did not "
+                f"worker {store.rank} changed the frozen parameter {edited_names[0]!r}, but worker {peer} did not "
                 "change the same ones: make the change on every worker, or exclude those that each has for itself, "
                 f"as with {setting('exclude', [edited_names[0]])}",
                 key=edited_names[0],

@@ -25,24 +25,24 @@ def parameters_of(model: Source, exclude: Exclude, ddp: Any) -> tuple[Parameters
     """
     # `exclude` is None, one item, or a collection of items. Strings, modules and tensors are single items.
     is_collection = isinstance(exclude, Iterable) and not isinstance(exclude, str | nn.Module | Tensor)
-    items: list[Any] = [] if exclude is None else [*exclude] if is_collection else [exclude]
-    parameters = Parameters(model, items)
+    excluded: list[Any] = [] if exclude is None else [*exclude] if is_collection else [exclude]
+    parameters = Parameters(model, excluded)
     wrappers = Wrappers(ddp, parameters)
     ddps = wrappers.of(parameters)
 
     # An explicitly empty `exclude` asks to share the tensors outside of the wrappers.
-    outside = _outside_of(ddps, parameters.source) if items or exclude is None else []
-    if names := _shared_names(parameters, outside):
+    outside = _outside_of(ddps, parameters.source) if excluded or exclude is None else []
+    if outside_names := _shared_names(parameters, outside):
         _warn(
-            names,
+            outside_names,
             "so each rank keeps its own, as under DDP. Name them in `exclude` to silence this warning, or pass "
             f"{setting('exclude', ())} to share them between the ranks",
         )
 
     # Build the parameters again only if there is more to exclude.
     ignored = [tensor for tensor in _ignored_by(ddps) if _shared_names(parameters, [tensor])]
-    if names or ignored:
-        parameters = Parameters(parameters.source, [*items, *outside, *ignored])
+    if outside_names or ignored:
+        parameters = Parameters(parameters.source, [*excluded, *outside, *ignored])
     return parameters, wrappers, ddps
 
 
@@ -50,8 +50,8 @@ def check_left_alone(parameters: Parameters, ddps: Iterable[Any]) -> None:
     """Raise `ConfigError` if a DDP wrapper, narrowed to its replica, would still average an excluded parameter."""
     # A wrapper over a single process averages nothing.
     for ddp in (ddp for ddp in ddps if len(ranks_of(ddp)) > 1):
-        excluded = set(map(id, parameters.excluded.values())) - set(map(id, _ignored_by([ddp])))
-        if names := [name for name, p in ddp.module.named_parameters() if p.requires_grad and id(p) in excluded]:
+        excluded_ids = set(map(id, parameters.excluded.values())) - set(map(id, _ignored_by([ddp])))
+        if names := [name for name, p in ddp.module.named_parameters() if p.requires_grad and id(p) in excluded_ids]:
             raise ConfigError(
                 f"{names[0]!r} is excluded, but DDP would still average its gradient among the {len(ranks_of(ddp))} "
                 "processes of this replica. Wrap only the shared layers in DDP, or before wrapping call "
@@ -77,8 +77,8 @@ def _warn(names: list[str], consequence: str) -> None:
 
 def _shared_names(parameters: Parameters, parts: Iterable[nn.Module | Tensor]) -> list[str]:
     """Return the names of the tensors in these parts of the model that are not excluded."""
-    wanted = {id(tensor) for part in parts for _, tensor in named_tensors(part)}
-    return [name for name, tensor in (parameters.tensors | parameters.frozen).items() if id(tensor) in wanted]
+    wanted_ids = {id(tensor) for part in parts for _, tensor in named_tensors(part)}
+    return [name for name, tensor in (parameters.tensors | parameters.frozen).items() if id(tensor) in wanted_ids]
 
 
 def _ignored_by(ddps: Iterable[Any]) -> list[Tensor]:

@@ -229,11 +229,11 @@ class _ModifiedShards(ModifiedFrozen):
         processes know to be modified.
         """
         self._gathered.scatter(())
-        found: set[str] = set()
-        for own_found, own_known in self._gathered.requests.run("find modified", exact):
-            found.update(own_found)
-            self.add(own_known)
-        return [name for name in self.frozen if name in found]
+        modified_names: set[str] = set()
+        for rank_found, rank_known in self._gathered.requests.run("find modified", exact):
+            modified_names.update(rank_found)
+            self.add(rank_known)
+        return [name for name in self.frozen if name in modified_names]
 
     def summary(self) -> list[int]:
         """Return the summary of this process's own shards, after scattering gathered frozen parameters if in a call."""

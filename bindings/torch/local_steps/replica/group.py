@@ -131,8 +131,8 @@ class Replica(Group):
         # The extra last row is the send buffer, and the others receive.
         rows = np.zeros((self.size + 1, length), np.uint8)
         rows[-1, : len(data)] = data
-        *received, own = map(torch.from_numpy, rows)
-        dist.all_gather(received, own, self._group)
+        *received, to_send = map(torch.from_numpy, rows)
+        dist.all_gather(received, to_send, self._group)
         return rows[:-1]
 
     def broadcast(self, tensors: Iterable[torch.Tensor]) -> None:
@@ -149,12 +149,12 @@ class Replica(Group):
         # Describe each tensor for `buckets`. Only plain tensors with the same devices and dtype are packed together.
         # The first shape of each tensor is the leader's.
         items = []
-        for tensor, (shape, *_), its_devices in zip(tensors, shapes, devices, strict=True):
-            if list(tensor.shape) != shape and not is_sharded(tensor):
-                tensor.resize_(shape)
+        for tensor, (leader_shape, *_), tensor_devices in zip(tensors, shapes, devices, strict=True):
+            if list(tensor.shape) != leader_shape and not is_sharded(tensor):
+                tensor.resize_(leader_shape)
             if (stored := as_stored(tensor)).numel():
-                kind = (its_devices, stored.dtype) if type(stored) is torch.Tensor else None
-                items.append(((stored, "cpu" in its_devices), kind, stored.nbytes))
+                kind = (tensor_devices, stored.dtype) if type(stored) is torch.Tensor else None
+                items.append(((stored, "cpu" in tensor_devices), kind, stored.nbytes))
 
         for bucket in buckets(items):
             members, uses_host = zip(*bucket, strict=True)
@@ -190,15 +190,16 @@ class Replica(Group):
 
     def average_differing(self, tensors: Collection[torch.Tensor]) -> bool:
         """Replace each tensor whose checksum differs between processes with its mean. Return whether there was one."""
-        found, devices = self._survey(tensors, lambda: checksums(tensors))
-        differs = [len(set(by_process)) > 1 for by_process in found]
+        all_checksums, devices = self._survey(tensors, lambda: checksums(tensors))
+        differs = [len(set(by_process)) > 1 for by_process in all_checksums]
 
         # Reduce the tensors one by one. In a bucket, the order of a sum, and so its rounding, would depend on the other
         # tensors.
-        for tensor, its_devices in itertools.compress(zip(tensors, devices, strict=True), differs):
+        for tensor, tensor_devices in itertools.compress(zip(tensors, devices, strict=True), differs):
             stored = as_stored(tensor)
-            device = "cpu" if "cpu" in its_devices else stored.device
-            total = stored.to(device, torch.promote_types(stored.dtype, torch.float32)).contiguous()
+            device = "cpu" if "cpu" in tensor_devices else stored.device
+            sum_dtype = torch.promote_types(stored.dtype, torch.float32)
+            total = stored.to(device, sum_dtype).contiguous()
             dist.all_reduce(total, group=self._group_for(total))
             stored.copy_(total / self.size)
         return any(differs)

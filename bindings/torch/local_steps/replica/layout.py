@@ -264,8 +264,8 @@ class Layout:
             return
 
         # Unless the launcher has started all processes as one worker, each is a worker of its own.
-        names = {name for _, name in rendezvous.values(range(size), 0)} if spanning else {None}
-        if len(names) > 1 or None in names:
+        worker_names = {name for _, name in rendezvous.values(range(size), 0)} if spanning else {None}
+        if len(worker_names) > 1 or None in worker_names:
             self._join_as_worker(kvstore)
 
             # If the job consists of exactly these processes, a DDP over all of them can be narrowed to replicas.
@@ -315,21 +315,30 @@ class Layout:
         wrappers.check_has_replicas(shards)
 
         # Each process publishes its machine, and the ranks with which it shares the model.
-        widest = max(ddps, key=lambda ddp: len(wrappers.ranks_of(ddp)), default=None)
-        own = shards or ([rank] if widest is None else wrappers.ranks_of(widest))
-        path = config.resume or config.snapshot_dir
+        widest_ddp = max(ddps, key=lambda ddp: len(wrappers.ranks_of(ddp)), default=None)
+        model_ranks = shards or ([rank] if widest_ddp is None else wrappers.ranks_of(widest_ddp))
+        checkpoint_path = config.resume or config.snapshot_dir
         # A checkpoint in which every process of a subgroup is a worker needs such a job to continue.
-        per_process = bool(rank == 0 and path and 1 < len(own) < size and has_more_workers_than(path, size - 1))
-        rendezvous = StoreExchange("LocalSteps", [node_name(), own, per_process])
-        nodes, groups, per_process_by_rank = zip(*rendezvous.values(range(size), start_timeout(config)), strict=True)
+        per_process = bool(
+            rank == 0
+            and checkpoint_path
+            and 1 < len(model_ranks) < size
+            and has_more_workers_than(checkpoint_path, size - 1)
+        )
+        rendezvous = StoreExchange("LocalSteps", [node_name(), model_ranks, per_process])
+        nodes, model_groups, per_process_by_rank = zip(
+            *rendezvous.values(range(size), start_timeout(config)), strict=True
+        )
 
         # A model that spans all processes is split into replicas. Otherwise the model's own groups are the replicas.
-        if len(own) == size:
+        if len(model_ranks) == size:
             replicas = split_into_replicas(nodes, self._replica_size)
         else:
-            replicas = [list(ranks) for ranks in sorted(set(map(tuple, groups)))]
-            if self._replica_size not in (None, len(own)):
-                raise refused("replica_size", self._replica_size, f"None: the model's group has {len(own)} processes")
+            replicas = [list(ranks) for ranks in sorted(set(map(tuple, model_groups)))]
+            if self._replica_size not in (None, len(model_ranks)):
+                raise refused(
+                    "replica_size", self._replica_size, f"None: the model's group has {len(model_ranks)} processes"
+                )
 
         # Every process becomes a worker if replicas are single processes, the checkpoint requires it, or the groups do
         # not partition the ranks.
@@ -344,7 +353,7 @@ class Layout:
         # Otherwise the leaders form a separate job, or with a sharded model the processes at each position do.
         self._replicas = replicas
         self._narrow(ddps)
-        self.replica = Replica(replicas, None if widest is None else widest.process_group)
+        self.replica = Replica(replicas, None if widest_ddp is None else widest_ddp.process_group)
         self.index = next(i for i, ranks in enumerate(replicas) if rank in ranks)
         self.count = len(replicas)
         self.replica.run_on_all_ranks(partial(self._start_separate_job, name, config))
@@ -375,9 +384,8 @@ class Layout:
 
         # The job of each position has its own port, and only the first job has a dashboard.
         settings = {"root_port": config.root_port and config.root_port + position}
-        adapter = ProcessGroupAdapter(
-            introduction, [ranks[position] for ranks in self._replicas], start_timeout(config)
-        )
+        job_ranks = [ranks[position] for ranks in self._replicas]
+        adapter = ProcessGroupAdapter(introduction, job_ranks, start_timeout(config))
         with separate_job(adapter, settings | ({"dashboard": "off"} if position else {})) as job:
             self.store = DistStore(store_name(name), job)
         _SEPARATE_STORES.append(self.store)
@@ -389,9 +397,9 @@ class Layout:
         identical pushes, and rank 0 warns.
         """
         # Check all spanning wrappers before any is changed.
-        new = [ddp for ddp in ddps if ddp not in self._seen_wrappers]
+        new_ddps = [ddp for ddp in ddps if ddp not in self._seen_wrappers]
         size = sum(map(len, self._replicas))
-        spanning = [ddp for ddp in new if len(wrappers.ranks_of(ddp)) == size]
+        spanning = [ddp for ddp in new_ddps if len(wrappers.ranks_of(ddp)) == size]
         for ddp in spanning:
             wrappers.check_narrowable(ddp)
 
@@ -402,10 +410,10 @@ class Layout:
                 self._log_narrowing(size)
             set_ddp_process_group(ddp, self._narrow_group)
             self._narrowed_wrappers.add(ddp)
-        self._seen_wrappers.update(new)
+        self._seen_wrappers.update(new_ddps)
 
         # A wrapper that is still wider than the replica keeps the weights of several workers identical.
-        shared_by = max((len(wrappers.ranks_of(ddp)) for ddp in new), default=1)
+        shared_by = max((len(wrappers.ranks_of(ddp)) for ddp in new_ddps), default=1)
         if not isinstance(self.store, DistStore) or shared_by <= self.replica.size:
             return
         self.store.expect_identical_pushes()
@@ -420,8 +428,8 @@ class Layout:
         """Tell the user, on rank 0, that DDP over `size` processes has been narrowed to replicas."""
         if dist.get_rank() == 0:
             sizes = " or ".join(map(str, sorted(set(map(len, self._replicas)))))
-            now = "each process trains on its own" if sizes == "1" else f"it all-reduces within replicas of {sizes}"
-            inform("LocalSteps took over from DDP, which spanned all %d processes: between rounds, %s", size, now)
+            effect = "each process trains on its own" if sizes == "1" else f"it all-reduces within replicas of {sizes}"
+            inform("LocalSteps took over from DDP, which spanned all %d processes: between rounds, %s", size, effect)
 
 
 def _job_exists(kvstore: Store, processes: int) -> bool:

@@ -37,7 +37,10 @@ def scatter(pairs: Iterable[tuple[Any, Tensor | None]], replica: Replica) -> Non
     for bucket in buckets(((tensor, whole), tensor.dtype, _whole_bytes(tensor)) for tensor, whole in pairs):
         # The leader fills whole tensors on its device, and broadcasts them into the followers' empty ones.
         tensors, wholes = zip(*bucket, strict=True)
-        on_device = [torch.empty(one.shape, dtype=one.dtype, device=one.device_mesh.device_type) for one in tensors]
+        on_device = [
+            torch.empty(dtensor.shape, dtype=dtensor.dtype, device=dtensor.device_mesh.device_type)
+            for dtensor in tensors
+        ]
         copy_all((target, whole.detach()) for target, whole in zip(on_device, wholes, strict=True) if whole is not None)
         replica.broadcast(on_device)
 
@@ -94,14 +97,17 @@ def _gather_rows(tensors: Sequence[Any], parts: Sequence[Tensor]) -> list[Tensor
     placements = tensors[0].placements
 
     # Each tensor gets a slot with room for its largest shard, which has its rows divided by the processes, rounded up.
-    count = next(mesh.size(dim) for dim, placement in enumerate(placements) if placement.is_shard())
-    sizes = [math.ceil(tensor.shape[0] / count) * math.prod(tensor.shape[1:]) for tensor in tensors]
+    shard_count = next(mesh.size(dim) for dim, placement in enumerate(placements) if placement.is_shard())
+    slot_sizes = [math.ceil(tensor.shape[0] / shard_count) * math.prod(tensor.shape[1:]) for tensor in tensors]
 
-    own = torch.zeros(sum(sizes), dtype=tensors[0].dtype, device=mesh.device_type)
-    copy_all((slot[: part.numel()].view(part.shape), part) for slot, part in zip(own.split(sizes), parts, strict=True))
+    send_buffer = torch.zeros(sum(slot_sizes), dtype=tensors[0].dtype, device=mesh.device_type)
+    copy_all(
+        (slot[: part.numel()].view(part.shape), part)
+        for slot, part in zip(send_buffer.split(slot_sizes), parts, strict=True)
+    )
 
     # The result has a row for each process. A tensor is its slots from all rows in order, without the padding at the
     # end.
-    by_process = DTensor.from_local(own, mesh, placements, run_check=False).full_tensor().view(count, -1)
-    padded = zip(by_process.split(sizes, dim=1), tensors, strict=True)
+    by_process = DTensor.from_local(send_buffer, mesh, placements, run_check=False).full_tensor().view(shard_count, -1)
+    padded = zip(by_process.split(slot_sizes, dim=1), tensors, strict=True)
     return [slots.reshape(-1)[: tensor.numel()].view(tensor.shape) for slots, tensor in padded]

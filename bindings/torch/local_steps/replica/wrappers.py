@@ -44,13 +44,13 @@ class Wrappers:
 
         Raises `ParameterError` if there is none, or none has any of the trained parameters.
         """
-        found = contained_in(wrapper)  # `torch.compile` may be around it.
-        if not found:
+        ddps = contained_in(wrapper)  # `torch.compile` may be around it.
+        if not ddps:
             allowed = "a DistributedDataParallel, a sequence of them, or () if there is none"
             raise refused("ddp", type(wrapper).__name__, allowed)
-        if not any(_reduces_some(ddp, parameters) for ddp in found):
+        if not any(_reduces_some(ddp, parameters) for ddp in ddps):
             raise refused("ddp", "the wrapper of another model", "one that has some of the trained parameters")
-        self._given.update(dict.fromkeys(found))
+        self._given.update(dict.fromkeys(ddps))
         self._are_given = True
 
     def of(self, parameters: Parameters, known: Container[Any] = ()) -> list[Any]:
@@ -169,8 +169,8 @@ def check_sharded_over_all(parameters: Parameters) -> None:
 def reshard(model: object) -> None:
     """Reshard all FSDP2 modules of `model`, which may still hold gathered parameters after a forward pass."""
     # Look FSDP up without importing it. A model can only be sharded if it has been imported already.
-    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", None)
-    if kind is not None and isinstance(model, nn.Module):
+    fsdp_class = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", None)
+    if fsdp_class is not None and isinstance(model, nn.Module):
         for module in model.modules():
-            if isinstance(module, kind):
+            if isinstance(module, fsdp_class):
                 module.reshard()

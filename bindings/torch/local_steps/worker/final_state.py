@@ -55,7 +55,8 @@ class FinalState:
 
         if self._store.num_workers > 1:
             changed = self._changed_on_any_worker()
-            untrained = {**buffers, **{name: frozen[name] for name in changed}}
+            changed_frozen = {name: frozen[name] for name in changed}
+            untrained = {**buffers, **changed_frozen}
 
             # A parameter whose dtype differs from the job's is compared through a stand-in of the job's dtype.
             stand_ins = {name: nn.Parameter(torch_tensor(array)) for name, array in in_job_dtypes.items()}
@@ -71,12 +72,12 @@ class FinalState:
 
     def _changed_on_any_worker(self) -> list[str]:
         """Return the names of the frozen parameters that any worker has modified, and gather the workers' `notes`."""
-        own = self._modified.find(exact=True)
+        modified_here = self._modified.find(exact=True)
 
         # This is the first collective after the last round. Later ones do not wait for a worker that misses its
         # deadline.
         group = self._store.group_at_round(self._deadline)
-        by_rank = group.all_gather((own, self.note), "the end of training", tuple[set[str], Any])
+        by_rank = group.all_gather((modified_here, self.note), "the end of training", tuple[set[str], Any])
         self.notes = {rank: note for rank, (_, note) in by_rank.items()}
         changed = set[str]().union(*(names for names, _ in by_rank.values()))
         return [name for name in self._parameters.frozen if name in changed]

@@ -88,14 +88,14 @@ class Handover:
 
         # The name under which the state is posted contains the first requester's id, which is new in each round.
         group = cast(StoreGroup, store.group_at_round())
-        parcel = f"the untrained state for request {requests[min(requests)]}"
+        parcel_name = f"the untrained state for request {requests[min(requests)]}"
         if store.rank == sender and not self.is_stale:
-            group.post(parcel, self._serialize)
+            group.post(parcel_name, self._serialize)
         elif store.rank == sender:  # It has become faulty in this very round.
-            group.post(parcel, lambda: serialize(None))
+            group.post(parcel_name, lambda: serialize(None))
         elif is_requester:
-            data = group.fetch(parcel, lambda: sender in store.workers)
-            return self._load(deserialize(data, parcel), sender)
+            data = group.fetch(parcel_name, lambda: sender in store.workers)
+            return self._load(deserialize(data, parcel_name), sender)
         return False
 
     def _serialize(self) -> NDArray:

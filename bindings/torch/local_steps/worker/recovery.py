@@ -35,8 +35,10 @@ def recover(parameters: Parameters, optimizers: InnerOptimizers) -> None:
         for module in parameters.source.modules():
             _repair_buffers(module)
 
-    if names := [name for name, tensor in parameters.excluded.items() if not _is_finite(tensor)]:
-        log.error("the excluded parameter %r is NaN or infinite, and no other worker has a copy: restore it", names[0])
+    if corrupt_names := [name for name, tensor in parameters.excluded.items() if not _is_finite(tensor)]:
+        log.error(
+            "the excluded parameter %r is NaN or infinite, and no other worker has a copy: restore it", corrupt_names[0]
+        )
 
 
 def _reset_state(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> None:

@@ -132,9 +132,9 @@ class UntrainedState:
         tensors = {name: self._parameters.frozen[name] for name in names}
 
         # A stale worker marks its values as such, because they may not be the job's.
-        stale = tensors if self.is_stale else ()
+        stale_names = tensors if self.is_stale else ()
         differed = equalize_workers(
-            self._store, tensors, "edited frozen parameters", tensors, stale, any_precision=True
+            self._store, tensors, "edited frozen parameters", tensors, stale_names, any_precision=True
         )
 
         if differed and self._store.rank == 0:
@@ -172,8 +172,8 @@ class UntrainedState:
 
         It also collects all workers' settled parameters for `take_settled`. All workers must call it.
         """
-        own = (has_own_state, self.frozen.notes.get(_SETTLED, []))
-        by_rank = self._store.group.all_gather(own, "the loaded state", tuple[bool, list[str]])
+        report = (has_own_state, self.frozen.notes.get(_SETTLED, []))
+        by_rank = self._store.group.all_gather(report, "the loaded state", tuple[bool, list[str]])
         self._handover.is_stale = not has_own_state and any(has_state for has_state, _ in by_rank.values())
         self._settled = {name for _, names in by_rank.values() for name in names}
 

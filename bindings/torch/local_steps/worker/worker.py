@@ -112,8 +112,8 @@ class LocalStepsWorker:
         """
 
         # This is a collective, so it also holds all workers until the slowest has the model.
-        for_others = (self.facts, self.schedule_reports) if store.num_workers > 1 else ()
-        self.engine.attach(*for_others, self.checks)
+        peer_tables = (self.facts, self.schedule_reports) if store.num_workers > 1 else ()
+        self.engine.attach(*peer_tables, self.checks)
 
         self.final_state = FinalState(store, parameters, self.untrained.frozen.modified, settings.round_deadline)
         self.checkpoints = WorkerCheckpoints(
