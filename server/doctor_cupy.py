@@ -25,6 +25,7 @@ SETTINGS = {"fixed": {"type": "2bit", "threshold": "0.5"}, "auto": {"type": "2bi
 SIZES = (1000, 300_001)
 """The numbers of elements of the keys that are checked with each setting."""
 ROUNDS = 3
+"""The number of `pushpull` calls that are compared for each key."""
 MAX_TIMED_ELEMENTS = 1 << 25
 """The maximum number of elements of the array on which the 2-bit kernel is timed."""
 MIN_TIMED_SECONDS = 0.01
@@ -65,6 +66,7 @@ class _Warnings(logging.Handler):
         self.texts: list[str] = []
 
     def emit(self, record: logging.LogRecord) -> None:
+        """Append the record's message to `texts`."""
         self.texts.append(record.getMessage())
 
 
@@ -83,6 +85,7 @@ def check(store: kvstore.KVStore) -> CupyReport:
     if not names:
         return CupyReport(no_gpu="it finds no device")
     if not cupy.cuda.runtime.is_hip and (problem := _why_no_compiler(cupy, numbers)):
+        # CUDA's runtime version is 1000 times the major version plus 10 times the minor version.
         install = _pip_command(cupy.__version__, cupy.cuda.runtime.runtimeGetVersion() // 1000)
         return CupyReport(cupy.__version__, devices=names, no_compiler=problem, install=install)
 
@@ -91,6 +94,7 @@ def check(store: kvstore.KVStore) -> CupyReport:
         with cupy.cuda.Device(position % len(names)):
             return cupy.asarray(values)
 
+    # Collect the stores' warnings, which say whether compression fell back to the host.
     report = CupyReport(cupy.__version__, devices=names)
     warnings = _Warnings()
     logging.getLogger("kvstore").addHandler(warnings)
@@ -125,6 +129,7 @@ def _why_no_compiler(cupy: Any, devices: range) -> str:
 
 def _pip_command(cupy_version: str, cuda_major: int) -> str:
     """Return the command that installs NVRTC and CUDA's headers, as the extras `cuda12` and `cuda13` do."""
+    # Before CUDA 13, the major version is a part of the packages' names.
     suffix = f"-cu{cuda_major}" if cuda_major < 13 else f"=={cuda_major}.*"
     packages = [f"nvidia-cuda-nvrtc{suffix}", f"nvidia-cuda-runtime{suffix}"]
     if int(cupy_version.partition(".")[0]) < 14:  # Earlier releases do not look for NVRTC among pip's packages.
@@ -146,6 +151,8 @@ def _rounds(kv: kvstore.KVStore, library: str, put: Callable[[Any, int], Any]) -
     keys = [f"{library}/{name}" for name in sizes]
     random = np.random.default_rng(0)
     seen = dict.fromkeys(sizes, b"")
+
+    # Each key has two output arrays, one for each position in the pushed pair.
     outs = [[put(np.zeros(size, np.float32), position) for position in range(2)] for size in sizes.values()]
     kv.init(keys, [own[0] for own in outs])
 
@@ -174,6 +181,7 @@ def _throughputs(cupy: Any) -> tuple[float, float]:
             times.append(time.perf_counter() - started)
         return min(times)
 
+    # Start at 1/64 of the maximum, which three steps of a factor of 4 reach exactly.
     size = MAX_TIMED_ELEMENTS >> 6
     while True:
         gradient = cupy.asarray(np.random.default_rng(0).standard_normal(size, np.float32))

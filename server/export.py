@@ -41,11 +41,14 @@ def export(directory: Path, output: Path, strict: bool = False) -> str:
     """
     if output.exists() and any(path.name != PLACEHOLDER for path in output.iterdir()):
         raise ConfigError(f"{output} is not empty: choose a new directory for the model")
+
+    # The user may have passed the final model's subfolder instead of the checkpoint directory.
     if directory.name in _FOLDERS and not any((directory / name).is_dir() for name in _FOLDERS):
         directory = directory.parent
     if not directory.is_dir():
         raise ConfigError(f"{directory} does not exist: pass the job's --checkpoint-dir, on its first machine")
 
+    # Version 1 is the format of gradkv 0.8.0, which has a folder of its own.
     final, manifest = _model_in(directory)
     checkpoint = final.read()
     is_version_1 = final.folder.name != FOLDER
@@ -59,6 +62,8 @@ def export(directory: Path, output: Path, strict: bool = False) -> str:
     else:
         manifest = _write_files(final.folder, manifest, values, output)
 
+    # The *floor* is the fallback model, which has only the last round's weights and is stored in case the script does
+    # not send its final files.
     text = _describe_files(manifest, final.round, output)
     problem = manifest.problem or (_NOT_SENT if manifest.is_floor else "")
     if (latest := latest_round(directory)) > final.round:
@@ -71,6 +76,8 @@ def export(directory: Path, output: Path, strict: bool = False) -> str:
         f"copy if it has saved one. Otherwise keep {directory}, remove the cause and run the job's `launch` command "
         "again, which trains on from its last checkpoint"
     )
+
+    # A manifest without files means that only the bare tensors were written, which is an error even without `strict`.
     if strict or not (manifest.files or is_version_1):
         raise CheckpointError(text, path=str(directory))
     return text
@@ -103,6 +110,7 @@ def _describe_files(manifest: Manifest, round: int, output: Path) -> str:
 
     It adds how to load bare trained tensors, or that the files include no tokenizer.
     """
+    # A floor is the fallback model, which the job stores in case the script does not send its final files.
     if manifest.is_floor:
         text = f"wrote to {output} the weights of the last round (round {round}), without a tokenizer or a best model"
         text += f": {manifest.source}"
@@ -129,6 +137,7 @@ def _write_files(folder: Path, manifest: Manifest, values: Mapping[str, NDArray]
         for file in manifest.files:
             _assemble(file, folder, manifest.inline, values, output / file.path)
     except CheckpointError as error:
+        # This manifest has no files, so the fallback below applies. Its first argument is the format's version.
         manifest = Manifest(3, problem=str(error))
     if not manifest.files:
         _write_tensors(output / TRAINED, values)
@@ -211,6 +220,7 @@ def _model_in(directory: Path) -> tuple[PeriodicCheckpoint, Manifest]:
         if found := latest_model(directory / name):
             return found
 
+    # There is no final model, so find out why.
     periodic = complete(parts_in(directory))
     if takeovers := sorted(directory.glob("takeover-*")):
         advice = f"Another machine has taken this job over: pass {' or '.join(map(str, takeovers))}"

@@ -28,7 +28,7 @@ class GracePeriod:
     def __init__(self, seconds: float, name: str) -> None:
         self._seconds = seconds
         self._name = name
-        self._began = math.inf
+        self._began = math.inf  # The time of the first signal.
         self._has_explained = False
 
     def is_over(self, signals: Sequence[int], is_needed: bool, now: float) -> bool:

@@ -43,6 +43,7 @@ def _import_file(file: Path) -> None:
     Its directory, or that of its outermost package, is appended to `sys.path`. Raises `ImportError` if the name
     resolves to a different file.
     """
+    # The module of an `__init__.py` is its directory.
     module = file.parent if file.stem == "__init__" else file.with_suffix("")
     parts = [module.name]
 
@@ -53,6 +54,8 @@ def _import_file(file: Path) -> None:
 
     sys.path.append(str(module.parent))
     name = ".".join(parts)
+
+    # An earlier entry of `sys.path`, or a module that is already imported, may have the same name.
     found = getattr(importlib.import_module(name), "__file__", None)
     if found is None or not file.samefile(found):
         raise ImportError(f"the name {name!r} belongs to {found or 'another module'}: rename the file")

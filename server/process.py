@@ -43,6 +43,7 @@ def caught_signals(wake: Callable[[], object] = lambda: None) -> Iterator[list[i
     caught: list[int] = []
 
     def catch(number: int, frame: FrameType | None) -> None:
+        """Append the signal's number to `caught`, and call `wake`."""
         caught.append(number)
         wake()
 

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 WIDTH = 80
+"""The maximum width of the output, in columns."""
 
 _UNITS = ("B", "kB", "MB", "GB", "TB", "PB")
 
@@ -72,6 +73,8 @@ def size(count: Number) -> str:
     while amount >= 1000 and unit < len(_UNITS) - 1:
         amount = amount / 1000
         unit = unit + 1
+
+    # Show two decimals below 100, and one from 100 on. Plain bytes have none.
     return f"{amount:.{1 + (amount < 100)}f} {_UNITS[unit]}" if unit else f"{count} B"
 
 

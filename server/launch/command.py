@@ -32,6 +32,7 @@ def split_command(command: Sequence[str], path: str | None = None) -> tuple[str,
     if not first or (first.startswith("/") and not shutil.which(first)):
         return tuple(command)  # It is a path with spaces, which may exist only on other hosts.
 
+    # Mask the quoted and escaped parts, in which shell syntax has no effect.
     if _SHELL_SYNTAX.search(_LITERAL.sub("_", text.strip())):
         script = shlex.quote(" ".join([text, *map(shlex.quote, arguments)]))
         raise ConfigError(f"the quoted command {text!r} needs a shell. Give it as: -- sh -c {script}")

@@ -44,6 +44,7 @@ HEARTBEAT_EVERY = 1.0
 HANDOVER_TIMEOUT = 0.5
 """Seconds that the scheduler gets to confirm the loss of this machine's servers, before they are stopped."""
 STOPPING = "stopping the job: "
+"""The prefix of the message with which remote workers learn why the job is stopped."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,6 +74,10 @@ class EventLoop:
     """Runs one job, from the start of its scheduler until all of its processes have exited."""
 
     def __init__(self, supervision: Supervision, resources: SupervisorResources) -> None:
+        """Prepare to run the job of `supervision`, without starting any process.
+
+        It registers the ssh workers' output with the selector, and lets a signal interrupt writes to stdout and stderr.
+        """
         self._supervision = supervision
         self._plan = supervision.plan
         self._remote = supervision.remote
@@ -80,8 +85,12 @@ class EventLoop:
         self._gateway = resources.gateway
         self._ssh = resources.ssh
         self._children = ChildProcesses(self._plan, resources.out, resources.err)
+
+        # There is a link to the scheduler once the job's local processes have been started.
         self._link: SchedulerLink | None = None
         self._scheduler_port = self._plan.port
+
+        # The `_due` fields are monotonic times at which a periodic task runs next.
         self._roster_due = 0.0
         self._heartbeat = LauncherHeartbeat()
         self._heartbeat_due = self._states_due = 0.0
@@ -108,6 +117,7 @@ class EventLoop:
                 self._children.wait(TICK)
                 self._poll()
 
+            # Tell the `join` processes that this run is over, and that the job will restart.
             if self._gateway is not None and supervision.restarts_job:
                 self._gateway.join_server.halt(run=0, text=f"{supervision.verdict}; restarting the job")
         finally:
@@ -215,9 +225,12 @@ class EventLoop:
         # The adapter's forked children may keep its connection open after its death.
         if resources.adapter is not None and os.getppid() != self._parent:
             self._perform(supervision.orphaned())
+
+        # A closed stdout or stderr ends the job as SIGPIPE would, unless it already has a verdict (a reason to stop).
         if (resources.out.broken or resources.err.broken) and not supervision.verdict:
             self._perform(supervision.signalled(signal.SIGPIPE, now))
 
+        # Refresh the states of the workers' commands before handling exits, whose meaning depends on them.
         exits = self._local_exits()
         if exits or now >= self._states_due:
             supervision.local_states = self._children.command_states()
@@ -242,6 +255,7 @@ class EventLoop:
 
         Nothing is sent if the scheduler is not running, or if another launcher runs the workers.
         """
+        # `plan.share` is set if torchrun, Slurm or Ray runs the workers.
         if self._link is None or self._plan.share is not None or SCHEDULER not in self._supervision.alive:
             return
 
@@ -325,6 +339,9 @@ class EventLoop:
         # The worker may have left the job, or may never have been in it.
         if exit.code != 0 or exit.is_remote or self._plan.is_elastic:
             return True
+
+        # A local worker has exited with 0, which needs a look at the roster only if the job is not known to have
+        # started.
         return not (self._supervision.roster.has_started or self._supervision.is_stopped)
 
     def _take_signals(self) -> None:
@@ -408,6 +425,8 @@ class EventLoop:
                 case Signal(number):
                     if self._gateway is not None:
                         self._gateway.join_server.halt(signal=int(number), text=STOPPING + supervision.verdict)
+
+                    # If another launcher runs the workers, the signal goes to this machine's scheduler and servers.
                     for process in supervision.alive if self._plan.share else supervision.local_workers:
                         self._children.send_signal(process, number)
                 case Restart(exit) if exit.is_remote:
@@ -454,6 +473,7 @@ class EventLoop:
                 pids = ", ".join(map(str, sorted(strays)))
                 self._say(f"terminating {len(strays)} processes that the job left behind: {pids}")
 
+        # The scheduler and the servers would otherwise keep serving for their grace period.
         for process in supervision.alive:
             if process.role is not Role.WORKER:
                 self._children.stop_now(process)

@@ -59,6 +59,7 @@ def launch(options: Mapping[str, Any]) -> int:
         ConfigError: The options are invalid or contradict each other.
         CheckpointError: The checkpoint directory cannot be used, or the job cannot resume.
     """
+    # With `--hosts` or `--hostfile`, the placement of the workers on the hosts decides their numbers.
     if placement := placement_of(options):
         options = {**options, "workers": placement.workers, "remote_workers": len(placement.remote)}
         if placement.unused:
@@ -70,12 +71,16 @@ def launch(options: Mapping[str, Any]) -> int:
     if options["grace"] is not None:
         env |= environment_of(grace=min(options["grace"], MAX_POSITIVE_SETTING))  # The option allows `inf`.
     dropped = set(SET_BY_LAUNCHER)
+
+    # Outside another job, the limits on the number of workers in the environment are the user's own.
     if ENVIRONMENT["job"] not in os.environ:
         dropped -= {ENVIRONMENT["min_workers"], ENVIRONMENT["max_workers"]}
     elif ENVIRONMENT["remote_workers"] not in env:  # An inherited value belongs to an enclosing job.
         dropped.add(ENVIRONMENT["remote_workers"])
     environment = {name: value for name, value in {**os.environ, **env}.items() if name not in dropped}
     settings = {name: options[name] for name in _FOR_SUPERVISOR} | {"imports": ",".join(options["imports"]) or None}
+
+    # The number of workers is clamped only so that `Config` accepts it here. The plan gets the actual number.
     config = read_config(environment, (), **settings, num_workers=min(max(options["workers"], 1), 4096))
     set_up_log(config)
     if options["local_steps"]:
@@ -90,6 +95,7 @@ def launch(options: Mapping[str, Any]) -> int:
         config = structs.replace(config, num_workers=workers, remote_workers=config.remote_workers + workers - initial)
     _check_checkpoint_options(options, config)
 
+    # Remote workers need a secret, so generate one unless the user has set one or opted out.
     remote = config.remote_workers
     if options.get("no_token") and not config.secret:
         raise ConfigError(f"--no-token needs {ENVIRONMENT['secret']}, with the same value on all machines")
@@ -105,6 +111,7 @@ def launch(options: Mapping[str, Any]) -> int:
     where = _addresses(options["host"], options["port"], config, is_tunneled=bool(slots) and tunnels(options))
     servers = options["servers"]
     if servers is None:
+        # The default is one server, and none in a gossip job.
         servers = int(not options["gossip"])
     worker_env = variables(options["worker_env"], os.environ)
     plan = plan_of(
@@ -151,6 +158,7 @@ def launch(options: Mapping[str, Any]) -> int:
             return _with_temporary_checkpoints(plan, run)
         _say(NO_CHECKPOINTS)
 
+    # After a failure, say where the next launch with this directory would start.
     code = run(plan)
     if code and plan.checkpoint_dir:
         found = _latest_round(plan.checkpoint_dir)
@@ -220,6 +228,7 @@ def _addresses(given: str | None, port: int, config: Config, is_tunneled: bool =
             raise ConfigError(f"--host {given} and --port {port} differ: a mapped port needs --remote-workers")
         return {"host": host or LOOPBACK, "port": port or dialed}
 
+    # For an unspecified host such as 0.0.0.0, listen there, but give remote workers an address that they can reach.
     if is_unspecified(host):
         host, listen_host = addresses.outward_host(config), host
     else:

@@ -29,6 +29,8 @@ MIN_START_TIMEOUT = 30.0
 """The minimum time in seconds that the scheduler gets to report its address."""
 JOIN_TIMEOUT = "900"
 """The default KVSTORE_JOIN_TIMEOUT with remote workers: the seconds that users have to start them."""
+
+# The `Config` fields that the launcher sets for a whole job, for an elastic job, and for each process.
 _OF_JOB = ("root_uri", "root_port", "num_workers", "num_servers", "min_workers", "job", "gateway", "local_steps")
 _OF_ELASTIC_JOB = ("max_workers", "initial_workers")
 _OF_PROCESS = ("role", "worker_id", "server_id", "local_rank")
@@ -258,6 +260,7 @@ class LaunchPlan:
         else:
             job |= {DASHBOARD_VARIABLE: self.page.text} if self.page else environment_of(dashboard="off")
 
+        # The user's environment may override these defaults.
         defaults = {**MALLOC_ENVIRONMENT, "PYTHONUNBUFFERED": "1"}
         if process.role is Role.WORKER:
             defaults.update(thread_limits(self.local_workers))
@@ -265,6 +268,8 @@ class LaunchPlan:
             defaults[ENVIRONMENT["join_timeout"]] = JOIN_TIMEOUT
 
         given = {**defaults, **passed_on, **self.env, **extra}
+
+        # Only the launcher's own count of remote workers, in `job_variables`, may reach the process.
         given.pop(ENVIRONMENT["remote_workers"], None)
         if self.remote_workers:
             given = _with_short_spins(self._behind_gateway(process, given))
@@ -282,6 +287,7 @@ class LaunchPlan:
         if not (self.gossip and process.role is Role.WORKER):
             return {name: value for name, value in given.items() if name not in _EXTERNAL_LISTEN_VARIABLES}
 
+        # This is a gossip worker. The user's `bind_host` overrides the default, which is all addresses.
         if any(given.get(ENVIRONMENT[name]) for name in ("node_host", "interface")):
             return given
         anywhere = "::" if ":" in self.public.host else "0.0.0.0"
@@ -309,6 +315,7 @@ class LaunchPlan:
 
         text = ""
         if self.awaited and not over_ssh:
+            # The timeout is the user's text, which may end in a unit already.
             unit = "" if seconds[-1:].isalpha() else " s"
             text = f"waiting up to {seconds}{unit} for {others} from other machines. "
         if self.is_elastic:

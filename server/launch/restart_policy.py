@@ -135,7 +135,7 @@ class RestartPolicy:
     def __init__(self, plan: LaunchPlan, restarts_left: int) -> None:
         self._plan = plan
         self.restarts_left = restarts_left
-        self._workers_replaced_at: list[float] = []
+        self._workers_replaced_at: list[float] = []  # When each worker was replaced, for the refund of restarts.
         self._own_refusal = ""
         """The reason of the first refusal of a worker that the launcher has started, or ""."""
         self._failed_starts: Counter[str] = Counter()
@@ -175,6 +175,7 @@ class RestartPolicy:
         """
         state = roster.state_of(rank)
         if state == SlotState.JOINING:
+            # The job is still assembling. If a restart has been used, it has run before.
             return self.restarts_left < self._plan.restarts
         return state != SlotState.VACANT
 
@@ -202,6 +203,7 @@ class RestartPolicy:
         lost processes. A crashed scheduler is replaced if a restart is left and a server still runs; otherwise
         `_service_lost` decides.
         """
+        # The scheduler asks for a restart if the job cannot continue without a worker that is gone.
         if exit.code == MUST_RESTART:
             if job.worker_0_vacated:  # Leaving uses no restart.
                 return RestartJob("worker 0 left before the first round")
@@ -211,6 +213,7 @@ class RestartPolicy:
                 return self._service_lost(exit, job, "a worker that the job needs has failed: see its output")
             return self._service_lost(exit, job, "a lost worker cannot be replaced")
 
+        # The scheduler also exits cleanly when it has given up on lost processes.
         if exit.code == 0:
             if not self._scheduler_gave_up(job.roster):
                 return Continue()
@@ -270,6 +273,7 @@ class RestartPolicy:
         # For the other workers, a user can start another `join`.
         is_ours = not exit.is_remote or exit.ssh_rank is not None
 
+        # First the exits that show a fault in the command or its settings, which a replacement would repeat.
         if plan.local_steps and is_ours and self.had_no_store(exit, job.roster):
             return StopJob(f"{exit.process} exited {NO_TRAINER}", 0.0)
         if exit.code != 0 and exit.process.rank in job.refused and is_missed and not job.roster.lost_servers:
@@ -282,6 +286,7 @@ class RestartPolicy:
             if not self.restarts_left:
                 return StopJob(too_early, 0.0)
 
+        # The remaining cases concern failures. That of a remote worker which had not begun to work uses no restart.
         if exit.code == 0:
             return Continue()
         if exit.is_remote and not self.took_part(exit.process.rank, job.roster):
@@ -290,12 +295,15 @@ class RestartPolicy:
         halts_job = is_missed and self._halts_job(exit, job)
         if plan.is_elastic and exit.is_remote and not halts_job and job.roster.failed_before_push(exit.process.rank):
             return self._failed_to_start(exit, job.roster)  # For example, its first step ran out of memory.
+
+        # A remote worker's failure counts against the job only if it halts the job.
         counts_as_failure = halts_job or not exit.is_remote
         if counts_as_failure:
             reason = _with_root_cause(str(exit), exit, job)
         else:
             reason = f"{exit} on its machine"
 
+        # Try the remedies in order: restart the job, stop it, or replace the worker.
         if halts_job and self._spend_job_restart(exit, job.now):
             return RestartJob(reason)
         if is_missed and counts_as_failure and (job.roster.lost_servers or not plan.tolerates_lost_workers):
@@ -323,14 +331,15 @@ class RestartPolicy:
     def _refused(self, exit: Exit, job: JobSituation, is_ours: bool) -> Decision:
         """Decide on a worker that the job has refused for its settings, model or data. It is never replaced.
 
-        The job stops if no worker runs any more and one that the launcher has started (`is_ours`) was refused. It also
-        stops if it cannot start or continue without this local worker. Otherwise it continues.
+        The job stops if no worker runs any more and one that the launcher has started (`launched_by_us`) was refused.
+        It also stops if it cannot start or continue without this local worker. Otherwise it continues.
         """
         plan = self._plan
         reason = str(exit)
         if exit.is_remote:
             reason = f"{exit.process} {REFUSED} on its machine"
 
+        # Remember the first such refusal, which becomes the job's verdict when its last worker has exited.
         if is_ours:
             self._own_refusal = self._own_refusal or reason
         if self._own_refusal and not (job.count(Role.WORKER) or job.remote_workers_run):
@@ -350,6 +359,8 @@ class RestartPolicy:
         misspelled command would use up all of the job's restarts within seconds.
         """
         reason = f"{exit} on its machine"
+
+        # A new attempt is of no use if its `join` is exiting, or if the job is over.
         if exit.join_exits or roster.is_final or roster.has_finished:
             return Continue(reason)
         if exit.was_cut_off and (self._plan.restarts or self._plan.is_elastic):
@@ -386,6 +397,8 @@ class RestartPolicy:
             return False
         if job.roster.lost_servers:
             return True
+
+        # A positive code means that the worker exited by itself, and a negative one that a signal killed it.
         if exit.code > 0:
             return any(process.role is not Role.WORKER for process in job.suspended)
         return not self._others_train(job)
@@ -452,6 +465,7 @@ class RestartPolicy:
         if plan.gossip:
             return ""  # A gossip job has no checkpoints, since each worker holds a whole model.
 
+        # Under another launcher, the settings are environment variables instead of options.
         scheduler_crashed = exit.process.role is Role.SCHEDULER and exit.code not in (0, MUST_RESTART)
         if plan.share is not None:
             if scheduler_crashed and plan.restarts:
