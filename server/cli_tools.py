@@ -607,22 +607,22 @@ def simulate_gossip(
     """
     from kvstore.server.measure.gossip import Scheme, cities, compare_schemes, plot, print_traces, read_speeds, uniform
 
-    gossip_settings = read_gossip_settings({}, **settings)
+    gossip = read_gossip_settings({}, **settings)
     if output is not None and not output.parent.is_dir():
         raise ConfigError(f"--output is {str(output)!r}, but the directory {str(output.parent)!r} does not exist")
 
     # If a file has the name of a random matrix, only the exact lowercase name selects the random one.
     generators = {"uniform": uniform, "cities": cities}
     if (kind := matrix.strip().lower()) in generators and (kind == matrix or not Path(matrix).exists()):
-        speeds = generators[kind](workers or 32, gossip_settings.seed)
+        speeds = generators[kind](workers or 32, gossip.seed)
     else:
         speeds = read_speeds(Path(matrix))
         if workers not in (None, len(speeds)):
             raise ConfigError(f"{matrix} has bandwidths for {len(speeds)} workers, not {workers}; omit -n")
 
     schemes = list(Scheme) if compare else [Scheme.ADAPTIVE]
-    traces = compare_schemes(schemes, speeds, gossip_settings, rounds, math.ceil(elements))
-    title = f"{len(speeds)} workers, matrix {Path(matrix).name}, 1 element in {gossip_settings.c}, seed {gossip_settings.seed}"
+    traces = compare_schemes(schemes, speeds, gossip, rounds, math.ceil(elements))
+    title = f"{len(speeds)} workers, matrix {Path(matrix).name}, 1 element in {gossip.c}, seed {gossip.seed}"
     print_traces(traces, title)
     if output is not None:
         plot(traces, title, output)

@@ -78,13 +78,13 @@ def check(store: kvstore.KVStore) -> CupyReport:
     """
     try:
         cupy = importlib.import_module("cupy")
-        numbers = range(min(cupy.cuda.runtime.getDeviceCount(), 2))
-        names = [cupy.cuda.runtime.getDeviceProperties(number)["name"].decode() for number in numbers]
+        device_ids = range(min(cupy.cuda.runtime.getDeviceCount(), 2))
+        names = [cupy.cuda.runtime.getDeviceProperties(number)["name"].decode() for number in device_ids]
     except Exception as error:  # A missing driver or library raises many kinds of errors.
         return CupyReport(no_gpu=f"{type(error).__name__}: {error}".strip().partition("\n")[0])
     if not names:
         return CupyReport(no_gpu="it finds no device")
-    if not cupy.cuda.runtime.is_hip and (problem := _why_no_compiler(cupy, numbers)):
+    if not cupy.cuda.runtime.is_hip and (problem := _why_no_compiler(cupy, device_ids)):
         # CUDA's runtime version is 1000 times the major version plus 10 times the minor version.
         install = _pip_command(cupy.__version__, cupy.cuda.runtime.runtimeGetVersion() // 1000)
         return CupyReport(cupy.__version__, devices=names, no_compiler=problem, install=install)
@@ -101,10 +101,11 @@ def check(store: kvstore.KVStore) -> CupyReport:
 
     # Under ROCm, only a store that compresses on the host works.
     for kv in [store] if cupy.cuda.runtime.is_hip else [kvstore.create("device"), store]:
-        kv.set_gradient_compression(SETTINGS["fixed"], per_key={f"*/{name}/*": own for name, own in SETTINGS.items()})
+        per_key = {f"*/{name}/*": setting for name, setting in SETTINGS.items()}
+        kv.set_gradient_compression(SETTINGS["fixed"], per_key=per_key)
         expected = _rounds(kv, "numpy", lambda values, _: values)
-        found = _rounds(kv, "cupy", put)
-        report.differing[kv.type] = [name for name in expected if found[name] != expected[name]]
+        actual = _rounds(kv, "cupy", put)
+        report.differing[kv.type] = [name for name in expected if actual[name] != expected[name]]
 
     report.on_host = next((text for text in warnings.texts if "on the GPU" in text), "")
     if not prefers_devices():
@@ -150,18 +151,18 @@ def _rounds(kv: kvstore.KVStore, library: str, put: Callable[[Any, int], Any]) -
     sizes = {f"{name}/{size}": size for name in SETTINGS for size in SIZES}
     keys = [f"{library}/{name}" for name in sizes]
     random = np.random.default_rng(0)
-    seen = dict.fromkeys(sizes, b"")
+    pulled = dict.fromkeys(sizes, b"")
 
     # Each key has two output arrays, one for each position in the pushed pair.
     outs = [[put(np.zeros(size, np.float32), position) for position in range(2)] for size in sizes.values()]
-    kv.init(keys, [own[0] for own in outs])
+    kv.init(keys, [key_outs[0] for key_outs in outs])
 
     for _ in range(ROUNDS):
         values = [random.standard_normal((2, size), np.float32) for size in sizes.values()]
         kv.pushpull(keys, [[put(pair[position], position) for position in range(2)] for pair in values], out=outs)
-        for name, own in zip(sizes, outs, strict=True):
-            seen[name] += b"".join(on_host(out).tobytes() for out in own)
-    return seen
+        for name, key_outs in zip(sizes, outs, strict=True):
+            pulled[name] += b"".join(on_host(out).tobytes() for out in key_outs)
+    return pulled
 
 
 def _throughputs(cupy: Any) -> tuple[float, float]:
@@ -187,10 +188,10 @@ def _throughputs(cupy: Any) -> tuple[float, float]:
         gradient = cupy.asarray(np.random.default_rng(0).standard_normal(size, np.float32))
         residual = cupy.zeros(size, np.float32)
         codes = cupy.empty(packed_size(size), np.uint8)
-        kernel = seconds(kernels_for("twobit", gradient).quantise2, gradient, residual, 0.5, 0.5, codes)
-        if kernel >= MIN_TIMED_SECONDS or size == MAX_TIMED_ELEMENTS:
-            copy = seconds(residual.data.copy_from_device_async, gradient.data, gradient.nbytes)
-            return gradient.nbytes / kernel / 1e9, gradient.nbytes / copy / 1e9
+        kernel_time = seconds(kernels_for("twobit", gradient).quantise2, gradient, residual, 0.5, 0.5, codes)
+        if kernel_time >= MIN_TIMED_SECONDS or size == MAX_TIMED_ELEMENTS:
+            copy_time = seconds(residual.data.copy_from_device_async, gradient.data, gradient.nbytes)
+            return gradient.nbytes / kernel_time / 1e9, gradient.nbytes / copy_time / 1e9
         size *= 4
 
 

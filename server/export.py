@@ -170,16 +170,16 @@ def _read_piece(piece: Slice | Block | str, folder: Path, inline: bytes, values:
     if isinstance(piece, str):
         return np.fromfile(folder / f"block-{piece}", np.uint8)
 
-    whole: NDArray
+    source_bytes: NDArray
     if isinstance(piece, Slice):
-        whole = values.get(str(piece.key), np.empty(0)).reshape(-1).view(np.uint8)
+        source_bytes = values.get(str(piece.key), np.empty(0)).reshape(-1).view(np.uint8)
     elif piece.pack:
         with pack_path(folder, piece.pack).open("rb") as pack:
             pack.seek(piece.start)
             return np.frombuffer(pack.read(min(piece.stop - piece.start, PACK_BYTES)), np.uint8)
     else:
-        whole = np.frombuffer(inline, np.uint8)
-    return whole[piece.start : piece.stop]
+        source_bytes = np.frombuffer(inline, np.uint8)
+    return source_bytes[piece.start : piece.stop]
 
 
 def _write_version_1(data: bytes, values: Mapping[str, NDArray], output: Path) -> Manifest:
@@ -189,9 +189,9 @@ def _write_version_1(data: bytes, values: Mapping[str, NDArray], output: Path) -
     configuration files are added unless it holds only the bare trained tensors.
     """
     description = final_weights.FinalModelV1Description.decode(data)
-    name, tensors = description.weights_file(values)
-    _write_tensors(output / name, tensors)
-    if name != TRAINED:
+    file_name, tensors = description.weights_file(values)
+    _write_tensors(output / file_name, tensors)
+    if file_name != TRAINED:
         for config, text in description.configs.items():
             (output / config).write_text(text, encoding="utf-8")
 

@@ -46,8 +46,8 @@ class GracePeriod:
             return False
 
         self._began = min(self._began, now)
-        left = self._began + self._seconds - now
-        if signal.SIGINT in signals or not is_needed or left <= 0:
+        seconds_left = self._began + self._seconds - now
+        if signal.SIGINT in signals or not is_needed or seconds_left <= 0:
             return True
 
         if now >= self._began + EXPLAIN_AFTER and not self._has_explained:
@@ -56,7 +56,7 @@ class GracePeriod:
                 "%s got %s; waiting up to %.0f s more for the workers to exit (KVSTORE_GRACE). SIGINT ends it now",
                 self._name,
                 cause(signals).name,
-                left,
+                seconds_left,
             )
         return False
 

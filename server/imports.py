@@ -44,18 +44,18 @@ def _import_file(file: Path) -> None:
     resolves to a different file.
     """
     # The module of an `__init__.py` is its directory.
-    module = file.parent if file.stem == "__init__" else file.with_suffix("")
-    parts = [module.name]
+    module_path = file.parent if file.stem == "__init__" else file.with_suffix("")
+    parts = [module_path.name]
 
     # Include the enclosing packages in the name, because the file may use relative imports.
-    while (module.parent / "__init__.py").is_file() and module.parent.name:
-        module = module.parent
-        parts.insert(0, module.name)
+    while (module_path.parent / "__init__.py").is_file() and module_path.parent.name:
+        module_path = module_path.parent
+        parts.insert(0, module_path.name)
 
-    sys.path.append(str(module.parent))
+    sys.path.append(str(module_path.parent))
     name = ".".join(parts)
 
     # An earlier entry of `sys.path`, or a module that is already imported, may have the same name.
-    found = getattr(importlib.import_module(name), "__file__", None)
-    if found is None or not file.samefile(found):
-        raise ImportError(f"the name {name!r} belongs to {found or 'another module'}: rename the file")
+    imported_file = getattr(importlib.import_module(name), "__file__", None)
+    if imported_file is None or not file.samefile(imported_file):
+        raise ImportError(f"the name {name!r} belongs to {imported_file or 'another module'}: rename the file")

@@ -47,19 +47,21 @@ def caught_signals(wake: Callable[[], object] = lambda: None) -> Iterator[list[i
         caught.append(number)
         wake()
 
-    before: dict[int, Any] = {}
+    old_handlers: dict[int, Any] = {}
     try:
         with suppress(ValueError):  # `signal.signal` raises this outside the main thread.
             for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
                 if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
-                    before[number] = signal.signal(number, catch)
+                    old_handlers[number] = signal.signal(number, catch)
             for number in (signal.SIGUSR1, signal.SIGUSR2):
                 if signal.getsignal(number) == signal.SIG_DFL:
-                    before[number] = signal.signal(number, lambda *_: None)  # Not SIG_IGN, which workers would inherit.
+                    old_handlers[number] = signal.signal(
+                        number, lambda *_: None
+                    )  # Not SIG_IGN, which workers would inherit.
         yield caught
     finally:
-        for known, handler in before.items():
-            signal.signal(known, handler)
+        for signal_number, handler in old_handlers.items():
+            signal.signal(signal_number, handler)
 
 
 @contextmanager
@@ -95,5 +97,5 @@ def tune_malloc() -> bool:
         return False
 
     # Build a list, so that every setting is tried even after one is rejected.
-    taken = [mallopt(*setting) == 1 for setting in _MALLOC.values()]
-    return all(taken)
+    accepted = [mallopt(*setting) == 1 for setting in _MALLOC.values()]
+    return all(accepted)

@@ -58,24 +58,24 @@ def table(title: str, texts: Sequence[str], numbers: Sequence[str] = ()) -> Tabl
     """
     from rich.table import Table
 
-    shown = Table(title=title, title_justify="left", box=None, padding=(0, 2, 0, 0), pad_edge=False)
+    rich_table = Table(title=title, title_justify="left", box=None, padding=(0, 2, 0, 0), pad_edge=False)
     for text in texts:
-        shown.add_column(text, overflow="fold")
+        rich_table.add_column(text, overflow="fold")
     for number in numbers:
-        shown.add_column(number, justify="right", no_wrap=True)
-    return shown
+        rich_table.add_column(number, justify="right", no_wrap=True)
+    return rich_table
 
 
 def size(count: Number) -> str:
     """Format a number of bytes in decimal units, such as '1.50 MB'."""
     amount = float(count)
-    unit = 0
-    while amount >= 1000 and unit < len(_UNITS) - 1:
+    unit_index = 0
+    while amount >= 1000 and unit_index < len(_UNITS) - 1:
         amount = amount / 1000
-        unit = unit + 1
+        unit_index = unit_index + 1
 
     # Show two decimals below 100, and one from 100 on. Plain bytes have none.
-    return f"{amount:.{1 + (amount < 100)}f} {_UNITS[unit]}" if unit else f"{count} B"
+    return f"{amount:.{1 + (amount < 100)}f} {_UNITS[unit_index]}" if unit_index else f"{count} B"
 
 
 def ratio(raw: Number, received: Number) -> str:

@@ -28,8 +28,8 @@ def split_command(command: Sequence[str], path: str | None = None) -> tuple[str,
         return tuple(command)
 
     text, *arguments = command
-    first = next(iter(text.split()), "")
-    if not first or (first.startswith("/") and not shutil.which(first)):
+    program = next(iter(text.split()), "")
+    if not program or (program.startswith("/") and not shutil.which(program)):
         return tuple(command)  # It is a path with spaces, which may exist only on other hosts.
 
     # Mask the quoted and escaped parts, in which shell syntax has no effect.

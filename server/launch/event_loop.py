@@ -175,8 +175,8 @@ class EventLoop:
 
         self._scheduler_port = int(port)
         # Behind a gateway, users need only the gateway's port.
-        where = f"; scheduler at {self._plan.host}:{port}" if self._gateway is None else ""
-        self._say(self._plan.summary + where)
+        address_note = f"; scheduler at {self._plan.host}:{port}" if self._gateway is None else ""
+        self._say(self._plan.summary + address_note)
         if self._gateway is not None and self._supervision.phase is JobPhase.STARTING:
             self._invite_remote_workers()
         self._start_others(endpoint)

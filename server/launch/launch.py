@@ -88,11 +88,13 @@ def launch(options: Mapping[str, Any]) -> int:
 
     # An elastic job counts slots instead of workers. All slots beyond the initial workers are for remote workers.
     workers = options["workers"]
-    initial = 0
+    initial_workers = 0
     if config.max_workers:
         _check_elastic_options(options, config)
-        workers, initial = config.max_workers, workers
-        config = structs.replace(config, num_workers=workers, remote_workers=config.remote_workers + workers - initial)
+        workers, initial_workers = config.max_workers, workers
+        config = structs.replace(
+            config, num_workers=workers, remote_workers=config.remote_workers + workers - initial_workers
+        )
     _check_checkpoint_options(options, config)
 
     # Remote workers need a secret, so generate one unless the user has set one or opted out.
@@ -108,7 +110,7 @@ def launch(options: Mapping[str, Any]) -> int:
         config = structs.replace(config, timeout=2 * config.dead_after)
         env |= environment_of(timeout=config.timeout, peer_timeout=config.peer_timeout)
 
-    where = _addresses(options["host"], options["port"], config, is_tunneled=bool(slots) and tunnels(options))
+    address_fields = _addresses(options["host"], options["port"], config, is_tunneled=bool(slots) and tunnels(options))
     servers = options["servers"]
     if servers is None:
         # The default is one server, and none in a gossip job.
@@ -120,7 +122,7 @@ def launch(options: Mapping[str, Any]) -> int:
         command=split_command(options["command"], (environment | worker_env).get("PATH")),
         workers=workers,
         remote_workers=remote,
-        initial=initial,
+        initial=initial_workers,
         servers=servers,
         gossip=options["gossip"],
         local_steps=_local_steps(options),
@@ -128,18 +130,22 @@ def launch(options: Mapping[str, Any]) -> int:
         server_env=variables(options["server_env"], os.environ),
         prefixed=not options["no_prefix"],
         hides_token=bool(options.get("no_token")),
-        **where,
+        **address_fields,
     )
 
     # Validate the thread settings before any process starts, and assign the GPUs.
-    for own in (plan.worker_env, plan.server_env):
-        threads.configured_threads({**environment, **own}.get(threads.SETTING, ""))
-    here = plan.local_workers
-    each = options["gpus_per_worker"]
-    gpus = find_gpus({**environment, **plan.worker_env}, each) if here else Gpus(per_worker=each)
+    for role_env in (plan.worker_env, plan.server_env):
+        threads.configured_threads({**environment, **role_env}.get(threads.SETTING, ""))
+    local_workers = plan.local_workers
+    gpus_per_worker = options["gpus_per_worker"]
+    gpus = (
+        find_gpus({**environment, **plan.worker_env}, gpus_per_worker)
+        if local_workers
+        else Gpus(per_worker=gpus_per_worker)
+    )
     plan = replace(plan, gpus=gpus)
 
-    for text in filter(None, (plan.remark(os.environ), gpus.remark(here), _short_timeout(config))):
+    for text in filter(None, (plan.remark(os.environ), gpus.remark(local_workers), _short_timeout(config))):
         _say(text)
     if config.snapshot_dir and not plan.gossip:
         _try_checkpoint_dir(Path(config.snapshot_dir), must_exist=config.snapshot_dir == plan.resume)
@@ -154,17 +160,17 @@ def launch(options: Mapping[str, Any]) -> int:
 
     # A restart needs checkpoints. Without a directory, use a temporary one.
     if plan.restarts and not (plan.checkpoint_dir or plan.gossip):
-        if here or plan.is_elastic:  # Otherwise the model may be on remote workers only.
+        if local_workers or plan.is_elastic:  # Otherwise the model may be on remote workers only.
             return _with_temporary_checkpoints(plan, run)
         _say(NO_CHECKPOINTS)
 
     # After a failure, say where the next launch with this directory would start.
     code = run(plan)
     if code and plan.checkpoint_dir:
-        found = _latest_round(plan.checkpoint_dir)
+        last_round = _latest_round(plan.checkpoint_dir)
         directory = plan.checkpoint_dir
-        if found:
-            _say(f"{directory} has a checkpoint: the next launch with this directory resumes from round {found}")
+        if last_round:
+            _say(f"{directory} has a checkpoint: the next launch with this directory resumes from round {last_round}")
         else:
             start = plan.resume or "the beginning"
             _say(f"{directory} has no checkpoint yet: the same command starts the job again from {start}")
@@ -212,21 +218,21 @@ def _local_steps(options: Mapping[str, Any]) -> str:
     return encode_options(options["local_steps_option"])
 
 
-def _addresses(given: str | None, port: int, config: Config, is_tunneled: bool = False) -> dict[str, Any]:
-    """Return the keyword arguments of `LaunchPlan` that follow from `--host` (`given`) and `--port`.
+def _addresses(host_option: str | None, port: int, config: Config, is_tunneled: bool = False) -> dict[str, Any]:
+    """Return the keyword arguments of `LaunchPlan` that follow from `--host` (`host_option`) and `--port`.
 
     Without remote workers, they are the scheduler's `host` and `port`. With remote workers, there is only `public`: the
     address that they dial, and the one on which the gateway listens. If their traffic is tunneled through ssh
     (`is_tunneled`), only the listening port is set.
     """
-    host, dialed = split_address(given, "--host") if given else ("", 0)
+    host, dialed_port = split_address(host_option, "--host") if host_option else ("", 0)
     if is_tunneled:
-        return {"public": PublicAddress(listen_port=port or dialed)}
+        return {"public": PublicAddress(listen_port=port or dialed_port)}
 
     if not config.remote_workers:
-        if port and dialed not in (0, port):
-            raise ConfigError(f"--host {given} and --port {port} differ: a mapped port needs --remote-workers")
-        return {"host": host or LOOPBACK, "port": port or dialed}
+        if port and dialed_port not in (0, port):
+            raise ConfigError(f"--host {host_option} and --port {port} differ: a mapped port needs --remote-workers")
+        return {"host": host or LOOPBACK, "port": port or dialed_port}
 
     # For an unspecified host such as 0.0.0.0, listen there, but give remote workers an address that they can reach.
     if is_unspecified(host):
@@ -234,7 +240,7 @@ def _addresses(given: str | None, port: int, config: Config, is_tunneled: bool =
     else:
         host = host or addresses.outward_host(config)
         listen_host = local_address(host)
-    return {"public": PublicAddress(host, dialed, config.bind_host or listen_host, port or dialed)}
+    return {"public": PublicAddress(host, dialed_port, config.bind_host or listen_host, port or dialed_port)}
 
 
 def _short_timeout(config: Config) -> str:
@@ -250,18 +256,21 @@ def _short_timeout(config: Config) -> str:
 def _check_elastic_options(options: Mapping[str, Any], config: Config) -> None:
     """Raise `ConfigError` if `--max-workers` conflicts with `--gossip`, `-n` or `--remote-workers`."""
     initial = options["workers"]
-    most = config.max_workers
+    max_workers = config.max_workers
     remote = config.remote_workers
 
     for is_wrong, text in (
         (options["gossip"], "is for jobs with servers: any number of workers can join a gossip job without it"),
         (initial < 1, f"needs -n 1 or more, not {initial}. To run no worker here, add as many --remote-workers"),
-        (most < initial, f"is less than -n {initial}, the number of workers that the job starts with"),
+        (max_workers < initial, f"is less than -n {initial}, the number of workers that the job starts with"),
         (remote > initial, f"does not lift the limit of --remote-workers {remote}, which is -n {initial}"),
-        (most == initial - remote, f"leaves no slot for a joiner beside the -n {initial} local workers: raise it"),
+        (
+            max_workers == initial - remote,
+            f"leaves no slot for a joiner beside the -n {initial} local workers: raise it",
+        ),
     ):
         if is_wrong:
-            raise ConfigError(f"--max-workers {most} {text}")
+            raise ConfigError(f"--max-workers {max_workers} {text}")
 
 
 def _check_checkpoint_options(options: Mapping[str, Any], config: Config) -> None:
@@ -269,16 +278,16 @@ def _check_checkpoint_options(options: Mapping[str, Any], config: Config) -> Non
 
     The temporary directory of a job with restarts counts as a directory, and so does one that `--resume` names.
     """
-    given = [name for name in ("checkpoint_dir", "checkpoint_every", "resume") if options[name] is not None]
-    if given and options["gossip"]:
+    given_options = [name for name in ("checkpoint_dir", "checkpoint_every", "resume") if options[name] is not None]
+    if given_options and options["gossip"]:
         raise ConfigError(
-            f"--{given[0].replace('_', '-')} is for jobs with servers, which write the checkpoints: in a gossip job "
+            f"--{given_options[0].replace('_', '-')} is for jobs with servers, which write the checkpoints: in a gossip job "
             "each worker has the whole model and saves it itself"
         )
 
-    temporary = config.max_restarts and (config.remote_workers < config.num_workers or config.max_workers)
-    writes = config.snapshot_dir or temporary or (config.resume and not Path(config.resume).is_file())
-    if given not in ([], ["resume"]) and not writes:
+    has_temporary_dir = config.max_restarts and (config.remote_workers < config.num_workers or config.max_workers)
+    has_directory = config.snapshot_dir or has_temporary_dir or (config.resume and not Path(config.resume).is_file())
+    if given_options not in ([], ["resume"]) and not has_directory:
         raise ConfigError(f"--checkpoint-every {config.snapshot_every} needs a --checkpoint-dir")
 
 
@@ -313,8 +322,8 @@ def _with_temporary_checkpoints(plan: LaunchPlan, run: Callable[[LaunchPlan], in
     try:
         code = run(replace(plan, env={**plan.env, **environment_of(snapshot_dir=directory)}, keeps_checkpoints=False))
     finally:
-        if code not in (0, SIGNAL_EXIT_BASE + signal.SIGINT) and (found := _latest_round(directory)):
-            _say(f"--resume {directory} resumes from round {found}")
+        if code not in (0, SIGNAL_EXIT_BASE + signal.SIGINT) and (last_round := _latest_round(directory)):
+            _say(f"--resume {directory} resumes from round {last_round}")
         else:
             shutil.rmtree(directory, ignore_errors=True)
     return code

@@ -214,8 +214,8 @@ class LaunchPlan:
     @property
     def summary(self) -> str:
         """The start message, such as "starting 2 workers and 1 server". It counts only this machine's processes."""
-        started = ((self.local_workers, "worker"), (len(self.others) - self.local_workers, "server"))
-        return f"starting {' and '.join(counted(number, what) for number, what in started if number) or 'the job'}"
+        counts = ((self.local_workers, "worker"), (len(self.others) - self.local_workers, "server"))
+        return f"starting {' and '.join(counted(number, noun) for number, noun in counts if number) or 'the job'}"
 
     def argv(self, process: ProcessSlot) -> list[str]:
         """Return the command line of `process`, which depends only on its role."""
@@ -236,13 +236,13 @@ class LaunchPlan:
         """
         passed_on = {name: value for name, value in inherited.items() if name not in SET_BY_LAUNCHER}
         if process.role is Role.WORKER:
-            extra = {**self.worker_env, **environment_of(local_rank=process.rank)}
-            extra |= self.gpus.of_worker(process.rank) if self.local_workers else {}
+            role_variables = {**self.worker_env, **environment_of(local_rank=process.rank)}
+            role_variables |= self.gpus.of_worker(process.rank) if self.local_workers else {}
         else:
-            extra = {**self.gpus.of_server(), **(self.server_env if process.role is Role.SERVER else {})}
+            role_variables = {**self.gpus.of_server(), **(self.server_env if process.role is Role.SERVER else {})}
 
         # These variables identify the job and the process, and override all others.
-        job = environment_of(
+        job_variables = environment_of(
             role=process.role,
             root_uri=self.host,
             root_port=root_port,
@@ -252,13 +252,13 @@ class LaunchPlan:
             remote_workers=self.remote_workers or None,
         )
         if self.tolerates_lost_workers and not self.gossip:
-            job |= environment_of(min_workers=max(self.min_workers, 1))
+            job_variables |= environment_of(min_workers=max(self.min_workers, 1))
         if self.is_elastic:
-            job |= environment_of(max_workers=self.workers, initial_workers=self.initial)
+            job_variables |= environment_of(max_workers=self.workers, initial_workers=self.initial)
         if process.role is not Role.SCHEDULER:
-            job |= environment_of(**{f"{process.role}_id": process.rank})
+            job_variables |= environment_of(**{f"{process.role}_id": process.rank})
         else:
-            job |= {DASHBOARD_VARIABLE: self.page.text} if self.page else environment_of(dashboard="off")
+            job_variables |= {DASHBOARD_VARIABLE: self.page.text} if self.page else environment_of(dashboard="off")
 
         # The user's environment may override these defaults.
         defaults = {**MALLOC_ENVIRONMENT, "PYTHONUNBUFFERED": "1"}
@@ -267,15 +267,15 @@ class LaunchPlan:
         if self.remote_workers:
             defaults[ENVIRONMENT["join_timeout"]] = JOIN_TIMEOUT
 
-        given = {**defaults, **passed_on, **self.env, **extra}
+        merged = {**defaults, **passed_on, **self.env, **role_variables}
 
         # Only the launcher's own count of remote workers, in `job_variables`, may reach the process.
-        given.pop(ENVIRONMENT["remote_workers"], None)
+        merged.pop(ENVIRONMENT["remote_workers"], None)
         if self.remote_workers:
-            given = _with_short_spins(self._behind_gateway(process, given))
+            merged = _with_short_spins(self._behind_gateway(process, merged))
         if self.local_steps:  # The scheduler and the servers adapt their messages to it.
-            job |= environment_of(local_steps=self.local_steps)
-        return _with_sitecustomize(given | job) if process.role is Role.WORKER else given | job
+            job_variables |= environment_of(local_steps=self.local_steps)
+        return _with_sitecustomize(merged | job_variables) if process.role is Role.WORKER else merged | job_variables
 
     def _behind_gateway(self, process: ProcessSlot, given: dict[str, str]) -> dict[str, str]:
         """Return the environment `given`, adjusted for a local process of a job that has remote workers.
@@ -308,32 +308,32 @@ class LaunchPlan:
         Its last line is the `gradkv join` command, and nothing else. `over_ssh` means that the launcher itself starts
         the workers that the job waits for, so the message does not mention waiting.
         """
-        worker = self.remote_environment(inherited)
-        token = self.public if self.hides_token else write_token(worker)
-        seconds = worker[ENVIRONMENT["join_timeout"]]
-        others = counted(self.awaited, "worker")
+        worker_env = self.remote_environment(inherited)
+        token = self.public if self.hides_token else write_token(worker_env)
+        join_timeout = worker_env[ENVIRONMENT["join_timeout"]]
+        awaited_workers = counted(self.awaited, "worker")
 
         text = ""
         if self.awaited and not over_ssh:
             # The timeout is the user's text, which may end in a unit already.
-            unit = "" if seconds[-1:].isalpha() else " s"
-            text = f"waiting up to {seconds}{unit} for {others} from other machines. "
+            unit = "" if join_timeout[-1:].isalpha() else " s"
+            text = f"waiting up to {join_timeout}{unit} for {awaited_workers} from other machines. "
         if self.is_elastic:
             text += f"Workers may join and leave at any time; the job holds up to {self.workers}. "
 
-        option = f"--gpus-per-worker {self.gpus.per_worker} " if self.gpus.per_worker else ""
+        gpu_option = f"--gpus-per-worker {self.gpus.per_worker} " if self.gpus.per_worker else ""
         return (
             f"{text}{self.public.advice(self.gossip)}.\nTo add a worker, run this on its machine:\n"
-            f"  gradkv join {option}{token} -- {shlex.join(self.command)}"
+            f"  gradkv join {gpu_option}{token} -- {shlex.join(self.command)}"
         )
 
     def remark(self, inherited: Mapping[str, str]) -> str:
         """Return a note that the launcher has limited each worker's threads, or '' if it has not."""
         name = THREADS[0]
-        chosen = thread_limits(self.local_workers)
-        if name not in chosen or name in {**inherited, **self.env, **self.worker_env}:
+        limits = thread_limits(self.local_workers)
+        if name not in limits or name in {**inherited, **self.env, **self.worker_env}:
             return ""
-        return f"each worker uses {counted(int(chosen[name]), 'thread')}; set {name} to change this"
+        return f"each worker uses {counted(int(limits[name]), 'thread')}; set {name} to change this"
 
 
 def plan_of(config: Config, env: Mapping[str, str] | None = None, **fields: Any) -> LaunchPlan:
@@ -370,8 +370,8 @@ def joined_environment(job: Mapping[str, str], inherited: Mapping[str, str]) -> 
     The token itself, and the launcher's variables of an enclosing job, are removed.
     """
     passed_on = {name: value for name, value in inherited.items() if name not in (*SET_BY_LAUNCHER, "KVSTORE_TOKEN")}
-    own = environment_of(role=Role.WORKER, gateway=True)
-    return _with_sitecustomize(_with_short_spins({**MALLOC_ENVIRONMENT, **passed_on, **own, **job}))
+    worker_variables = environment_of(role=Role.WORKER, gateway=True)
+    return _with_sitecustomize(_with_short_spins({**MALLOC_ENVIRONMENT, **passed_on, **worker_variables, **job}))
 
 
 def _with_short_spins(environment: dict[str, str]) -> dict[str, str]:

@@ -268,16 +268,16 @@ class RestartPolicy:
         replaced while restarts remain, or the job continues without it.
         """
         plan = self._plan
-        is_missed = self._is_still_needed(exit, job.roster)
+        is_needed = self._is_still_needed(exit, job.roster)
 
         # For the other workers, a user can start another `join`.
-        is_ours = not exit.is_remote or exit.ssh_rank is not None
+        launched_by_us = not exit.is_remote or exit.ssh_rank is not None
 
         # First the exits that show a fault in the command or its settings, which a replacement would repeat.
-        if plan.local_steps and is_ours and self.had_no_store(exit, job.roster):
+        if plan.local_steps and launched_by_us and self.had_no_store(exit, job.roster):
             return StopJob(f"{exit.process} exited {NO_TRAINER}", 0.0)
-        if exit.code != 0 and exit.process.rank in job.refused and is_missed and not job.roster.lost_servers:
-            return self._refused(exit, job, is_ours)
+        if exit.code != 0 and exit.process.rank in job.refused and is_needed and not job.roster.lost_servers:
+            return self._refused(exit, job, launched_by_us)
         if plan.is_elastic and job.roster.awaits_start and not exit.is_remote and not job.is_draining:
             # The start of an elastic job needs all local workers.
             too_early = f"{exit} before the job had started"
@@ -292,7 +292,7 @@ class RestartPolicy:
         if exit.is_remote and not self.took_part(exit.process.rank, job.roster):
             return self._failed_to_start(exit, job.roster)
 
-        halts_job = is_missed and self._halts_job(exit, job)
+        halts_job = is_needed and self._halts_job(exit, job)
         if plan.is_elastic and exit.is_remote and not halts_job and job.roster.failed_before_push(exit.process.rank):
             return self._failed_to_start(exit, job.roster)  # For example, its first step ran out of memory.
 
@@ -306,14 +306,14 @@ class RestartPolicy:
         # Try the remedies in order: restart the job, stop it, or replace the worker.
         if halts_job and self._spend_job_restart(exit, job.now):
             return RestartJob(reason)
-        if is_missed and counts_as_failure and (job.roster.lost_servers or not plan.tolerates_lost_workers):
+        if is_needed and counts_as_failure and (job.roster.lost_servers or not plan.tolerates_lost_workers):
             if halts_job:
                 return self.stop(exit, reason, self._advice(exit))
             return self.stop(exit, reason)
-        if is_missed and exit.was_cut_off and (plan.restarts or plan.is_elastic):
+        if is_needed and exit.was_cut_off and (plan.restarts or plan.is_elastic):
             # This uses no restart, because one outage may hit more workers than the job has restarts.
             return Replace(f"{reason}, which stopped responding; restarting it")
-        if is_missed and self.restarts_left and self._others_train(job):
+        if is_needed and self.restarts_left and self._others_train(job):
             self._workers_replaced_at.append(job.now)
             return self._replace(reason)
 
@@ -322,7 +322,7 @@ class RestartPolicy:
             return Continue(message=reason)
         if job.roster.state_of(exit.process.rank) == SlotState.LEFT:
             return Continue(failure=f"{reason} after it had left the job")
-        if is_missed:
+        if is_needed:
             return self._continue_without(exit, job, reason)
         if plan.is_elastic and job.roster.has_finished:
             return Continue(f"{reason}; the training has finished without it")
