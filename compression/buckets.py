@@ -30,6 +30,8 @@ def is_encoded_whole(codec: Codec, elements: int, length: int) -> bool:
     """
     if codec.unit == "key":
         return True
+
+    # A key of a single chunk is never cut, and neither are buckets that divide the chunk's length.
     if elements <= length or length % codec.bucket_elements == 0:
         return False
     return not _allows_cut_buckets(codec)

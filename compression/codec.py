@@ -53,9 +53,12 @@ def chunk_length(elements: int, most: int = CHUNK_ELEMENTS) -> int:
     It depends on the key alone, so that results are equal for any number of servers. Large keys get as few chunks as
     possible, since a model with large keys has enough chunks to occupy all servers anyway.
     """
+    # `-(-a // b)` is a / b rounded up. A small key gets as many chunks as are worth their cost.
     count = (
         -(-elements // most) if elements >= most else max(min(MAX_SMALL_KEY_CHUNKS, elements // MIN_CHUNK_ELEMENTS), 1)
     )
+
+    # Divide the key evenly, and round the length up to whole blocks.
     return min(most, max(1, -(-elements // (count * BLOCK))) * BLOCK)
 
 
@@ -94,6 +97,7 @@ class CompressionType(StrEnum):
     SPARSELOCO = "sparseloco"
 
     def __repr__(self) -> str:
+        """Return the repr of the plain string, such as `'topk'`."""
         return repr(self.value)  # Messages then quote built-in and third-party names in the same way.
 
 
@@ -147,6 +151,8 @@ class Params(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         """Convert each field to its annotated type in place. Raises ParameterError if a value is invalid."""
         for info in fields_of(type(self)):
             value = getattr(self, info.name)
+
+            # A nested `Params`, the pull codec's, has validated itself. The struct is frozen, hence `force_setattr`.
             if not isinstance(value, Params):
                 value = convert_value(value, info.type, info.name, f"the codec {self.type}")
                 msgspec.structs.force_setattr(self, info.name, value)
@@ -215,6 +221,7 @@ class Context(msgspec.Struct, frozen=True, eq=False, gc=False):
         return moved_member(__name__, "Limits")()
 
     def __str__(self) -> str:
+        """Return the key, the chunk and the rank, as in "key 'w', chunk 1, rank 0"."""
         return f"key {self.key!r}, chunk {self.chunk}, rank {self.rank}"
 
 
@@ -608,4 +615,5 @@ class Scaled(Codec):
 if not TYPE_CHECKING:  # type checkers would accept any name
 
     def __getattr__(name: str) -> object:
+        """Resolve a name that has moved out of this module (see `kvstore.compat.names`)."""
         return moved_member(__name__, name)

@@ -122,6 +122,10 @@ class BucketEncoder:
     """
 
     def __init__(self, encoders: Sequence[KeyEncoder], params: Params) -> None:
+        """Create the keys' shared codec, and work out `is_supported` and each key's payload size.
+
+        The encoders are not changed, and unsupported settings raise no error.
+        """
         self.encoders = encoders
         self.elements = [encoder.n for encoder in encoders]
         self._shape = (sum(self.elements),)
@@ -132,6 +136,7 @@ class BucketEncoder:
         self.two_bit = self.codec if type(self.codec) is TwoBit else None
         self._warmup_rounds = 0 if self.codec is None else params.warmup_rounds
 
+        # A bucket implements neither momentum nor the behavior of a subclass of `KeyEncoder`.
         self.is_supported = (
             encoders[0].dtype == _FLOAT32
             and not (has_arrays and params.momentum)
@@ -180,6 +185,7 @@ class BucketEncoder:
         Return infinity if a key has state that a bucket cannot handle: codec state, momentum, a residual on a device,
         or any residual if the codec is not `2bit`.
         """
+        # Only `2bit` keeps residuals in a bucket, and only as NumPy arrays. No residual has the type None.
         usable = None if self.two_bit is None else np.ndarray
         bound = 0.0
         for encoder in self.encoders:
@@ -207,6 +213,7 @@ class BucketEncoder:
         else:
             payload = self._quantise(prepared, self.two_bit)
 
+        # Update the statistics of how much is sent, which only some rounds sample.
         count_shares(payload, self.elements, prepared.rounds, map(_SENT, self.encoders))
         if any(map(is_weighed, prepared.distinct_rounds)):
             for encoder, gradient, round in zip(self.encoders, prepared.gradients(), prepared.rounds, strict=True):
@@ -259,7 +266,9 @@ def _payload_sizes(codec: str, elements: Sequence[int]) -> list[int]:
     """Return the size in bytes of each key's payload with the codec "none" (float32) or "2bit"."""
     if codec == _RAW:
         return [4 * n for n in elements]
-    return [(n + 15) // 16 * 4 for n in elements]  # This inlines `packed_size`, to save a call for each key.
+
+    # A 4-byte word holds 16 codes. This inlines `packed_size`, to save a call for each key.
+    return [(n + 15) // 16 * 4 for n in elements]
 
 
 def is_valid(payload: BucketPayload, elements: Sequence[int]) -> bool:
@@ -296,6 +305,7 @@ def sum_payloads(payloads: Sequence[BucketPayload], elements: Sequence[int]) -> 
         total = kernels_for("concatenated", thresholds).sum_keys(codes, thresholds, elements)
         return total
 
+    # Add in rank order. The first operation creates the result, so no received buffer is modified.
     first, *others = [np.frombuffer(payload.data, _WIRE_FLOAT32) for payload in payloads]
     with np.errstate(over="ignore", invalid="ignore"):
         total = first + others[0] if others else first.astype(np.float32)

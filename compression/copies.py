@@ -38,6 +38,7 @@ class LazyDifference:
     """
 
     def __init__(self, first: Array, second: Array) -> None:
+        """Keep flat views of both arrays, and the shape, size and dtype of `first`. Nothing is copied or computed."""
         self.shape = first.shape
         self.size = first.size
         self.dtype = first.dtype
@@ -103,6 +104,8 @@ def add_difference(copy: Array, codec: Codec, payload: Payload, ctx: Context, fr
         PayloadError: The bytes violate the codec's format. The copy is unchanged.
     """
     opened = codec.open(payload, ctx)
+
+    # Decode into `copy` itself if it is float32 or float64, and otherwise into a float32 array that is written back.
     wide: np.ndarray[Any, Any] = copy if copy.dtype in WIDE else kernels_for("outer", copy).widen(copy)
     with np.errstate(over="ignore"):
         (codec.write if from_zero else codec.add)(opened, wide)

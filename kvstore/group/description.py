@@ -149,6 +149,8 @@ def report(subject: Subject, who: str, own: Part, whose: str, other: Part) -> st
     if len(found) > _DIFFERENCES_SHOWN:
         found[_DIFFERENCES_SHOWN:] = [f"and {len(found) - _DIFFERENCES_SHOWN} more"]
     text = f"the {subject} of {who} differs from that of {whose}: it has {'; '.join(found)}"
+
+    # Both sides state a last step, and the two differ.
     if len({part.settings.get(LAST_STEP) for part in (own, other)} - {None}) > 1:
         text += ". The model forgets the data of a machine that ends early, so set the same max_steps on all machines"
     return text
@@ -178,12 +180,14 @@ def compare_in(group: Group, subject: Subject, own: Part, member: str = "") -> G
     member = member or group.member
     parts: Gathered[Part] = group.all_gather(own, subject.topic, Part)
 
+    # This rank joined after the others had compared, so `parts` holds the job's recorded part.
     if parts.is_late:
         for job in parts.values():
             refuse_or_warn(subject, report(subject, f"{member} {group.rank}", own, "the job", job), own.accepts)
             _warn_of_precomputed(f"{member} {group.rank}", own, "the job", job)
         return parts
 
+    # Every rank checks all ranks, so that they raise together. Only its own log-probabilities are warned about.
     is_accepted = any(part.accepts for part in parts.values())
     for rank, part in parts.items():
         text = report(subject, f"{member} {rank}", part, f"{member} {parts.root}", parts[parts.root])

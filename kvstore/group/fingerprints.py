@@ -61,12 +61,13 @@ class PushFingerprinter:
     """
 
     def __init__(self, publish: Callable[[Fingerprints], None]) -> None:
+        """Start active, with `ATTEMPTS` attempts left and no sums recorded."""
         self._publish = publish
         self._attempts = ATTEMPTS
         self._sums: dict[Key, dict[int, Any]] = {}
         """The block sums of this attempt, by key and round."""
-        self._elements = 0
-        self._device: Any = None
+        self._elements = 0  # The total size of the tracked keys.
+        self._device: Any = None  # The (library, device) of the first device array.
 
     @property
     def is_active(self) -> bool:
@@ -97,6 +98,7 @@ class PushFingerprinter:
             if not self._attempts:
                 return
 
+            # Once enough keys are tracked, only their second pushes are recorded.
             is_full = len(self._sums) == KEYS or self._elements >= ELEMENTS
             if is_full and key not in self._sums:
                 continue
@@ -110,6 +112,7 @@ class PushFingerprinter:
         if elements < DISTINCT:
             return
 
+        # Find the library that can sum the array. `_to_host` joins all device arrays, so they must share a device.
         library: Any = np
         if not isinstance(flat, LazyDifference):
             template = describe(flat, key)
@@ -147,6 +150,7 @@ class PushFingerprinter:
             if fingerprint is not None:
                 found[name] = fingerprint
 
+        # The comparison needs the fingerprints of two rounds of one key.
         if any(len(names) == 2 for names in names_by_key(found)):
             self._attempts = 0
             self._publish(found)

@@ -89,6 +89,7 @@ class Group(ABC):
 
     def all_gather(self, value: Any, topic: str, kind: Any = Any) -> Gathered[Any]:
         """All-gather `value`, which must fit JSON, and return each rank's value, converted to the type `kind`."""
+        # Decode in place, so that the result keeps `is_late`.
         gathered: Gathered[Any] = self.all_gather_json(msgspec.json.encode(value), topic)
         for rank, text in gathered.items():
             gathered[rank] = msgspec.json.decode(text, type=kind)
@@ -104,6 +105,7 @@ class Group(ABC):
         if self.size == 1:
             return [action()]
 
+        # Every rank takes part in one all-gather of (result, failure), so a failing rank leaves nobody waiting.
         try:
             result = action()
         except Exception as error:
@@ -132,6 +134,7 @@ class Group(ABC):
         If the texts are JSON objects, the error names the fields that differ. A worker that has joined a running job
         compares its text with the job's, and raises alone.
         """
+        # Compare shortened texts first, which are equal only if the whole texts are.
         own = abridged(value)
         values = self.all_gather(own, topic, str)
         if all(other == own for other in values.values()):
@@ -169,10 +172,12 @@ class Group(ABC):
         if summaries[root] is None:
             return None
 
+        # Every rank has the same summaries, and so finds the same receivers.
         receivers = [rank for rank in summaries if summaries[rank] != summaries[root]]
         if not receivers:
             return data
 
+        # Only a receiver gets bytes from the transfer. The other ranks return their own.
         size, _ = summaries[root]
         outgoing = None
         if self.rank == root:
@@ -206,11 +211,13 @@ class SingleProcessGroup(Group):
     size = 1
 
     def all_gather_json(self, text: bytes, topic: str) -> Gathered[bytes]:
+        """Return `text` as the only value, that of rank 0."""
         return Gathered({self.rank: text})
 
     def transfer(
         self, data: NDArray | None, sizes: Mapping[int, int], receivers: Collection[int], topic: str
     ) -> dict[int, NDArray]:
+        """Return an empty dictionary, since there is no other rank to send to."""
         return {}
 
 

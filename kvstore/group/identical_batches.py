@@ -101,6 +101,7 @@ def _are_identical(one: Fingerprints, other: Fingerprints) -> bool:
     if not _match(one, other):
         return False
 
+    # For each key with two pushes in common, compare its change between rounds with the difference between the workers.
     has_changed = False
     for names in names_by_key(name for name in one if name in other):
         if len(names) < 2:
@@ -137,8 +138,9 @@ class IdenticalBatchDetector:
     """
 
     def __init__(self) -> None:
+        """Start with no fingerprints, no comparison due, and no warning given."""
         self._workers: dict[int, Fingerprints] = {}
-        self._compare_at = math.inf
+        self._compare_at = math.inf  # Infinite while no comparison is pending.
         self._warned = False
 
     def add(self, rank: int, fingerprints: Fingerprints, now: float) -> None:

@@ -81,6 +81,7 @@ def differences(settings: Sequence[str]) -> list[str]:
     except (ValueError, RecursionError):
         return list(settings)
 
+    # A field is common if all texts have it with the same value.
     common = set.intersection(*(set(fields.items()) for fields in flattened))
     texts = []
     for fields in flattened:

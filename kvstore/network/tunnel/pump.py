@@ -43,13 +43,14 @@ class Connection:
     """
 
     def __init__(self, tcp: socket.socket) -> None:
+        """Wrap a connected socket, as having room and nothing buffered. It is not added to the event loop here."""
         self.socket = tcp
         self.reader = FrameReader()
         self.unwritten = b""
         self.has_room = True
         self.is_watched = False
         self.segment_sent_at = 0.0
-        self._options: dict[int, int] = {}
+        self._options: dict[int, int] = {}  # The last value of each socket option that was set.
         self._poll = select.poll()
         self._poll.register(tcp, select.POLLOUT)
 
@@ -63,6 +64,7 @@ class Connection:
         This keeps a slow connection from hoarding segments. It does nothing without TCP_NOTSENT_LOWAT.
         """
         if TCP_NOTSENT_LOWAT is not None:
+            # The limit is the power of two between a quarter and a half of `size`.
             self._set(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, 1 << (size.bit_length() - 2))
 
     def await_frame(self) -> None:
@@ -81,12 +83,16 @@ class Pump:
     """Relays the bytes of one end of a stream on the asyncio loop. It owns the sockets, and closes them at the end."""
 
     def __init__(self, local: socket.socket, timeout: float) -> None:
+        """Start a stream without connections for the `local` socket, which is made non-blocking, and start ticking.
+
+        It must be called on the running event loop. The stream survives outages of up to `timeout` seconds.
+        """
         self.stream: StreamEnd[Connection] = StreamEnd(timeout, time.monotonic())
         self.closed = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._local = local
-        self._local_is_empty = False
-        self._undelivered = memoryview(b"")
+        self._local_is_empty = False  # If True, the event loop watches the local socket for data.
+        self._undelivered = memoryview(b"")  # The rest of a segment that the local socket has not taken yet.
 
         self._idle: deque[Connection] = deque()
         """The data connections that have room, with the longest waiting first."""
@@ -146,6 +152,7 @@ class Pump:
             self.close()
             return
 
+        # A connection that has recently sent a segment needs no heartbeat, unless it carries the acknowledgements.
         if stream.heartbeat_due(now):
             for connection in list(stream.connections):
                 is_quiet = now - connection.segment_sent_at > stream.heartbeat / 2
@@ -160,6 +167,8 @@ class Pump:
         """Update the set of connections that carry data, keeping the order of the idle ones, and send on them."""
         chosen = self.stream.data_connections()
         self._data_connections = set(chosen)
+
+        # The dict removes duplicates, so connections that were idle keep their places ahead of the newly chosen ones.
         in_turn = dict.fromkeys([*self._idle, *chosen])
         self._idle = deque(one for one in in_turn if one.has_room and one in self._data_connections)
         self._send()
@@ -188,6 +197,9 @@ class Pump:
             self._write(connection, segment.encode())
             if connection not in self._data_connections:  # The write has broken it.
                 continue
+
+            # While the pacer limits the rate, the connection usually has room again at once, and a poll saves the
+            # callback.
             if sender.pacer.is_active and connection.has_room and connection.is_writable():
                 self._idle.append(connection)
             else:
@@ -261,6 +273,7 @@ class Pump:
             self._idle.append(connection)
             self._send()
 
+        # `_send` may have filled the connection again, in which case it stays watched.
         if connection.has_room and connection.is_watched:
             connection.is_watched = False
             self._loop.remove_writer(connection.socket.fileno())
@@ -302,6 +315,7 @@ class Pump:
         """Write the next segments in order to the local socket, while it has room, and schedule an acknowledgement."""
         while True:
             try:
+                # Finish the current segment before taking the next. An empty segment ends the stream.
                 while self._undelivered:
                     self._undelivered = self._undelivered[self._local.send(self._undelivered) :]
                 if (data := self.stream.receiver.consume()) is None:
@@ -317,6 +331,7 @@ class Pump:
             except OSError:
                 self._undelivered = memoryview(b"")
 
+        # Acknowledgements are batched: one timer covers all segments that arrive until it fires.
         if self._ack_timer is None:
             self._ack_timer = self._loop.call_at(self._acked_at + self.stream.ack_interval, self._send_ack)
 

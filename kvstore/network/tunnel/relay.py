@@ -42,14 +42,15 @@ class Relay:
     """Runs all streams of one process, as directed by the commands on its `control` socket."""
 
     def __init__(self, control: socket.socket, settings: RelaySettings) -> None:
+        """Start with no streams, and a gateway that does not listen yet. No command is read until `run`."""
         self._control = control
         self._settings = settings
         self._pumps: weakref.WeakSet[Pump] = weakref.WeakSet()
-        self._forwarded: weakref.WeakSet[Pump] = weakref.WeakSet()
+        self._forwarded: weakref.WeakSet[Pump] = weakref.WeakSet()  # The streams of a forwarded port.
         self._gateway = Gateway(settings.secret, self._new_pump)
-        self._latest: dict[tuple[Address, str], Pump] = {}
+        self._latest: dict[tuple[Address, str], Pump] = {}  # The latest dialed stream to each (gateway, route).
         self._reported: dict[tuple[Address, str], LinkStatus] = {}
-        self._flush: asyncio.Future[float] = asyncio.Future()
+        self._flush: asyncio.Future[float] = asyncio.Future()  # `Close` sets it to the flush timeout.
 
     async def run(self) -> None:
         """Serve commands until `Close` arrives or the parent process ends, and then flush the streams.
@@ -58,9 +59,12 @@ class Relay:
         """
         self._control.setblocking(False)
         asyncio.get_running_loop().add_reader(self._control.fileno(), self._read_command)
+
+        # The parent's process ID changes when the parent has died.
         while not self._flush.done() and os.getppid() == self._settings.parent:
             await asyncio.wait([self._flush], timeout=until_tick(_POLL))
 
+        # A stream's timeout restarts whenever one of its segments is acknowledged.
         patience = self._flush.result() if self._flush.done() else _ORPHAN_FLUSH
         start = time.monotonic()
         await asyncio.sleep(_POLL / 10)  # Give the local ends' last writes time to arrive.

@@ -40,6 +40,7 @@ class SegmentSender:
     """Numbers segments, keeps them until they are acknowledged, and resends those that are lost or overdue."""
 
     def __init__(self) -> None:
+        """Start at segment 0 with nothing in flight, a new link estimate, and a pacer without a limit."""
         self.link = LinkEstimate()
         self.pacer = Pacer()
         self.bytes_in_flight = 0
@@ -47,10 +48,10 @@ class SegmentSender:
         self.ended = False
         self.progressed_at = 0.0
         """The time at which a segment was last acknowledged."""
-        self._flights: dict[int, _Flight] = {}
+        self._flights: dict[int, _Flight] = {}  # The unacknowledged segments, by number.
         self._lost: deque[tuple[int, Hashable]] = deque()
         """The numbers of the segments to resend, each with the connection that failed to deliver it."""
-        self._consumed = 0
+        self._consumed = 0  # The receiver has passed on all segments before this number.
         self._unconsumed: deque[int] = deque()
         """The bytes of the window that each segment from `_consumed` on takes."""
         self._window_used = 0
@@ -78,6 +79,8 @@ class SegmentSender:
         departure = self.link.depart(now, idle=not self._flights)
         self._flights[segment.number] = _Flight(segment, departure, connection, now)
 
+        # The segment takes part of the window until the receiver has consumed it, which may be after its
+        # acknowledgement.
         self._unconsumed.append(len(data) + _OVERHEAD)
         self._window_used += len(data) + _OVERHEAD
         self.bytes_in_flight += len(data)
@@ -86,10 +89,12 @@ class SegmentSender:
         return segment
 
     def resend(self, idle: Iterable[C], now: float) -> tuple[C, StreamSegment] | None:
-        """Return one of the `idle` connections and a lost segment to send on it, or None if there is no such pair.
+        """Return one of the `idle` connections and the next lost segment to send on it, or None.
 
-        The connection is never the one that failed to deliver the segment.
+        The segment is then recorded as in flight on that connection, which is never the one that failed to deliver it.
+        None means that no segment is lost, or that no other connection is idle.
         """
+        # Skip the segments that were acknowledged after they were marked as lost.
         while self._lost and self._lost[0][0] not in self._flights:
             self._lost.popleft()
 
@@ -111,17 +116,22 @@ class SegmentSender:
         if ack.consumed > self._consumed + len(self._unconsumed):
             raise ProtocolError(f"segment {ack.consumed - 1} was acknowledged, but never sent")
 
+        # A consumed segment has arrived too, even if the acknowledgement that listed it was lost.
         for number in (*ack.received, *range(self._consumed, ack.consumed)):
             if flight := self._flights.pop(number, None):
                 self.bytes_in_flight -= len(flight.segment.data)
                 self.acknowledged_bytes += len(flight.segment.data)
                 self.progressed_at = now
                 self.link.deliver(flight.departure, len(flight.segment.data), now)
+
+                # A resent segment gives no delay, since it is unknown which copy arrived. The delay is a moving average
+                # with a weight of 1/8.
                 if flight.attempts == 1:
                     self._delay += (now - flight.sent_at - self._delay) / 8
                     self.pacer.acknowledged(len(flight.segment.data), flight.sent_at, now)
                     self._overtaken_before = max(self._overtaken_before, flight.sent_at)
 
+        # Only consumed segments leave the receiver's buffer, and so free the window.
         while self._consumed < ack.consumed:
             self._consumed += 1
             self._window_used -= self._unconsumed.popleft()
@@ -142,6 +152,8 @@ class SegmentSender:
             is_left_behind = flight.sent_at < self._overtaken_before or len(self._flights) <= _TAIL
             patience = 1.3 if is_left_behind and self.pacer.is_active else 2.5
             allowed = max(patience * self._delay, _MIN_OVERDUE_SECONDS)
+
+            # Each further attempt is given more time.
             if flight.connection is not None and now - flight.sent_at > allowed * flight.attempts:
                 self._mark_lost(flight)
 
@@ -155,12 +167,13 @@ class SegmentReceiver:
     """Puts segments in order, and drops duplicates. `consumed` is the number of the next segment to pass on."""
 
     def __init__(self) -> None:
+        """Start with no segments, expecting number 0."""
         self.consumed = 0
         self.received_bytes = 0
         self.ended = False
-        self._segments: dict[int, bytes] = {}
+        self._segments: dict[int, bytes] = {}  # The segments that have arrived and are not consumed, by number.
         self._window_used = 0
-        self._received: list[int] = []
+        self._received: list[int] = []  # The numbers for the next acknowledgement.
 
     @property
     def has_news(self) -> bool:
@@ -176,6 +189,7 @@ class SegmentReceiver:
         if segment.number < self.consumed or segment.number in self._segments:
             return
 
+        # The sender may begin a segment while the window has any room, and so may exceed it by one segment.
         self._window_used += len(segment.data) + _OVERHEAD
         if self._window_used > WINDOW + MAX_SEGMENT + _OVERHEAD:
             raise ProtocolError(f"the peer sent more than the window of {WINDOW} bytes")

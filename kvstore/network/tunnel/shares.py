@@ -37,12 +37,15 @@ class Shares(Generic[S]):
     """
 
     def __init__(self, now: float) -> None:
+        """Start with no samples and a bandwidth of 0. The first sample's interval begins at `now`."""
         self._updated_at = now
         self._delivered: Mapping[S, int] = {}
+
+        # A sample has the rate of each bulk stream, which is one that carries more than heartbeats.
         self._busy: deque[dict[S, float]] = deque(maxlen=_MAX_BUSY_SAMPLES)
         self._recent: deque[dict[S, float]] = deque(maxlen=_STEADY)
         self._bandwidth = 0.0
-        self._peaks: dict[S, float] = {}
+        self._peaks: dict[S, float] = {}  # Each stream's highest rate in the busy samples.
 
     def update(self, delivered: Mapping[S, int], now: float) -> dict[S, int]:
         """Take a sample from the total bytes that each stream has `delivered`, and return each stream's share.
@@ -55,6 +58,8 @@ class Shares(Generic[S]):
         if len(self._busy) < _MIN_BUSY_SAMPLES or len(peaks) < 2:
             return shares
 
+        # A stream's peak rate is its demand. A stream that was active in all recent samples shares the link only with
+        # the recently active streams, and any other with all.
         active = Counter(stream for sample in self._recent for stream in sample if stream in peaks)
         among_all = fair_share(self._bandwidth, peaks.values())
         among_active = fair_share(self._bandwidth, [peaks[stream] for stream in active])
@@ -83,12 +88,17 @@ class Shares(Generic[S]):
     def _has_grown(self) -> bool:
         """Return whether the link carries much more than the estimate, so that earlier samples did not fill it."""
         totals = [sum(sample.values()) for sample in self._recent]
+
+        # The last sample is twice the estimate, or the last two are both 20 % above it.
         return totals[-1] > 2 * self._bandwidth or min(totals[-2:]) > 1.2 * self._bandwidth
 
 
 def fair_share(bandwidth: float, demands: Collection[float]) -> float:
     """Return the max-min fair rate: the limit for each stream, if those that demand less leave the rest to others."""
     count = len(demands)
+
+    # From the smallest demand up, a stream that needs less than an equal part gets its demand, and the others divide
+    # the rest.
     for demand in sorted(demands)[:-1]:
         if demand * count >= bandwidth:
             break

@@ -25,6 +25,8 @@ def spawn(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
 async def connect(address: Address) -> socket.socket:
     """Return a non-blocking TCP connection to `address`, preferring IPv4. Raises OSError on failure."""
     loop = asyncio.get_running_loop()
+
+    # A numeric address needs no lookup. Only a name is resolved in the event loop's thread pool.
     try:
         found = socket.getaddrinfo(*address, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:

@@ -44,6 +44,10 @@ class StreamEnd(Generic[C]):
     """
 
     def __init__(self, timeout: float, now: float) -> None:
+        """Create a sender and a receiver, with no connections, and count the peer as last heard at `now`.
+
+        The heartbeat interval is an eighth of `timeout`, and at most `_HEARTBEAT`.
+        """
         self.sender = SegmentSender()
         self.receiver = SegmentReceiver()
         self.heartbeat = min(_HEARTBEAT, timeout / 8)
@@ -55,11 +59,15 @@ class StreamEnd(Generic[C]):
         self.is_gateway = False
         self._timeout = timeout
         self._last_seen = self._ticked_at = self._beat_at = now
-        self._peer_needs = 1
+        self._peer_needs = 1  # The number of connections that the peer last asked for.
 
     @property
     def needs(self) -> int:
-        """The number of connections that this end needs to fill the link."""
+        """The number of connections that this end needs to fill the link.
+
+        It is 1 on a short link. On a far link it grows with the bandwidth-delay product, up to a limit that is lower
+        under BBR.
+        """
         link = self.sender.link
         most = _BBR_CONNECTIONS if self.uses_bbr else MAX_CONNECTIONS
         return min(1 + link.bandwidth_delay() // _CONNECTION_WINDOW, most) if link.is_far else 1
@@ -100,6 +108,7 @@ class StreamEnd(Generic[C]):
 
         With more than two working connections it carries no data, so acknowledgements never queue.
         """
+        # Silence is measured from the last time that any connection was heard, so an outage of all rules out none.
         recent = self._last_seen - self._silence_limit
         return next((connection for connection, last_seen in self.connections.items() if last_seen >= recent), None)
 
@@ -122,6 +131,7 @@ class StreamEnd(Generic[C]):
         if not self.sender.has_room or self.sender.bytes_in_flight >= 3 * product + _MIN_IN_FLIGHT:
             return 0
 
+        # A paced sender's minimum size follows its rate.
         least = _MIN_SEGMENT
         if self.sender.pacer.is_active:
             shortest, longest = _PACED_BYTES
@@ -146,6 +156,8 @@ class StreamEnd(Generic[C]):
             self.receiver.receive(frame)
         else:
             self._peer_needs = min(frame.connections, MAX_CONNECTIONS)
+
+            # A gateway sets its own share, and so ignores the one in the dialer's acknowledgements.
             if not self.is_gateway:
                 self.sender.pacer.share = frame.share
             self.sender.acknowledge(frame, now)
