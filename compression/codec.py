@@ -54,12 +54,13 @@ def chunk_length(elements: int, most: int = CHUNK_ELEMENTS) -> int:
     possible, since a model with large keys has enough chunks to occupy all servers anyway.
     """
     # `-(-a // b)` is a / b rounded up. A small key gets as many chunks as are worth their cost.
-    count = (
+    num_chunks = (
         -(-elements // most) if elements >= most else max(min(MAX_SMALL_KEY_CHUNKS, elements // MIN_CHUNK_ELEMENTS), 1)
     )
 
     # Divide the key evenly, and round the length up to whole blocks.
-    return min(most, max(1, -(-elements // (count * BLOCK))) * BLOCK)
+    blocks = max(1, -(-elements // (num_chunks * BLOCK)))
+    return min(most, blocks * BLOCK)
 
 
 class CompressionType(StrEnum):

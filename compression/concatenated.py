@@ -186,12 +186,12 @@ class BucketEncoder:
         or any residual if the codec is not `2bit`.
         """
         # Only `2bit` keeps residuals in a bucket, and only as NumPy arrays. No residual has the type None.
-        usable = None if self.two_bit is None else np.ndarray
+        residual_type = None if self.two_bit is None else np.ndarray
         bound = 0.0
         for encoder in self.encoders:
             if encoder._states or encoder.momentum is not None:
                 return math.inf
-            if encoder.residual is not None and type(encoder.residual) is not usable:
+            if encoder.residual is not None and type(encoder.residual) is not residual_type:
                 return math.inf
             if encoder.bound > bound:
                 bound = encoder.bound
@@ -230,10 +230,10 @@ class BucketEncoder:
             residuals.append(encoder.residual)
 
         # A threshold of 0 makes the kernel choose each key's threshold, for which it needs the round numbers.
-        fixed = 0.0 if codec.params.threshold == "auto" else codec.params.threshold
-        rounds = () if fixed else self._training_rounds(prepared.rounds)
+        fixed_threshold = 0.0 if codec.params.threshold == "auto" else codec.params.threshold
+        rounds = () if fixed_threshold else self._training_rounds(prepared.rounds)
         kernels = kernels_for("concatenated", prepared.flat)
-        codes, thresholds = kernels.quantise_keys(prepared.flat, residuals, self.elements, fixed, rounds)
+        codes, thresholds = kernels.quantise_keys(prepared.flat, residuals, self.elements, fixed_threshold, rounds)
         return BucketPayload(_TWO_BIT, codes, self._sizes, thresholds)
 
 

@@ -31,8 +31,8 @@ def largest(dtype: np.dtype[Any]) -> float:
 def saturated(x: Array, dtype: np.dtype[Any]) -> Array:
     """Return a copy of `x` in `dtype`, with finite values clamped to its range. NaN and infinity are kept."""
     if dtype.itemsize < x.dtype.itemsize:
-        most = largest(dtype)
-        x = np.where(np.isfinite(x), x.clip(-most, most), x)
+        limit = largest(dtype)
+        x = np.where(np.isfinite(x), x.clip(-limit, limit), x)
     return x.astype(dtype)
 
 

@@ -55,8 +55,8 @@ class LazyDifference:
 
     def evaluate(self) -> tuple[Array, float]:
         """Return the flat difference as float32 and its largest magnitude, from one pass over both arrays."""
-        found: tuple[Array, float] = kernels_for("outer", self._first).difference(self._first, self._second)
-        return found
+        result: tuple[Array, float] = kernels_for("outer", self._first).difference(self._first, self._second)
+        return result
 
     @cached_property
     def norm(self) -> float:
@@ -108,6 +108,7 @@ def add_difference(copy: Array, codec: Codec, payload: Payload, ctx: Context, fr
     # Decode into `copy` itself if it is float32 or float64, and otherwise into a float32 array that is written back.
     wide: np.ndarray[Any, Any] = copy if copy.dtype in WIDE else kernels_for("outer", copy).widen(copy)
     with np.errstate(over="ignore"):
-        (codec.write if from_zero else codec.add)(opened, wide)
+        decode = codec.write if from_zero else codec.add
+        decode(opened, wide)
     if wide is not copy:
         kernels_for("outer", copy).narrow(wide, copy)

@@ -119,13 +119,13 @@ def differences(own: Part, other: Part) -> list[str]:
 
     Names that only one side has are ignored, and so are TRL's precomputed reference log-probabilities.
     """
-    found = _different_settings(own.settings, other.settings)
+    phrases = _different_settings(own.settings, other.settings)
     for size in own.by_size.keys() & other.by_size.keys():
-        found += _different_settings(own.by_size[size], other.by_size[size])
+        phrases += _different_settings(own.by_size[size], other.by_size[size])
     for name, values in own.weights.items():
         if not _are_same_weights(values, other.weights.get(name, [])):
-            found.append(f"other values in {name!r}")
-    return found + [text for name, text in _different_samples(own, other).items() if not _PRECOMPUTED.fullmatch(name)]
+            phrases.append(f"other values in {name!r}")
+    return phrases + [text for name, text in _different_samples(own, other).items() if not _PRECOMPUTED.fullmatch(name)]
 
 
 def has_grown(data: Part, earlier: Part) -> bool:
@@ -142,16 +142,17 @@ def report(subject: Subject, who: str, own: Part, whose: str, other: Part) -> st
 
     `who` and `whose` name the owners of `own` and `other` in it, such as "rank 1" and "the job".
     """
-    found = differences(own, other)
-    if not found:
+    phrases = differences(own, other)
+    if not phrases:
         return ""
 
-    if len(found) > _DIFFERENCES_SHOWN:
-        found[_DIFFERENCES_SHOWN:] = [f"and {len(found) - _DIFFERENCES_SHOWN} more"]
-    text = f"the {subject} of {who} differs from that of {whose}: it has {'; '.join(found)}"
+    if len(phrases) > _DIFFERENCES_SHOWN:
+        phrases[_DIFFERENCES_SHOWN:] = [f"and {len(phrases) - _DIFFERENCES_SHOWN} more"]
+    text = f"the {subject} of {who} differs from that of {whose}: it has {'; '.join(phrases)}"
 
     # Both sides state a last step, and the two differ.
-    if len({part.settings.get(LAST_STEP) for part in (own, other)} - {None}) > 1:
+    last_steps = {part.settings.get(LAST_STEP) for part in (own, other)} - {None}
+    if len(last_steps) > 1:
         text += ". The model forgets the data of a machine that ends early, so set the same max_steps on all machines"
     return text
 
@@ -182,9 +183,9 @@ def compare_in(group: Group, subject: Subject, own: Part, member: str = "") -> G
 
     # This rank joined after the others had compared, so `parts` holds the job's recorded part.
     if parts.is_late:
-        for job in parts.values():
-            refuse_or_warn(subject, report(subject, f"{member} {group.rank}", own, "the job", job), own.accepts)
-            _warn_of_precomputed(f"{member} {group.rank}", own, "the job", job)
+        for job_part in parts.values():
+            refuse_or_warn(subject, report(subject, f"{member} {group.rank}", own, "the job", job_part), own.accepts)
+            _warn_of_precomputed(f"{member} {group.rank}", own, "the job", job_part)
         return parts
 
     # Every rank checks all ranks, so that they raise together. Only its own log-probabilities are warned about.
@@ -211,12 +212,12 @@ def _warn_of_precomputed(who: str, own: Part, whose: str, other: Part) -> None:
 
 def _different_samples(own: Part, other: Part) -> dict[str, str]:
     """Return, for each data field whose samples differ between the parts, a phrase that counts the differences."""
-    found = {}
+    phrases = {}
     for name, samples in own.samples.items():
         are_same = list(map(_is_same_sample, samples, other.samples.get(name, [])))
         if not all(are_same):
-            found[name] = f"another {name} in {are_same.count(False)} of {len(are_same)} compared samples"
-    return found
+            phrases[name] = f"another {name} in {are_same.count(False)} of {len(are_same)} compared samples"
+    return phrases
 
 
 def _different_settings(own: Mapping[str, str], other: Mapping[str, str]) -> list[str]:
@@ -230,8 +231,8 @@ def _are_same_weights(own: Sequence[float], other: Sequence[float]) -> bool:
     Extra values on one side are ignored.
     """
     # A weight that was computed, as by merging an adapter, has the rounding error of a typical one even if it is small.
-    typical = math.hypot(*own) / math.sqrt(len(own) or 1)
-    tolerance = typical * _ROUNDING / 2 + 1e-7  # float16 has no numbers much smaller than 1e-7.
+    rms = math.hypot(*own) / math.sqrt(len(own) or 1)
+    tolerance = rms * _ROUNDING / 2 + 1e-7  # float16 has no numbers much smaller than 1e-7.
     return all(math.isclose(a, b, rel_tol=_ROUNDING, abs_tol=tolerance) for a, b in zip(own, other, strict=False))
 
 

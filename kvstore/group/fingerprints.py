@@ -36,9 +36,9 @@ def block_sums(flat: Any, library: Any) -> Any:
     The result stays on the array's device, which is not synchronized. `library` is the array's module, such as `torch`.
     """
     elements = math.prod(flat.shape)
-    length = math.ceil(elements / BLOCKS)
+    block_size = math.ceil(elements / BLOCKS)
     with device_context(flat):
-        sums = [flat[start : start + length].sum(dtype=library.float32) for start in range(0, elements, length)]
+        sums = [flat[start : start + block_size].sum(dtype=library.float32) for start in range(0, elements, block_size)]
         return library.stack(sums)
 
 
@@ -144,16 +144,16 @@ class PushFingerprinter:
         if on_device:
             sums |= self._to_host(on_device)
 
-        found: Fingerprints = {}
+        fingerprints: Fingerprints = {}
         for name, array in sums.items():
             fingerprint = as_fingerprint(array)
             if fingerprint is not None:
-                found[name] = fingerprint
+                fingerprints[name] = fingerprint
 
         # The comparison needs the fingerprints of two rounds of one key.
-        if any(len(names) == 2 for names in names_by_key(found)):
+        if any(len(names) == 2 for names in names_by_key(fingerprints)):
             self._attempts = 0
-            self._publish(found)
+            self._publish(fingerprints)
         elif on_device:
             self._attempts = 0  # Another attempt would wait for the device again.
         else:

@@ -135,13 +135,13 @@ class Group(ABC):
         compares its text with the job's, and raises alone.
         """
         # Compare shortened texts first, which are equal only if the whole texts are.
-        own = abridged(value)
-        values = self.all_gather(own, topic, str)
-        if all(other == own for other in values.values()):
+        own_text = abridged(value)
+        values = self.all_gather(own_text, topic, str)
+        if all(other == own_text for other in values.values()):
             return
 
         if values.is_late:
-            raise late_mismatch_error(topic, self.rank, own, values[values.root])
+            raise late_mismatch_error(topic, self.rank, own_text, values[values.root])
 
         if any(is_abridged(other) for other in values.values()):
             # The difference may lie in the part that was cut off, and the error has to name it.
@@ -232,6 +232,6 @@ def ranks_by_host(host_of_rank: Mapping[int, Hashable]) -> list[list[int]]:
 def ranks_like_root(digests: Gathered[list[Any]]) -> list[list[int]]:
     """Given each rank's digests of some arrays, return for each array the ranks that already have the root's value."""
     holders = []
-    for index, wanted in enumerate(digests[digests.root]):
-        holders.append([rank for rank in digests if digests[rank][index] == wanted])
+    for index, root_digest in enumerate(digests[digests.root]):
+        holders.append([rank for rank in digests if digests[rank][index] == root_digest])
     return holders

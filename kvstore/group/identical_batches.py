@@ -42,8 +42,8 @@ def push_name(key: Key, round: int) -> str:
 def identical_batches_warning(workers: Mapping[int, Fingerprints]) -> str:
     """Return a warning, with advice, about the ranks whose fingerprints are identical, or '' if there are none."""
     groups = _groups(workers, _are_identical)
-    named = [f"workers {listed_ranks(ranks)}" for ranks in groups[:_GROUPS_SHOWN]]
-    if not named:
+    group_names = [f"workers {listed_ranks(ranks)}" for ranks in groups[:_GROUPS_SHOWN]]
+    if not group_names:
         return ""
 
     advice = remedy(
@@ -53,7 +53,7 @@ def identical_batches_warning(workers: Mapping[int, Fingerprints]) -> str:
         command=f"Use {setting('share_data', True)}, or give each machine data or a data_seed of its own",
     )
     return (
-        f"{'; '.join(named)} sent identical updates: they probably train on the same batches, and together do the work "
+        f"{'; '.join(group_names)} sent identical updates: they probably train on the same batches, and together do the work "
         f"of one. {advice}"
     )
 
@@ -81,33 +81,33 @@ def _groups(
     return [group for group in groups if len(group) > 1]
 
 
-def _match(one: Fingerprints, other: Fingerprints) -> bool:
+def _match(first: Fingerprints, second: Fingerprints) -> bool:
     """Return whether two workers have a push in common, and all common fingerprints agree within `_TOLERANCE`.
 
     Workers may push their keys in different orders, so pushes that only one of them has are ignored.
     """
-    common = one.keys() & other.keys()
+    common = first.keys() & second.keys()
     if not common:
         return False
-    return all(_distance(one[name], other[name]) <= _TOLERANCE * math.hypot(*one[name]) for name in common)
+    return all(_distance(first[name], second[name]) <= _TOLERANCE * math.hypot(*first[name]) for name in common)
 
 
-def _are_identical(one: Fingerprints, other: Fingerprints) -> bool:
+def _are_identical(first: Fingerprints, second: Fingerprints) -> bool:
     """Return whether two workers train on the same batches, judging by their fingerprints.
 
     The fingerprints must match, and must change between rounds by at least `_CHANGE_FACTOR` times as much as they
     differ between the workers. Fingerprints that never change prove nothing.
     """
-    if not _match(one, other):
+    if not _match(first, second):
         return False
 
     # For each key with two pushes in common, compare its change between rounds with the difference between the workers.
     has_changed = False
-    for names in names_by_key(name for name in one if name in other):
+    for names in names_by_key(name for name in first if name in second):
         if len(names) < 2:
             continue
-        change = max(_distance(one[names[0]], one[name]) for name in names)
-        difference = max(_distance(one[name], other[name]) for name in names)
+        change = max(_distance(first[names[0]], first[name]) for name in names)
+        difference = max(_distance(first[name], second[name]) for name in names)
         # Workers that push weights match whatever their batches, if the steps are small. The steps themselves differ.
         if change < _CHANGE_FACTOR * difference:
             return False
@@ -115,11 +115,11 @@ def _are_identical(one: Fingerprints, other: Fingerprints) -> bool:
     return has_changed
 
 
-def _distance(one: list[float], other: list[float]) -> float:
+def _distance(first: list[float], second: list[float]) -> float:
     """Return the Euclidean distance between two fingerprints, or infinity if their lengths differ."""
-    if len(one) != len(other):
+    if len(first) != len(second):
         return math.inf
-    return math.dist(one, other)
+    return math.dist(first, second)
 
 
 def names_by_key(names: Iterable[str]) -> Collection[list[str]]:

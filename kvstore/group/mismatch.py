@@ -53,7 +53,8 @@ def mismatch_error(topic: str, values: Mapping[int, str], member: str = "rank") 
     for ranks, text in shown[:_VALUES_SHOWN]:
         if len(text) > _CHARACTERS_SHOWN:
             text = f"{text[:_CHARACTERS_SHOWN]}... ({len(text)} characters)"
-        parts.append(f"{member}{'s' * (len(ranks) > 1)} {listed_ranks(ranks)}: {text}")
+        plural = "s" * (len(ranks) > 1)
+        parts.append(f"{member}{plural} {listed_ranks(ranks)}: {text}")
     if len(shown) > _VALUES_SHOWN:
         parts.append(f"and {len(shown) - _VALUES_SHOWN} other values")
     return MismatchError("; ".join(parts))
@@ -61,10 +62,10 @@ def mismatch_error(topic: str, values: Mapping[int, str], member: str = "rank") 
 
 def late_mismatch_error(topic: str, rank: int, value: str, job_value: str) -> MismatchError:
     """Return the MismatchError for a worker that has joined a running job with another `value` than the job's."""
-    own, agreed = differences([value, job_value])
+    worker_text, job_text = differences([value, job_value])
     return MismatchError(
-        f"worker {rank} has joined a running job, and {topic} differ from the job's: it has {own}, but the job has "
-        f"{agreed}. Start it with the job's values",
+        f"worker {rank} has joined a running job, and {topic} differ from the job's: it has {worker_text}, but the job has "
+        f"{job_text}. Start it with the job's values",
         rank=rank,
     )
 
@@ -85,8 +86,8 @@ def differences(settings: Sequence[str]) -> list[str]:
     common = set.intersection(*(set(fields.items()) for fields in flattened))
     texts = []
     for fields in flattened:
-        own = [f"{name}={value}" for name, value in fields.items() if (name, value) not in common]
-        texts.append(", ".join(own) or "no additional settings")
+        differing = [f"{name}={value}" for name, value in fields.items() if (name, value) not in common]
+        texts.append(", ".join(differing) or "no additional settings")
     return texts
 
 

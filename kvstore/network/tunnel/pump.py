@@ -169,8 +169,10 @@ class Pump:
         self._data_connections = set(chosen)
 
         # The dict removes duplicates, so connections that were idle keep their places ahead of the newly chosen ones.
-        in_turn = dict.fromkeys([*self._idle, *chosen])
-        self._idle = deque(one for one in in_turn if one.has_room and one in self._data_connections)
+        in_order = dict.fromkeys([*self._idle, *chosen])
+        self._idle = deque(
+            connection for connection in in_order if connection.has_room and connection in self._data_connections
+        )
         self._send()
 
     def _send(self) -> None:
@@ -363,8 +365,8 @@ class Pump:
         closing.close()
 
 
-def _configure(stream: socket.socket) -> None:
+def _configure(sock: socket.socket) -> None:
     """Make a socket non-blocking, and turn off Nagle's algorithm if it is a TCP socket."""
-    stream.setblocking(False)
+    sock.setblocking(False)
     with contextlib.suppress(OSError):  # It is a Unix socket, or has been reset.
-        stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -65,11 +65,11 @@ class Relay:
             await asyncio.wait([self._flush], timeout=until_tick(_POLL))
 
         # A stream's timeout restarts whenever one of its segments is acknowledged.
-        patience = self._flush.result() if self._flush.done() else _ORPHAN_FLUSH
+        timeout = self._flush.result() if self._flush.done() else _ORPHAN_FLUSH
         start = time.monotonic()
         await asyncio.sleep(_POLL / 10)  # Give the local ends' last writes time to arrive.
         while any(
-            time.monotonic() < max(start, pump.stream.sender.progressed_at) + patience for pump in self._unflushed()
+            time.monotonic() < max(start, pump.stream.sender.progressed_at) + timeout for pump in self._unflushed()
         ):
             await asyncio.sleep(_POLL / 10)
 
@@ -136,17 +136,18 @@ async def main(control: socket.socket) -> None:
     """Set up the relay process, run a `Relay` with the settings read from `control`, and exit the process."""
     # These signals may be sent to a whole job. The parent process then needs the link to save a checkpoint and to
     # leave.
-    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
-        signal.signal(number, signal.SIG_IGN)
+    for signum in (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(signum, signal.SIG_IGN)
 
     set_log_level("warning")
 
     # Raise the limit on open files, because a gateway has dozens of connections for each worker.
     with contextlib.suppress(OSError, ValueError):
-        most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
-    await Relay(control, msgspec.msgpack.decode(control.recv(MAX_COMMAND), type=RelaySettings)).run()
+    settings = msgspec.msgpack.decode(control.recv(MAX_COMMAND), type=RelaySettings)
+    await Relay(control, settings).run()
     os._exit(0)  # Do not wait for a thread that is resolving a name.
 
 

@@ -150,11 +150,11 @@ class SegmentSender:
         """
         for flight in self._flights.values():
             is_left_behind = flight.sent_at < self._overtaken_before or len(self._flights) <= _TAIL
-            patience = 1.3 if is_left_behind and self.pacer.is_active else 2.5
-            allowed = max(patience * self._delay, _MIN_OVERDUE_SECONDS)
+            delay_factor = 1.3 if is_left_behind and self.pacer.is_active else 2.5
+            timeout = max(delay_factor * self._delay, _MIN_OVERDUE_SECONDS)
 
             # Each further attempt is given more time.
-            if flight.connection is not None and now - flight.sent_at > allowed * flight.attempts:
+            if flight.connection is not None and now - flight.sent_at > timeout * flight.attempts:
                 self._mark_lost(flight)
 
     def _mark_lost(self, flight: _Flight) -> None:

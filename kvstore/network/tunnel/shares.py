@@ -60,10 +60,11 @@ class Shares(Generic[S]):
 
         # A stream's peak rate is its demand. A stream that was active in all recent samples shares the link only with
         # the recently active streams, and any other with all.
-        active = Counter(stream for sample in self._recent for stream in sample if stream in peaks)
+        active_samples = Counter(stream for sample in self._recent for stream in sample if stream in peaks)
         among_all = fair_share(self._bandwidth, peaks.values())
-        among_active = fair_share(self._bandwidth, [peaks[stream] for stream in active])
-        return shares | {stream: int(among_active if active[stream] == _STEADY else among_all) for stream in peaks}
+        among_active = fair_share(self._bandwidth, [peaks[stream] for stream in active_samples])
+        limits = {stream: int(among_active if active_samples[stream] == _STEADY else among_all) for stream in peaks}
+        return shares | limits
 
     def _sample(self, delivered: Mapping[S, int], now: float) -> None:
         """Record the streams' rates since the last sample.

@@ -28,10 +28,10 @@ async def connect(address: Address) -> socket.socket:
 
     # A numeric address needs no lookup. Only a name is resolved in the event loop's thread pool.
     try:
-        found = socket.getaddrinfo(*address, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+        candidates = socket.getaddrinfo(*address, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
-        found = await loop.getaddrinfo(*address, type=socket.SOCK_STREAM)
-    family, kind, _, _, target = min(found, key=lambda entry: entry[0] != socket.AF_INET)
+        candidates = await loop.getaddrinfo(*address, type=socket.SOCK_STREAM)
+    family, kind, _, _, target = min(candidates, key=lambda entry: entry[0] != socket.AF_INET)
 
     connection = socket.socket(family, kind)
     try:

@@ -69,14 +69,14 @@ class StreamEnd(Generic[C]):
         under BBR.
         """
         link = self.sender.link
-        most = _BBR_CONNECTIONS if self.uses_bbr else MAX_CONNECTIONS
-        return min(1 + link.bandwidth_delay() // _CONNECTION_WINDOW, most) if link.is_far else 1
+        limit = _BBR_CONNECTIONS if self.uses_bbr else MAX_CONNECTIONS
+        return min(1 + link.bandwidth_delay() // _CONNECTION_WINDOW, limit) if link.is_far else 1
 
     @property
     def ack_interval(self) -> float:
         """The seconds between acks: the minimum on a short link, else a tenth of the round trip, clamped."""
-        least, most = _ACK_EVERY
-        return min(max(self.sender.link.round_trip / 10, least), most) if self.sender.link.is_far else least
+        shortest, longest = _ACK_EVERY
+        return min(max(self.sender.link.round_trip / 10, shortest), longest) if self.sender.link.is_far else shortest
 
     @property
     def is_finished(self) -> bool:
@@ -109,16 +109,18 @@ class StreamEnd(Generic[C]):
         With more than two working connections it carries no data, so acknowledgements never queue.
         """
         # Silence is measured from the last time that any connection was heard, so an outage of all rules out none.
-        recent = self._last_seen - self._silence_limit
-        return next((connection for connection, last_seen in self.connections.items() if last_seen >= recent), None)
+        heard_since = self._last_seen - self._silence_limit
+        return next(
+            (connection for connection, last_seen in self.connections.items() if last_seen >= heard_since), None
+        )
 
     def data_connections(self) -> list[C]:
         """Return the working connections that carry data: as many as this direction needs, and two if possible.
 
         With two, one can relieve the other. The ack connection is left out if more than two are working.
         """
-        recent = self._last_seen - self._silence_limit
-        working = [connection for connection, last_seen in self.connections.items() if last_seen >= recent]
+        heard_since = self._last_seen - self._silence_limit
+        working = [connection for connection, last_seen in self.connections.items() if last_seen >= heard_since]
         return working[1 : 1 + max(self.needs, 2)] if len(working) > 2 else working
 
     def segment_size(self) -> int:
@@ -127,16 +129,16 @@ class StreamEnd(Generic[C]):
         The size is a quarter of a connection's share of the link, so that the end of a transfer does not wait for a
         slow connection. The bytes in flight are limited, so that they fill neither a router's nor a proxy's buffer.
         """
-        product = self.sender.link.bandwidth_delay(_MIN_DELAY_SECONDS)
-        if not self.sender.has_room or self.sender.bytes_in_flight >= 3 * product + _MIN_IN_FLIGHT:
+        bandwidth_delay = self.sender.link.bandwidth_delay(_MIN_DELAY_SECONDS)
+        if not self.sender.has_room or self.sender.bytes_in_flight >= 3 * bandwidth_delay + _MIN_IN_FLIGHT:
             return 0
 
         # A paced sender's minimum size follows its rate.
-        least = _MIN_SEGMENT
+        min_size = _MIN_SEGMENT
         if self.sender.pacer.is_active:
             shortest, longest = _PACED_BYTES
-            least = min(max(int(self.sender.pacer.rate * _PACED_SECONDS), shortest), longest)
-        return min(max(product // (4 * self.needs), least), MAX_SEGMENT)
+            min_size = min(max(int(self.sender.pacer.rate * _PACED_SECONDS), shortest), longest)
+        return min(max(bandwidth_delay // (4 * self.needs), min_size), MAX_SEGMENT)
 
     def hear(self, connection: C, now: float) -> None:
         """Record that a connection is new or has received bytes, which shows that it and the peer are alive."""
