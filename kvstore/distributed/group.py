@@ -197,7 +197,7 @@ class StoreGroup(Group):
         return None
 
     def _report(self, parcel: str, size: int, arrived: int) -> None:
-        """Publish that `uploaded` of the parcel's `size` bytes have arrived, as a small parcel that `fetch` polls.
+        """Publish that `arrived` of the parcel's `size` bytes are uploaded, as a small parcel that `fetch` polls.
 
         `size` is -1 while it is unknown. This waits until the server has the report.
         """

@@ -34,6 +34,7 @@ Answer: TypeAlias = tuple[Any, Sequence[Frame]]
 UNTIL_DEADLINE = math.inf
 """The `timeout` of a request whose recipient may wait for as long as the operation lasts."""
 _UNSUBMITTED: Any = None
+"""The placeholder of a field that is set later. It is None, but typed so that readers need no check."""
 _P = TypeVar("_P", "PushPart", "PullPart")
 
 
@@ -74,6 +75,7 @@ class Operation(msgspec.Struct, eq=False, gc=False):
     acknowledged_at: float | None = None
     """When a server last acknowledged one of its pushes."""
     has_values: bool = False
+    """Whether a pulled value has arrived."""
     pushed_bytes: int = 0
     pulled_bytes: int = 0
     timeout: float = 0.0
@@ -81,6 +83,7 @@ class Operation(msgspec.Struct, eq=False, gc=False):
     handle: Handle = _UNSUBMITTED
 
     def __post_init__(self) -> None:
+        """Derive `timeout` and `all_parts`, and create the handle. An operation without parts finishes at once."""
         self.timeout = self.deadline - self.started
         self.all_parts = self.parts
         self.handle = Handle(self.what)
@@ -103,6 +106,7 @@ class Operation(msgspec.Struct, eq=False, gc=False):
 
     def note_value(self, size: int, now: float) -> None:
         """Count a pulled value of `size` bytes, and update the handle's `push_seconds` and `idle_seconds`."""
+        # The push lasts until its latest acknowledgement, and the idle time from then until the first value.
         if self.acknowledged_at is not None:
             self.handle.push_seconds = self.acknowledged_at - self.started
             if not self.has_values:
@@ -113,7 +117,8 @@ class Operation(msgspec.Struct, eq=False, gc=False):
     def fail(self, error: KVStoreError) -> None:
         """Fail the operation and its handle with `error`, unless it has already ended.
 
-        Its pushes are still delivered, since their rounds are counted.
+        The `failed` callback runs before the handle fails. The operation's pushes are still delivered, since their
+        rounds are counted.
         """
         if not self.done:
             self.done = True
@@ -169,6 +174,7 @@ class PushPart(msgspec.Struct, eq=False, gc=False):
     """The number of keys that the entry names, which is above 1 for a bucket."""
 
     def __post_init__(self) -> None:
+        """Set `size` from the frame."""
         self.size = frame_bytes(self.frame)
 
     def split(self) -> list[PushPart]:
@@ -196,13 +202,18 @@ class PullPart(msgspec.Struct, eq=False, gc=False):
     """The operation that waits for the value. It is set when the pull is submitted."""
     departure: SendRecord = _UNSUBMITTED
     keys: int = 1
+    """The number of keys that the entry asks for, which is above 1 for a bucket."""
 
     @property
     def size(self) -> int:
+        """The size of `target` in bytes, which is that of the uncompressed chunk."""
         return self.target.size
 
     def ask(self) -> ChunkEntry:
-        """Let the receiver add its terms to `entry`, and return that entry for sending. The answer will echo it."""
+        """Let the receiver add its fields to `entry`, such as the version that it holds, and return the entry to send.
+
+        The new entry replaces `entry`, since the answer will echo it.
+        """
         self.entry = self.receiver.ask(self.entry)
         return self.entry
 
@@ -248,6 +259,8 @@ class Request:
         A request may be sent several times, with the same number.
         """
         changes: dict[str, float] = {"sequence": sequence}
+
+        # Only messages that may wait at their recipient have a timeout.
         if (timeout := getattr(self.message, "timeout", None)) is not None:
             changes["timeout"] = min(timeout, receiver_timeout(self.operation.deadline - now))
         return Send(self.to, msgspec.structs.replace(self.message, **changes), self.frames)
@@ -257,9 +270,10 @@ Part: TypeAlias = PushPart | PullPart | Request
 
 
 def receiver_timeout(left: float) -> float:
-    """Return how many seconds the recipient of a request may wait, if the sender has `left` seconds.
+    """Return how many seconds the recipient of a request may wait: 90% of the `left` seconds of the sender.
 
-    The recipient has to time out first, since only its answer can name the ranks that are missing.
+    The recipient has to time out first, since only its answer can name the ranks that are missing. The result is never
+    negative.
     """
     return max(left, 0.0) * 0.9
 

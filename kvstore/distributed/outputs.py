@@ -64,10 +64,13 @@ def outputs_of_pull(
         [None if name in pushed else one for name, one in zip(plan.names, arrays, strict=True)] if pushed else arrays
     )
     buckets = list(map(BucketDestination, views, views.values()))
+
+    # This is the fast path: all keys are in buckets, whose values are written directly to their arrays.
     if not others:
         result = mirrored(names, arrays) if out is None else out
         return Outputs(plan.keys, buckets, partial(_count_pulls, plan.keys, result))
 
+    # Each remaining key gets a destination of its own, after its `out` has been validated.
     given = None if out is None else [arrays[position] for position in others]
     outs = table.with_outs([plan.names[position] for position in others], given, what)
     single = [destination_of(key, targets, pushed.get(key.key)) for key, targets in outs]
@@ -78,6 +81,8 @@ def outputs_of_pull(
 def outputs_of_rows(table: KeyTable[DistKey], names: Keys, out: Array, row_ids: Array) -> Outputs:
     """Validate the arguments of a `row_sparse_pull`, and return the destinations of the chosen rows."""
     chosen = [ChosenRows(cast(RowKey, key), outs, ids) for key, outs, ids in table.with_row_ids(names, out, row_ids)]
+
+    # There are no buckets here: `chosen` only fills the positions, whose results are all replaced.
     finish = partial(_finish, names, out, lambda: chosen, range(len(chosen)), chosen)
     return Outputs([rows.key for rows in chosen], chosen, finish, chosen)
 
@@ -97,5 +102,6 @@ def _finish(
     The result is `out`, or without `out` the new arrays in the structure of `names`. `finish_buckets` returns a result
     for each key of the call, and the results of `single` replace those at `positions`.
     """
+    # Replacing a dict's value keeps its position, so the results stay in the order of the call.
     results = dict(enumerate(finish_buckets())) | dict(zip(positions, finish_all(single), strict=True))
     return mirrored(names, [*results.values()]) if out is None else out

@@ -46,6 +46,10 @@ class Bucket:
     """
 
     def __init__(self, members: Sequence[tuple[int, DistKey]], policy: CompressionPolicy | None) -> None:
+        """Form a bucket from `members`, each a position in the call and a key, and create its encoder.
+
+        The server and the codec parameters are those of the first key.
+        """
         self.templates = {position: key.template for position, key in members}
         self.keys = [key for _, key in members]
         self.names = [key.key for key in self.keys]
@@ -59,10 +63,12 @@ class Bucket:
     def is_pulled_by_key(self) -> bool:
         """Return whether the keys are to be pulled separately in this round, rather than in one frame.
 
-        Asynchronous keys and compressed pulls always are. Keys with lossless pulls are if that is expected to save
-        bytes. Otherwise they stay together until a later review.
+        Asynchronous keys and compressed pulls always are, and plain synchronous pulls never. Keys with lossless pulls
+        are if that is expected to save bytes. Otherwise this records that they stay together until a later review.
         """
         first = self.keys[0]
+
+        # The base class `Receiver` means uncompressed pulls.
         if not first.sync or type(first.receiver) is Receiver:
             return not first.sync
         if first.round < self._together_until:
@@ -77,6 +83,7 @@ class Plan:
     """The grouping of one call's keys: `keys` and `names` in the call's order, and the `buckets` of the small keys."""
 
     def __init__(self, keys: list[DistKey], policy: CompressionPolicy | None, max_bytes: int) -> None:
+        """Group the small `keys` into buckets of at most `max_bytes`, and record the positions of the other keys."""
         self.keys = keys
         self.names = [key.key for key in keys]
 
@@ -103,6 +110,7 @@ class Plan:
         for bucket in self.buckets:
             flats = []
             for position, template in bucket.templates.items():
+                # One unsuitable array sends all keys of its bucket the slow way.
                 if (flat := flat_memory(arrays[position], template)) is None:
                     others = sorted([*others, *bucket.templates])
                     break
@@ -112,7 +120,7 @@ class Plan:
         return views, others
 
     def new_arrays(self) -> list[Any]:
-        """Return an empty array for each small key that was initialized with NumPy, and None for the other keys."""
+        """Return an uninitialized array for each small key that `init` got as NumPy, and None for other keys."""
         return [
             np.empty(key.template.shape, key.dtype) if key.is_small and key.template.kind == "numpy" else None
             for key in self.keys
@@ -134,10 +142,12 @@ class PlanCache:
     """Caches the plans of a store's recent calls by their key names. Callers hold the store's lock."""
 
     def __init__(self, config: Config, keys: KeyTable[DistKey], rank: int) -> None:
+        """Start with an empty cache, and derive the size limit of a bucket from `config`."""
         self._keys = keys
         self._rank = rank
         self._plans: dict[tuple[Key, ...], Plan] = {}
         self._cached_keys = 0
+        """The total number of keys in all cached plans."""
 
         # A trace records the times of single keys, so each key is then a bucket of its own.
         self._max_bytes = 0 if config.trace else min(MAX_BUCKET_BYTES, config.message_bytes, config.credit_bytes)
@@ -151,6 +161,7 @@ class PlanCache:
         """
         plan = self._plans.get(names)
         if plan is None:
+            # A script whose key lists keep changing must not fill the memory with plans.
             if self._cached_keys > CACHED_PLANS_PER_KEY * len(self._keys):
                 self.clear()
             keys = known(self._keys, keys_of(names), what, self._rank)

@@ -73,11 +73,18 @@ class Prefetch(PullPart, kw_only=True):
 
 
 class Prefetcher:
-    """Learns which keys a script pulls in a run, and starts their pulls early. Callers hold the store's lock."""
+    """Learns which keys a script pulls in a run, and starts their pulls early. Callers hold the store's lock.
+
+    A run is a series of blocking pulls of single keys.
+    """
 
     def __init__(
         self, calls: OperationRunner, thread: WorkerThread, keys: Mapping[Key, DistKey], timeout: float
     ) -> None:
+        """Start with no known runs and no prefetches.
+
+        `keys` are the store's keys, and `timeout` its timeout in seconds.
+        """
         self._calls = calls
         self._thread = thread
         self._keys = keys
@@ -86,13 +93,18 @@ class Prefetcher:
         self._candidates: dict[Key, Iterator[Key]] = {}
         """By key, the keys of its last run. The keys of a run share one iterator, so each is considered only once."""
         self._paused_until: dict[Key, int] = {}
+        """By key, the round before which it is not prefetched."""
         self._overwrites = 0
+        """The background thread's count of overwritten values, as of the last pull."""
 
         self._run: list[Key] = []
+        """The keys of the current run, in the order of their pulls."""
         self._touched: set[DistKey] = set()
         """The keys that were pushed or pulled recently. A pull of one of them means that the loop starts over."""
         self._started: dict[DistKey, Prefetch] = {}
+        """The prefetches that no pull has claimed yet."""
         self._handles: list[Handle] = []
+        """The handles of the current run's prefetch operations."""
 
     def note_pull(self, key: DistKey) -> Prefetch | None:
         """Add a blocking pull of `key` to the run, and return its prefetch for the current round, or None.
@@ -106,6 +118,7 @@ class Prefetcher:
             self._touched.clear()
         self._overwrites = overwrites
 
+        # Each prefetch is handed out only once, and is useless if the key has been pushed again since.
         self._run.append(key.key)
         self._touched.add(key)
         prefetch = self._started.pop(key, None)
@@ -125,9 +138,11 @@ class Prefetcher:
         if self._run[-1:] != [pulled.key]:  # Another thread has made a call meanwhile.
             return
 
+        # Prefetch only the bytes that the link delivers in a tenth of the timeout. 1e-6 avoids a division by zero.
         room = min(pulled.nbytes * self._timeout / 10 / max(seconds, 1e-6), MAX_PREFETCH_BYTES)
         pulls: dict[DistKey, Prefetch] = {}
         for key in map(self._keys.__getitem__, self._candidates.get(pulled.key, ())):
+            # A key is due if it has been pushed since its last pull, and is not paused.
             is_due = key.pulled_round < key.round and self._paused_until.get(key.key, 0) <= key.round
             if not (is_due and key.is_small) or key in self._touched or key in self._started:
                 continue
@@ -136,12 +151,14 @@ class Prefetcher:
             if room < 0:  # The pull of this key will prefetch the next ones.
                 break
 
+            # A small key has a single chunk, number 0.
             target = np.empty(key.nbytes, np.uint8)
             receiver = key.receiver.for_pull(key.server(0), 0)
             pulls[key] = Prefetch(
                 key.server(0), key.pull_entry(0), target, priority, receiver, key.counters, arrival=Handle("pull")
             )
 
+        # All prefetches go out as one operation, whose failure fails each of them.
         if pulls:
             self._started |= pulls
             failed = partial(_fail, [pull.arrival for pull in pulls.values()])
@@ -155,6 +172,8 @@ class Prefetcher:
             for handle in self._handles:
                 handle.give_up()  # An unanswered pull would hold back the key's next push.
         self._handles.clear()
+
+        # All keys of this run share one iterator over it, so each is considered only once in the next run.
         self._candidates |= dict.fromkeys(self._run, iter(self._run))
         self._run = []
 
@@ -174,6 +193,7 @@ class RoundTripWarning:
     def __init__(self) -> None:
         self._last_pushed: DistKey | None = None
         self._waited_for: set[Key] = set()
+        """The keys that the script has waited for right after their push."""
 
     def note_push(self, keys: Sequence[DistKey]) -> None:
         """Remember the pushed key if it is the only one of the call and this is rank 0."""

@@ -85,6 +85,7 @@ class LinkTimer:
     """
 
     def __init__(self) -> None:
+        """Start with no measurements, and begin the first round."""
         self.timed_seconds = 0.0
         self._least_delays: dict[str, tuple[float, float]] = {}
         """By server, the smallest difference between arrival and timestamp, and when it was last updated."""
@@ -103,7 +104,7 @@ class LinkTimer:
 
     @property
     def seconds_per_byte(self) -> float | None:
-        """The fastest rate of the last four timed rounds, which ignores stalls.
+        """The lowest time per byte among the last four timed rounds, which ignores stalls.
 
         It is None until a round was mostly uncompressed.
         """
@@ -119,6 +120,7 @@ class LinkTimer:
 
         Return the local time at which the message would have arrived over an idle link of unlimited rate.
         """
+        # The minimum rises slowly with time, because the two clocks may drift apart.
         least, updated_at = self._least_delays.get(server, (math.inf, now))
         least = min(least + _CLOCK_DRIFT * (now - updated_at), now - sent_at)
         self._least_delays[server] = least, now
@@ -133,6 +135,7 @@ class LinkTimer:
         pulled losslessly. A message without any is not timed, because a script may pull a few numbers many times
         between two rounds.
         """
+        # The transfer began when the message could first have arrived, or when the worker was free to receive it.
         began = max(self.note_message(server, sent_at, now), self._free_at)
         self._free_at = now
         if not chunks:
@@ -169,10 +172,12 @@ class _WorkTimes:
     """
 
     def __init__(self, round: int) -> None:
+        """Begin a trial in `round`, with no samples, and schedule its review."""
         self.review_at = next_review(round)
         self.decode = 0.0
         self.answer = 0.0
         self._samples: deque[tuple[float, float]] = deque(maxlen=16)
+        """For each recent answer, the seconds per element for one decode and for the rest."""
         self._seconds = 0.0
 
     def add(self, elements: int, decodes: int, decode_seconds: float, other_seconds: float) -> None:
@@ -199,6 +204,7 @@ class PullCosts:
     """
 
     def __init__(self) -> None:
+        """Start with an untimed link, no work times, and no review scheduled."""
         self.link = LinkTimer()
         self._work: dict[Hashable, _WorkTimes] = {}
         self._link_review_at: int | None = None
@@ -207,12 +213,14 @@ class PullCosts:
         """Return the prices for pulling a chunk of `elements` elements in `round`.
 
         None means that the chunk must be pulled uncompressed, to time the link. The prices are 0 while the work on this
-        `kind` is still on trial.
+        `kind` is still on trial, which means that too few answers have been timed. A new trial begins here if the kind
+        is new or its review is due.
         """
         work = self._work.get(kind)
         if work is None or round >= work.review_at:
             work = self._work[kind] = _WorkTimes(round)
 
+        # The link is timed in its review round, and after the trial for as long as its measurement is not trusted.
         is_on_trial = not work.decode and not work.answer
         if self._reviews_link(round) or not (is_on_trial or self.link.is_trusted):
             return None
@@ -229,7 +237,11 @@ class PullCosts:
         return price_in_bytes(seconds, self.link.seconds_per_byte or 0.0)
 
     def _reviews_link(self, round: int) -> bool:
-        """Return whether this round is to be pulled uncompressed, in order to time the link again."""
+        """Return whether this round is to be pulled uncompressed, in order to time the link again.
+
+        This also schedules the next review if none is pending. A link that was timed for `SURE_SECONDS` is not
+        reviewed.
+        """
         if self._link_review_at is None or round > self._link_review_at:
             self._link_review_at = next_review(round)
         return round == self._link_review_at and self.link.timed_seconds < SURE_SECONDS
@@ -237,7 +249,11 @@ class PullCosts:
     def note_work(
         self, kind: Hashable, elements: int, decodes: int, decode_seconds: float, other_seconds: float
     ) -> None:
-        """Record the CPU time of a short answer: `decode_seconds` for its `decodes` payloads, and the rest."""
+        """Record the CPU time of a short answer: `decode_seconds` for its `decodes` payloads, and the rest.
+
+        The time is excluded from the link's measurement, and added to the samples of `kind` if `prices` has seen that
+        kind.
+        """
         self.link.note_work(decode_seconds + other_seconds)
         if (work := self._work.get(kind)) is not None:
             work.add(elements, decodes, decode_seconds, other_seconds)

@@ -54,6 +54,7 @@ class KeyPush(ABC):
     """
 
     def __init__(self, key: DistKey, parts: int, flat: Any = _NO_VALUES) -> None:
+        """Prepare the push of the round after `key.round`, without advancing the key's round number."""
         self.key = key
         self.round = key.round + 1
         self.parts = parts
@@ -84,6 +85,7 @@ class DensePush(KeyPush):
         work: Work | None = None,
         bits: int | None = None,
     ) -> None:
+        """Keep the validated gradient and the values that are sent with its chunks. Nothing is encoded yet."""
         flat = prepared.flat
 
         # For a gradient that was encoded on its GPU, the sample is fingerprinted, which needs no more kernel launches.
@@ -107,6 +109,8 @@ class DensePush(KeyPush):
         if prepared.done is not None:
             key.counters.encode_seconds += prepared.done.seconds
 
+        # Choose how to encode: under the lock of a codec that another thread decodes with, by the fast path for one
+        # chunk of NumPy, or chunk by chunk on the gradient's device.
         started = time.perf_counter()
         chunks: Iterable[EncodedChunk]
         if (lock := key.receiver.codec_lock) is not None:
@@ -132,6 +136,8 @@ class DensePush(KeyPush):
             # A chunk's result can arrive while later chunks are still being encoded.
             if destination is not None:
                 parts += [destination.pull(chunk.index + index, priority) for index in range(push.num_chunks)]
+
+            # A compressed chunk counts with at least a third of its raw size, for the time that it took to encode.
             yield parts, max(size, chunk.raw_nbytes // 3)
             started = time.perf_counter()
 
@@ -141,6 +147,8 @@ class DensePush(KeyPush):
     def _part(self, chunk: EncodedChunk, priority: int) -> PushPart:
         """Wrap an encoded chunk in a `PushPart` with its message entry, addressed to the chunk's server."""
         key = self.key
+
+        # A payload of the whole key carries the norms of all chunks, and any other only its own.
         norms = self._chunk_norms if chunk.whole else self._chunk_norms[chunk.index : chunk.index + 1]
         entry = PushEntry(  # Keyword arguments would take several times as long.
             key.key,
@@ -165,6 +173,7 @@ class BucketPush(KeyPush):
     """The push of a bucket, whose gradients are concatenated and encoded in one pass: uncompressed or with `2bit`."""
 
     def __init__(self, bucket: Bucket, prepared: PreparedBucket) -> None:
+        """Set up a push of a single part, which is sent under the bucket's first key. Nothing is encoded yet."""
         super().__init__(bucket.keys[0], parts=1)
 
         # This push follows all gradients that are not copied, so its `out` may overlap any of them.
@@ -177,11 +186,14 @@ class BucketPush(KeyPush):
     def of(cls, bucket: Bucket, flats: Sequence[NDArray]) -> BucketPush | None:
         """Concatenate and validate a bucket's gradients, and return their push.
 
-        Return None if the keys have to be encoded one by one, for example because of their codec or different `terms`.
+        Return None if the keys have to be encoded one by one, for example because of their codec or different `terms`
+        (the optimizer's update count and gradient scale).
         """
         if not bucket.encoder.is_supported:
             return None
 
+        # One entry has one set of terms for the optimizer. If a key has others, `rounds` comes out shorter than
+        # `flats`.
         terms = bucket.keys[0].terms
         rounds = [key.round + 1 for key in bucket.keys if key.terms is terms]
         flat = flats[0].copy() if len(flats) == 1 else np.concatenate(flats)
@@ -204,6 +216,7 @@ class BucketPush(KeyPush):
             counters.encode_seconds += seconds_per_key
             key.sent_as[payload.codec] += size
 
+        # A bucket of one key is sent as an ordinary push.
         if len(bucket.keys) == 1:
             meta: dict[str, Any] = {"threshold": payload.thresholds[0]} if payload.thresholds else {}
             entry = PushEntry(self.key.key, 0, self.round, payload.codec, meta, terms=self.key.terms)
@@ -216,6 +229,8 @@ class BucketPush(KeyPush):
         if bucket.is_pulled_by_key():
             for key, own in zip(bucket.keys, entry.split(push.frame), strict=True):
                 key.receiver.note_push(bucket.server, *own)
+
+        # As in `DensePush`, the bucket counts toward the batch with at least a third of its raw size.
         yield [push], max(push.size, bucket.nbytes // 3)
 
 
@@ -250,13 +265,17 @@ class EmptyPush(KeyPush):
 
 
 class WithheldPush(KeyPush):
-    """The push of a `Contribution` that is not finite. Each chunk carries `error` in place of a payload."""
+    """The push of a `Contribution` that is not finite. Each chunk carries `error` in place of a payload.
+
+    A contribution is one worker's pseudo-gradients of a round, which the servers accept or reject together.
+    """
 
     def __init__(self, key: DistKey, error: NonFiniteError) -> None:
         super().__init__(key, len(key.chunks))
         self._error = error
 
     def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
+        """Yield an empty `PushPart` for each chunk, with the error and the contribution's magnitude, as 0 bytes."""
         yield abort_parts([self.key], priority, self._error, _magnitude_of(self.key)), 0
 
 
@@ -295,6 +314,7 @@ def push_parts(
     yielded, because residuals and codec state count them as sent. With `starts_small`, batches double up to their full
     size, so that the link does not wait long for the first.
     """
+    # A destination leaves this dict when its pulls follow its push. Any that remain are pulled in the last batch.
     unsent: dict[object, Target] = (
         {destination.key: destination for destination in destinations} if destinations else {}
     )
@@ -320,6 +340,7 @@ def push_parts(
     except GeneratorExit:  # The consumer of the batches has failed.
         raise
     except BaseException:
+        # Hand over the chunks that were encoded before the failure, and re-raise it when the generator is resumed.
         yield batch
         raise
 

@@ -47,26 +47,29 @@ class Receiver:
         """Record this worker's push of a chunk, which the answer to its pull may build on. Does nothing here."""
 
     def for_pull(self, server: int, chunk: int) -> Receiver:
-        """Return the receiver for one pull of a chunk from a server."""
+        """Return the receiver for one pull of a chunk from a server. This base class returns itself."""
         return self
 
     def gain_outside_bucket(self, server: int, round: int) -> float:
-        """Return the bytes that a small key is expected to save if it is pulled separately from its bucket."""
+        """Return the bytes that a small key should save if it is pulled apart from its bucket. That is 0 here."""
         return 0.0
 
     def lend(self) -> NDArray | None:
-        """Return the worker's copy of the value for read-only use, or None if this receiver keeps none."""
+        """Return the worker's copy of the value for read-only use. This base class keeps none, and returns None."""
         return None
 
     def take_differences(self) -> list[EncodedDifference] | None:
         """Return the differences that pulls have added to the lent copy since the last call.
 
-        Return None if the copy has also changed in other ways, or if there is no copy.
+        Return None if the copy has also changed in other ways, or if there is no copy, as in this base class.
         """
         return None
 
     def ask(self, entry: ChunkEntry) -> ChunkEntry:
-        """Return the entry to send for a pull, just before it is sent. Subclasses add the version that they hold."""
+        """Return the entry to send for a pull, unchanged. Subclasses add the version that they hold.
+
+        This is called just before the entry is sent.
+        """
         return entry
 
     def take(self, value: ValueEntry, frame: Frame) -> npt.NDArray[np.uint8]:
@@ -104,6 +107,7 @@ class HeldCopy(Receiver):
     credit = 8
 
     def __init__(self, key: Key, elements: int, dtype: DType, chunk_elements: int) -> None:
+        """Start with no version of any chunk. The array of the copy is allocated only when it is first needed."""
         self._key = key
         self._elements = elements
         self._dtype = dtype
@@ -113,6 +117,7 @@ class HeldCopy(Receiver):
         self._payloads: dict[int, tuple[Codec, Payload]] = {}
         """The chunks that are held as the payload of a whole value, and not in `_values`."""
         self._lent = False
+        """Whether `lend` has handed out `_values`."""
         self._detached: dict[int, NDArray] = {}
         """The chunks that have moved out of `_values`, because it is lent and a pull had another target."""
         self._added: dict[int, EncodedDifference] | None = None
@@ -167,13 +172,17 @@ class HeldCopy(Receiver):
         out = target.view(self._dtype)
         held = self.version(chunk)
         context = self._context(chunk)
+
+        # Only a single compressed difference to the held version can be recorded for `take_differences`.
         is_difference = value.codec != "none" and value.base == held != 0 and not value.missed
 
         if value.version == held and chunk in self._payloads:
+            # The version is unchanged, and is held as a payload here or as an array in the next branch.
             add_difference(out, *self._payloads[chunk], context, from_zero=True)
         elif value.version == held:
             out[:] = self._array(context)
         elif value.codec == "none":
+            # An uncompressed value replaces the copy.
             if frame_bytes(frame) != out.nbytes:
                 raise invalid_answer_error(value, f"it has {frame_bytes(frame)} bytes, expected {out.nbytes}")
             self._payloads.pop(chunk, None)
@@ -190,6 +199,7 @@ class HeldCopy(Receiver):
                 self._detached = {}
                 self._lent = False
         elif value.base == held:
+            # The answer has differences to the held version: those of missed rounds, if any, and the latest.
             copy = self._to_change(context, out)
             if value.missed:
                 copy[:] = _with_differences(copy, value, frame, context)
@@ -247,6 +257,8 @@ def _with_differences(held: NDArray, value: ValueEntry, frame: Frame, context: C
     """
     result = held.copy()
     data = np.frombuffer(frame, np.uint8)
+
+    # The latest difference takes the bytes that the missed ones leave.
     if (rest := data.size - sum(missed.size for missed in value.missed)) < 0:
         raise invalid_answer_error(
             value, f"its {data.size} bytes are fewer than its {len(value.missed)} missed updates have"

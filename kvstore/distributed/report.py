@@ -33,6 +33,10 @@ class Reporter:
         is_remote: bool = False,
         failed_checkpoints: Callable[[], tuple[int, str]] = lambda: (0, ""),
     ) -> None:
+        """Keep the sources of the report's figures, and start the clock of its `seconds`. Nothing is built yet.
+
+        `keys` returns the store's current keys. `is_remote` says whether a server is reached over a network.
+        """
         self._keys = keys
         self._logged = logged
         self._state_machine = state_machine
@@ -41,6 +45,7 @@ class Reporter:
         self._failed_checkpoints = failed_checkpoints
         self._joined = time.monotonic()
         self._next = 0.0
+        """The monotonic time before which no report is built."""
 
     def __call__(self) -> Report | None:
         """Return a current report, or None if building one now would exceed the time share `MAX_REPORTING_TIME_SHARE`.
@@ -52,6 +57,7 @@ class Reporter:
         if began < self._next and member.state is not LEAVING and not member.has_aborted:
             return None
 
+        # Pause in proportion to the time that this report took to build.
         report = self._build_report(began)
         now = time.monotonic()
         self._next = now + (now - began) / MAX_REPORTING_TIME_SHARE
@@ -67,6 +73,8 @@ class Reporter:
         reports_groups = all(member.roster.worker(rank).gone for rank in range(member.rank or 0))
 
         counters = [key.counters for key in keys]
+
+        # Only trainable floating-point keys that have been pushed count toward `only_zeros`.
         gradients = [key for key in keys if key.counters.raw_bytes and key.trainable and is_float(key.dtype)]
         sent: Counter[str] = Counter()
         for key in keys:
@@ -107,7 +115,10 @@ class Reporter:
 
 
 def _left_out(keys: Sequence[DistKey]) -> LeftOut | None:
-    """Merge the keys' `left_out` records: the highest count, with the latest round and norm. None if none has one."""
+    """Merge the keys' `left_out` records: the highest count, with the latest round and norm. None if none has one.
+
+    A record counts the rounds from which the servers left this worker's push out as faulty.
+    """
     if not (found := [key.left_out for key in keys if key.left_out]):
         return None
     latest = max(found, key=lambda left_out: left_out.round)

@@ -49,11 +49,13 @@ class JobSettings:
     """
 
     def __init__(self, calls: OperationRunner, group: Group, num_servers: int) -> None:
+        """Start with no optimizer and no compression known, and no calls counted. Nothing is sent."""
         self.group = group
         self.compression: CompressionPolicy | None = None
         self.needs_whole = False
         self.has_schedule = False
         self._needs_whole_tables = False
+        """Whether the optimizer needs each row-sparse key on one server, because it is not elementwise."""
         self.with_own_optimizer: set[Key] = set()
         self._calls = calls
         self._rank = group.rank
@@ -74,7 +76,10 @@ class JobSettings:
             self.with_own_optimizer.add(key)
 
     def restore_optimizer(self, spec: OptimizerSpec, key: Key | None = None) -> None:
-        """Install the optimizer of a checkpoint. Only the rank that reads the file calls this."""
+        """Install a checkpoint's optimizer on all servers, and wait for them. Nothing is cached on this worker.
+
+        Only the rank that reads the file calls this.
+        """
         self._offer(spec, 0, key)
 
     def needs_one_server(self, key: Key, template: Template, chunk_elements: int, trainable: bool) -> bool:

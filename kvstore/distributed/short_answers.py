@@ -33,6 +33,8 @@ def sum_of_levels(value: ValueEntry, levels: int, frame: Frame, elements: int) -
     """
     if not 3 <= levels <= MAX_LEVELS:
         raise invalid_answer_error(value, f"it has {levels} levels, expected 3 to {MAX_LEVELS}")
+
+    # Each float32 in the table takes 4 bytes.
     expected = 4 * levels + packed_bytes(elements, levels)
     if frame_bytes(frame) != expected:
         raise invalid_answer_error(value, f"it has {frame_bytes(frame)} bytes, expected {expected}")
@@ -51,10 +53,12 @@ def sum_of_pushes(pushes: Iterable[tuple[str, Payload, Context]]) -> tuple[NDArr
     Each push is its codec's `wire_name`, its payload and its context. There must be at least one. Return the sum, and
     whether it is an increment of a codec that accumulates.
     """
+    # Each push is a tuple whose index 0 is the codec's name, and whose index 2 is the context.
     ordered = sorted(pushes, key=lambda push: push[2].rank)
     context = ordered[0][2]
     total = np.empty(context.n, accumulator(context.dtype))
 
+    # Consecutive ranks with the same codec are added in one call. The first call initializes `total`.
     for number, (name, group) in enumerate(itertools.groupby(ordered, key=lambda push: push[0])):
         codec = codec_named(name)
         opened = [codec.open(payload, context) for _, payload, context in group]
@@ -71,6 +75,8 @@ def repeat_update(
     others.
     """
     rule = rule_from_json(update.rule)
+
+    # A state for 0 elements gives the names of the optimizer's arrays without allocating them.
     names = rule.create_state(0, gradient.dtype).keys()
     if not names:
         state = {}  # The previous optimizer may have had state.

@@ -77,7 +77,12 @@ class DistStore(KVStore):
     """
 
     def __init__(self, name: str, config: Config, average: bool = False) -> None:
-        """`name` is 'dist_sync' or 'dist_async', or either with 'device', which sums on the arrays' device."""
+        """Start the background thread, block until the job has formed, and build the parts of the store.
+
+        `name` is 'dist_sync' or 'dist_async', or either with 'device', which sums on the arrays' device. Settings that
+        do not suit the type are refused first: a staleness bound on a synchronous store, and resuming on an
+        asynchronous one.
+        """
         if not name.endswith("_async"):
             refuse_staleness(name, config)
         elif config.resume:
@@ -130,6 +135,7 @@ class DistStore(KVStore):
             sync=self._sync,
         )
 
+        # A synchronous store asks for lossless pulls from the servers that it reaches over a network.
         remote = remote_servers(config, self._member.servers) if self._sync else frozenset()
         lossless = LosslessContext.of(config, remote)
         assert state_machine.session is not None
@@ -189,6 +195,7 @@ class DistStore(KVStore):
 
     @property
     def replaces(self) -> bool:
+        # The incarnation counts the processes that held this rank before.
         return self._member.incarnation > 0
 
     @property
@@ -219,6 +226,8 @@ class DistStore(KVStore):
         self._check_open()
         wanted = role_to_count(role)
         timeout = convert_timeout(timeout, "num_dead_node")
+
+        # Without a timeout, the roster from the last heartbeat suffices. With one, the scheduler is asked.
         if timeout is None:
             return self._member.roster.num_dead(wanted)
         return self._settings.count_silent(wanted, timeout)
@@ -256,6 +265,8 @@ class DistStore(KVStore):
 
     def sync_initial_values(self, names: Sequence[Key], values: Sequence[Any], in_place: bool) -> list[Any]:
         pairs = single_values(names, values, "broadcast")
+
+        # With `in_place`, each array is its own out. Otherwise the results come in new arrays.
         outs = [(name, [array] if in_place else []) for name, array in pairs]
 
         # A replacement worker can get the values only from the servers.
@@ -276,6 +287,8 @@ class DistStore(KVStore):
         """
         with self._opened():
             self._calls.flush()
+
+            # A broadcast may redefine keys, which invalidates the cached plans.
             self._traffic.plans.clear()
             destinations = self._definitions.broadcast(
                 pairs=pairs, outs=outs, rounds=self._rounds, priority=priority, needed=needed, trainable=trainable
@@ -300,6 +313,8 @@ class DistStore(KVStore):
             self._calls.flush()
             values = self._keys.with_values(pairs)
             set_values(self._calls, [(target, array) for target, (array,) in values], reset_optimizer)
+
+            # Other workers may have prefetched the old values.
             self._settings.announce_overwrite()
             if reset_optimizer:
                 self._counts.forget(target.key for target, _ in values)
@@ -333,10 +348,13 @@ class DistStore(KVStore):
         """Run the checks and bookkeeping that precede every push, after its arrays have been validated.
 
         This enters the rounds if the worker has not yet, requires an optimizer on an asynchronous store, waits for
-        queue space, and notifies the checkpoints and the check of key patterns. It then sets each key's `terms`, and
-        drops the residual of an aborted round.
+        queue space, and notifies the checkpoints and the check of key patterns. It then sets each key's `terms` (the
+        optimizer's update count and gradient scale), clears its `contribution`, and drops the residual of an aborted
+        round.
         """
         self._assigner.enter(self._keys.values())
+
+        # Keys with an optimizer of their own need none for the store.
         if not (self._sync or self._settings.with_own_optimizer.issuperset(key.key for key in keys)):
             self._settings.check_optimizer(what)
         self._calls.check_room()
@@ -365,6 +383,8 @@ class DistStore(KVStore):
             tables = self._tables(keys, "set_optimizer")
             self._calls.flush()
             self._counts.forget(self._keys)
+
+            # A table is a row-sparse key with an optimizer of its own. None is the store's optimizer.
             for table in tables:
                 self._settings.set_optimizer(spec, table)
                 if table is None:
@@ -389,6 +409,8 @@ class DistStore(KVStore):
     def schedule_position(self) -> int:
         if not self._settings.has_schedule:
             return 0
+
+        # A closed store cannot ask the servers, so it returns the last count that it knew.
         if not self._closed:
             with self._opened():
                 if not self._sync:  # The other workers' pushes count too.
@@ -425,6 +447,7 @@ class DistStore(KVStore):
             policy.check_asynchronous(self.type)
         warm_up(policy, announce=self.rank == 0)
 
+        # Check all existing keys against the policy before anything changes.
         with self._opened():
             for key in self._keys.values():
                 check_compression(policy, key.key, key.template)
@@ -435,6 +458,8 @@ class DistStore(KVStore):
     def clear_gradient_compression(self, flush: bool = True) -> None:
         with self._opened():
             self._set_compression(None, flush)
+
+            # Without `flush`, the residuals are dropped.
             for key in [] if flush else self._keys.values():
                 key.encoder.reset()
 
