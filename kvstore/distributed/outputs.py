@@ -60,22 +60,32 @@ def outputs_of_pull(
 
     # A pushed value that is not a plain array may decide what is pulled. After a `MachineSum`, for example, that may be
     # nothing.
-    views, others = plan.divide(
-        [None if name in pushed else one for name, one in zip(plan.names, arrays, strict=True)] if pushed else arrays
+    candidates = (
+        [None if name in pushed else array for name, array in zip(plan.names, arrays, strict=True)]
+        if pushed
+        else arrays
     )
-    buckets = list(map(BucketDestination, views, views.values()))
+    bucket_views, other_positions = plan.divide(candidates)
+    bucket_targets = list(map(BucketDestination, bucket_views, bucket_views.values()))
 
     # This is the fast path: all keys are in buckets, whose values are written directly to their arrays.
-    if not others:
+    if not other_positions:
         result = mirrored(names, arrays) if out is None else out
-        return Outputs(plan.keys, buckets, partial(_count_pulls, plan.keys, result))
+        return Outputs(plan.keys, bucket_targets, partial(_count_pulls, plan.keys, result))
 
     # Each remaining key gets a destination of its own, after its `out` has been validated.
-    given = None if out is None else [arrays[position] for position in others]
-    outs = table.with_outs([plan.names[position] for position in others], given, what)
+    given_outs = None if out is None else [arrays[position] for position in other_positions]
+    other_names = [plan.names[position] for position in other_positions]
+    outs = table.with_outs(other_names, given_outs, what)
     single = [destination_of(key, targets, pushed.get(key.key)) for key, targets in outs]
-    count = partial(_count_pulls, [key for bucket in views for key in bucket.keys], arrays)
-    return Outputs(plan.keys, [*single, *buckets], partial(_finish, names, out, count, others, single), single)
+    bucketed_keys = [key for bucket in bucket_views for key in bucket.keys]
+    finish_buckets = partial(_count_pulls, bucketed_keys, arrays)
+    return Outputs(
+        plan.keys,
+        [*single, *bucket_targets],
+        partial(_finish, names, out, finish_buckets, other_positions, single),
+        single,
+    )
 
 
 def outputs_of_rows(table: KeyTable[DistKey], names: Keys, out: Array, row_ids: Array) -> Outputs:

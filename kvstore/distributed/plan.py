@@ -66,17 +66,18 @@ class Bucket:
         Asynchronous keys and compressed pulls always are, and plain synchronous pulls never. Keys with lossless pulls
         are if that is expected to save bytes. Otherwise this records that they stay together until a later review.
         """
-        first = self.keys[0]
+        first_key = self.keys[0]
 
         # The base class `Receiver` means uncompressed pulls.
-        if not first.sync or type(first.receiver) is Receiver:
-            return not first.sync
-        if first.round < self._together_until:
+        if not first_key.sync or type(first_key.receiver) is Receiver:
+            return not first_key.sync
+        if first_key.round < self._together_until:
             return False
 
-        gains = sum([key.receiver.gain_outside_bucket(self.server, first.round) for key in self.keys]) > 0
-        self._together_until = 0 if gains else next_review(first.round)
-        return gains
+        expected_gain = sum([key.receiver.gain_outside_bucket(self.server, first_key.round) for key in self.keys])
+        saves_bytes = expected_gain > 0
+        self._together_until = 0 if saves_bytes else next_review(first_key.round)
+        return saves_bytes
 
 
 class Plan:
@@ -91,8 +92,12 @@ class Plan:
 
         # The keys are sorted, so that ranks agree on the buckets even if they list the keys in different orders. Each
         # key counts with a minimum size, which keeps a bucket within `MAX_ENTRIES` keys.
-        small = sorted((pair for pair in enumerate(keys) if _fits_bucket(pair[1])), key=lambda pair: str(pair[1].key))
-        sized = [((at, key), _kind(key, policy), max(key.nbytes, max_bytes // MAX_ENTRIES + 1)) for at, key in small]
+        small_keys = sorted(
+            (pair for pair in enumerate(keys) if _fits_bucket(pair[1])), key=lambda pair: str(pair[1].key)
+        )
+        sized = [
+            ((at, key), _kind(key, policy), max(key.nbytes, max_bytes // MAX_ENTRIES + 1)) for at, key in small_keys
+        ]
         self.buckets = [Bucket(members, policy) for members in group_by_size(sized, max_bytes)]
 
     def divide(self, arrays: Sequence[Any] | None) -> tuple[dict[Bucket, list[NDArray]], list[int]]:
@@ -106,18 +111,18 @@ class Plan:
             return {}, list(range(len(self.keys)))
 
         views = {}
-        others = self._unbucketed
+        other_positions = self._unbucketed
         for bucket in self.buckets:
             flats = []
             for position, template in bucket.templates.items():
                 # One unsuitable array sends all keys of its bucket the slow way.
                 if (flat := flat_memory(arrays[position], template)) is None:
-                    others = sorted([*others, *bucket.templates])
+                    other_positions = sorted([*other_positions, *bucket.templates])
                     break
                 flats.append(flat)
             else:
                 views[bucket] = flats
-        return views, others
+        return views, other_positions
 
     def new_arrays(self) -> list[Any]:
         """Return an uninitialized array for each small key that `init` got as NumPy, and None for other keys."""

@@ -139,30 +139,32 @@ class Prefetcher:
             return
 
         # Prefetch only the bytes that the link delivers in a tenth of the timeout. 1e-6 avoids a division by zero.
-        room = min(pulled.nbytes * self._timeout / 10 / max(seconds, 1e-6), MAX_PREFETCH_BYTES)
-        pulls: dict[DistKey, Prefetch] = {}
+        bytes_left = min(pulled.nbytes * self._timeout / 10 / max(seconds, 1e-6), MAX_PREFETCH_BYTES)
+        prefetches: dict[DistKey, Prefetch] = {}
         for key in map(self._keys.__getitem__, self._candidates.get(pulled.key, ())):
             # A key is due if it has been pushed since its last pull, and is not paused.
             is_due = key.pulled_round < key.round and self._paused_until.get(key.key, 0) <= key.round
             if not (is_due and key.is_small) or key in self._touched or key in self._started:
                 continue
 
-            room -= key.nbytes
-            if room < 0:  # The pull of this key will prefetch the next ones.
+            bytes_left -= key.nbytes
+            if bytes_left < 0:  # The pull of this key will prefetch the next ones.
                 break
 
             # A small key has a single chunk, number 0.
             target = np.empty(key.nbytes, np.uint8)
             receiver = key.receiver.for_pull(key.server(0), 0)
-            pulls[key] = Prefetch(
+            prefetches[key] = Prefetch(
                 key.server(0), key.pull_entry(0), target, priority, receiver, key.counters, arrival=Handle("pull")
             )
 
         # All prefetches go out as one operation, whose failure fails each of them.
-        if pulls:
-            self._started |= pulls
-            failed = partial(_fail, [pull.arrival for pull in pulls.values()])
-            self._handles.append(self._calls.start(f"pull of {listed([*pulls])}", [*pulls.values()], failed=failed))
+        if prefetches:
+            self._started |= prefetches
+            failed = partial(_fail, [pull.arrival for pull in prefetches.values()])
+            self._handles.append(
+                self._calls.start(f"pull of {listed([*prefetches])}", [*prefetches.values()], failed=failed)
+            )
 
     def end_run(self) -> None:
         """Discard all unused prefetches, pause prefetching for their keys, and remember the keys of this run."""
@@ -204,9 +206,9 @@ class RoundTripWarning:
 
         `key` is None if the call has several keys.
         """
-        is_in_turn = key is self._last_pushed
+        follows_its_push = key is self._last_pushed
         self._last_pushed = None
-        if key is None or not is_in_turn or len(self._waited_for) >= ROUND_TRIP_WARNING_KEYS:
+        if key is None or not follows_its_push or len(self._waited_for) >= ROUND_TRIP_WARNING_KEYS:
             return
 
         self._waited_for.add(key.key)

@@ -121,10 +121,10 @@ class LinkTimer:
         Return the local time at which the message would have arrived over an idle link of unlimited rate.
         """
         # The minimum rises slowly with time, because the two clocks may drift apart.
-        least, updated_at = self._least_delays.get(server, (math.inf, now))
-        least = min(least + _CLOCK_DRIFT * (now - updated_at), now - sent_at)
-        self._least_delays[server] = least, now
-        return sent_at + least
+        least_delay, updated_at = self._least_delays.get(server, (math.inf, now))
+        least_delay = min(least_delay + _CLOCK_DRIFT * (now - updated_at), now - sent_at)
+        self._least_delays[server] = least_delay, now
+        return sent_at + least_delay
 
     def note_values(
         self, server: str, sent_at: float, now: float, chunks: Sequence[Hashable], size: int, plain_size: int
@@ -136,7 +136,7 @@ class LinkTimer:
         between two rounds.
         """
         # The transfer began when the message could first have arrived, or when the worker was free to receive it.
-        began = max(self.note_message(server, sent_at, now), self._free_at)
+        began_at = max(self.note_message(server, sent_at, now), self._free_at)
         self._free_at = now
         if not chunks:
             return
@@ -145,7 +145,7 @@ class LinkTimer:
         if chunks[0] in self._chunks:
             self._end_round()
         self._chunks.update(chunks)
-        self._seconds += max(now - began, 0.0)
+        self._seconds += max(now - began_at, 0.0)
         self._bytes += size
         self._plain_bytes += plain_size
 
@@ -184,7 +184,10 @@ class _WorkTimes:
         """Add the timing of one answer with `decodes` payloads, and update the means once the trial is over."""
         self._samples.append((decode_seconds / max(decodes, 1) / elements, other_seconds / elements))
         self._seconds += decode_seconds + other_seconds
-        if len(self._samples) >= TRIAL_ANSWERS or (len(self._samples) > 1 and self._seconds >= TRIAL_SECONDS):
+        is_trial_over = len(self._samples) >= TRIAL_ANSWERS or (
+            len(self._samples) > 1 and self._seconds >= TRIAL_SECONDS
+        )
+        if is_trial_over:
             self.decode, self.answer = map(_mean_without_largest, zip(*self._samples, strict=True))
 
 

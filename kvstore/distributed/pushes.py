@@ -121,11 +121,11 @@ class DensePush(KeyPush):
             chunks = steps_on(prepared.flat, key.encoder.encode(prepared))
 
         for chunk in chunks:
-            size = chunk.nbytes
+            sent_bytes = chunk.nbytes
             key.counters.encode_seconds += time.perf_counter() - started
             key.counters.raw_bytes += chunk.raw_nbytes
-            key.counters.sent_bytes += size
-            key.sent_as[chunk.codec] += size
+            key.counters.sent_bytes += sent_bytes
+            key.sent_as[chunk.codec] += sent_bytes
             if trace is not None:
                 trace.add(ENCODE, key.key, self.round, started)
 
@@ -138,7 +138,7 @@ class DensePush(KeyPush):
                 parts += [destination.pull(chunk.index + index, priority) for index in range(push.num_chunks)]
 
             # A compressed chunk counts with at least a third of its raw size, for the time that it took to encode.
-            yield parts, max(size, chunk.raw_nbytes // 3)
+            yield parts, max(sent_bytes, chunk.raw_nbytes // 3)
             started = time.perf_counter()
 
         if destination is not None:
@@ -221,14 +221,14 @@ class BucketPush(KeyPush):
             meta: dict[str, Any] = {"threshold": payload.thresholds[0]} if payload.thresholds else {}
             entry = PushEntry(self.key.key, 0, self.round, payload.codec, meta, terms=self.key.terms)
         else:
-            pushed = PushBucket(bucket.names, list(self.prepared.rounds), payload.sizes, payload.thresholds)
-            entry = PushEntry(self.key.key, 0, self.round, payload.codec, terms=self.key.terms, bucket=pushed)
+            bucket_entry = PushBucket(bucket.names, list(self.prepared.rounds), payload.sizes, payload.thresholds)
+            entry = PushEntry(self.key.key, 0, self.round, payload.codec, terms=self.key.terms, bucket=bucket_entry)
         push = PushPart(bucket.server, entry, frame_of(payload.data), priority, keys=len(bucket.keys))
 
         # A lossless pull of a single key may build on that key's part of the payload.
         if bucket.is_pulled_by_key():
-            for key, own in zip(bucket.keys, entry.split(push.frame), strict=True):
-                key.receiver.note_push(bucket.server, *own)
+            for key, entry_and_frame in zip(bucket.keys, entry.split(push.frame), strict=True):
+                key.receiver.note_push(bucket.server, *entry_and_frame)
 
         # As in `DensePush`, the bucket counts toward the batch with at least a third of its raw size.
         yield [push], max(push.size, bucket.nbytes // 3)
@@ -315,24 +315,24 @@ def push_parts(
     size, so that the link does not wait long for the first.
     """
     # A destination leaves this dict when its pulls follow its push. Any that remain are pulled in the last batch.
-    unsent: dict[object, Target] = (
+    unpulled: dict[object, Target] = (
         {destination.key: destination for destination in destinations} if destinations else {}
     )
     batch: list[Part] = []
     batch_bytes = 0
-    limit = BATCH_BYTES // 4 if starts_small else BATCH_BYTES
+    batch_limit = BATCH_BYTES // 4 if starts_small else BATCH_BYTES
 
     try:
         for push in pushes:
-            destination = unsent.pop(push.pulled, None)
+            destination = unpulled.pop(push.pulled, None)
             for parts, size in push.produce(destination, priority, trace):
                 batch += parts
                 batch_bytes += size
-                if batch_bytes >= limit:
+                if batch_bytes >= batch_limit:
                     yield batch
                     batch = []
                     batch_bytes = 0
-                    limit = min(2 * limit, BATCH_BYTES)
+                    batch_limit = min(2 * batch_limit, BATCH_BYTES)
 
             # A `DensePush` has already pulled each chunk after its push.
             if destination is not None and not isinstance(push, DensePush):
@@ -344,7 +344,7 @@ def push_parts(
         yield batch
         raise
 
-    yield [*batch, *pull_parts([*unsent.values()], priority)] if unsent else batch
+    yield [*batch, *pull_parts([*unpulled.values()], priority)] if unpulled else batch
 
 
 def abort_parts(

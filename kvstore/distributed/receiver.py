@@ -170,16 +170,16 @@ class HeldCopy(Receiver):
         self.late |= value.late
         chunk = value.asked.chunk
         out = target.view(self._dtype)
-        held = self.version(chunk)
+        held_version = self.version(chunk)
         context = self._context(chunk)
 
         # Only a single compressed difference to the held version can be recorded for `take_differences`.
-        is_difference = value.codec != "none" and value.base == held != 0 and not value.missed
+        is_difference = value.codec != "none" and value.base == held_version != 0 and not value.missed
 
-        if value.version == held and chunk in self._payloads:
+        if value.version == held_version and chunk in self._payloads:
             # The version is unchanged, and is held as a payload here or as an array in the next branch.
             add_difference(out, *self._payloads[chunk], context, from_zero=True)
-        elif value.version == held:
+        elif value.version == held_version:
             out[:] = self._array(context)
         elif value.codec == "none":
             # An uncompressed value replaces the copy.
@@ -191,14 +191,14 @@ class HeldCopy(Receiver):
             out[:] = copy
         elif value.base == 0:
             # Base 0 marks a whole value. Only its payload is kept, and the array is freed once all chunks are such.
-            whole = _codec_of(value, value.codec), Payload(np.frombuffer(frame, np.uint8).copy(), value.meta)
-            add_difference(out, *whole, context, from_zero=True)
-            self._payloads[chunk] = whole
+            encoded = _codec_of(value, value.codec), Payload(np.frombuffer(frame, np.uint8).copy(), value.meta)
+            add_difference(out, *encoded, context, from_zero=True)
+            self._payloads[chunk] = encoded
             if len(self._payloads) == chunk_count(self._elements, self._chunk_elements):
                 self._values = None
                 self._detached = {}
                 self._lent = False
-        elif value.base == held:
+        elif value.base == held_version:
             # The answer has differences to the held version: those of missed rounds, if any, and the latest.
             copy = self._to_change(context, out)
             if value.missed:
@@ -208,12 +208,12 @@ class HeldCopy(Receiver):
             out[:] = copy
         else:
             raise invalid_answer_error(
-                value, f"it is a delta against version {value.base}, but this worker has version {held}"
+                value, f"it is a delta against version {value.base}, but this worker has version {held_version}"
             )
         self._versions[chunk] = value.version
 
         # Keep the difference for `take_differences`. Any other change makes that record incomplete.
-        if self._added is None or value.version == held:
+        if self._added is None or value.version == held_version:
             return
         if is_difference and chunk not in self._added:
             payload = Payload(np.frombuffer(frame, np.uint8).copy(), value.meta)
@@ -241,12 +241,12 @@ class HeldCopy(Receiver):
         A chunk that is held as a payload is decoded first. If the copy is lent and is not `out`, the chunk moves to a
         detached array, so that the borrower sees no change.
         """
-        whole = self._payloads.pop(context.chunk, None)
+        encoded = self._payloads.pop(context.chunk, None)
         copy = self._array(context)
         if self._lent and context.chunk not in self._detached and not np.may_share_memory(copy, out):
             copy = self._detached[context.chunk] = copy.copy()
-        if whole is not None:
-            add_difference(copy, *whole, context, from_zero=True)
+        if encoded is not None:
+            add_difference(copy, *encoded, context, from_zero=True)
         return copy
 
 
@@ -259,12 +259,12 @@ def _with_differences(held: NDArray, value: ValueEntry, frame: Frame, context: C
     data = np.frombuffer(frame, np.uint8)
 
     # The latest difference takes the bytes that the missed ones leave.
-    if (rest := data.size - sum(missed.size for missed in value.missed)) < 0:
+    if (latest_size := data.size - sum(missed.size for missed in value.missed)) < 0:
         raise invalid_answer_error(
             value, f"its {data.size} bytes are fewer than its {len(value.missed)} missed updates have"
         )
 
-    for codec, meta, size in [*map(structs.astuple, value.missed), (value.codec, value.meta, rest)]:
+    for codec, meta, size in [*map(structs.astuple, value.missed), (value.codec, value.meta, latest_size)]:
         add_difference(result, _codec_of(value, codec), Payload(data[:size].copy(), meta), context)
         data = data[size:]
     return result

@@ -52,15 +52,15 @@ class Reporter:
 
         A worker that is leaving or has aborted always gets a report, since it is the last one.
         """
-        began = time.monotonic()
+        began_at = time.monotonic()
         member = self._state_machine.member
-        if began < self._next and member.state is not LEAVING and not member.has_aborted:
+        if began_at < self._next and member.state is not LEAVING and not member.has_aborted:
             return None
 
         # Pause in proportion to the time that this report took to build.
-        report = self._build_report(began)
+        report = self._build_report(began_at)
         now = time.monotonic()
-        self._next = now + (now - began) / MAX_REPORTING_TIME_SHARE
+        self._next = now + (now - began_at) / MAX_REPORTING_TIME_SHARE
         return report
 
     def _build_report(self, now: float) -> Report:
@@ -75,10 +75,10 @@ class Reporter:
         counters = [key.counters for key in keys]
 
         # Only trainable floating-point keys that have been pushed count toward `only_zeros`.
-        gradients = [key for key in keys if key.counters.raw_bytes and key.trainable and is_float(key.dtype)]
-        sent: Counter[str] = Counter()
+        gradient_keys = [key for key in keys if key.counters.raw_bytes and key.trainable and is_float(key.dtype)]
+        sent_by_codec: Counter[str] = Counter()
         for key in keys:
-            sent.update(key.sent_as)
+            sent_by_codec.update(key.sent_as)
 
         return Report(
             seconds=now - self._joined,
@@ -88,11 +88,11 @@ class Reporter:
             push_seconds=session.push_seconds if session else 0.0,
             link_seconds=session.link_seconds if session else 0.0,
             raw_bytes=sum(counts.raw_bytes for counts in counters),
-            sent=dict(sent),
+            sent=dict(sent_by_codec),
             raw_pulled_bytes=sum(key.raw_pulled_bytes for key in keys),
             pulled_bytes=sum(counts.pulled_bytes for counts in counters),
             local_pulled_bytes=session.local_pulled_bytes if session else 0,
-            only_zeros=bool(gradients) and all(key.encoder.sent.only_zeros for key in gradients),
+            only_zeros=bool(gradient_keys) and all(key.encoder.sent.only_zeros for key in gradient_keys),
             logged=self._logged.take(),
             groups=_groups(keys) if reports_groups else [],
             non_finite=self._logged.non_finite,
@@ -119,10 +119,10 @@ def _left_out(keys: Sequence[DistKey]) -> LeftOut | None:
 
     A record counts the rounds from which the servers left this worker's push out as faulty.
     """
-    if not (found := [key.left_out for key in keys if key.left_out]):
+    if not (records := [key.left_out for key in keys if key.left_out]):
         return None
-    latest = max(found, key=lambda left_out: left_out.round)
-    return LeftOut(max(left_out.times for left_out in found), latest.round, latest.norm)
+    latest = max(records, key=lambda left_out: left_out.round)
+    return LeftOut(max(left_out.times for left_out in records), latest.round, latest.norm)
 
 
 def _groups(keys: Sequence[DistKey]) -> list[KeyGroup]:
@@ -135,17 +135,17 @@ def _groups(keys: Sequence[DistKey]) -> list[KeyGroup]:
 
 def _summed(name: str, keys: Sequence[DistKey]) -> KeyGroup:
     """Return the statistics of `keys` as one `KeyGroup`, whose codec is the one that has sent the most bytes."""
-    sent: Counter[str] = Counter()
+    sent_by_codec: Counter[str] = Counter()
     for key in keys:
-        sent.update(key.sent_as)
+        sent_by_codec.update(key.sent_as)
 
     elements = sum(key.elements for key in keys)
     return KeyGroup(
         name=name,
-        codec=max(sent, key=sent.__getitem__, default="none"),
+        codec=max(sent_by_codec, key=sent_by_codec.__getitem__, default="none"),
         elements=elements,
         raw_bytes=sum(key.counters.raw_bytes for key in keys),
-        sent_bytes=sum(sent.values()),
+        sent_bytes=sum(sent_by_codec.values()),
         sent_share=share_of(key.encoder.sent for key in keys),
         unsent=sum(key.encoder.sent.unsent * key.elements for key in keys) / max(elements, 1),
     )

@@ -69,7 +69,8 @@ class JobSettings:
         Every rank calls this. Rank 0's `spec` is installed; the other ranks wait for that, and theirs is compared with
         it.
         """
-        self._offer(spec, self._next_turn("optimizer" if key is None else f"optimizer of {key!r}"), key)
+        topic = "optimizer" if key is None else f"optimizer of {key!r}"
+        self._offer(spec, self._next_turn(topic), key)
         if key is None:
             self._cache_optimizer(spec)
         else:
@@ -106,8 +107,8 @@ class JobSettings:
 
         Turn 0 is for an optimizer from a checkpoint, which only one rank sends.
         """
-        text = spec_to_json(spec)
-        message = SetOptimizer(sequence=0, rank=self._rank, turn=turn, spec=text, key=key, timeout=UNTIL_DEADLINE)
+        spec_json = spec_to_json(spec)
+        message = SetOptimizer(sequence=0, rank=self._rank, turn=turn, spec=spec_json, key=key, timeout=UNTIL_DEADLINE)
         self._calls.run(f"set_optimizer({spec.name!r})", to_all_servers(self._num_servers, message))
 
     def set_learning_rate(
@@ -125,9 +126,9 @@ class JobSettings:
 
         Every rank must call this. None turns compression off.
         """
-        text = policy_to_json(policy)
-        self.group.check_equal(text, "compression")
-        message = SetCompression(sequence=0, rank=self._rank, params=text, flush=flush)
+        policy_json = policy_to_json(policy)
+        self.group.check_equal(policy_json, "compression")
+        message = SetCompression(sequence=0, rank=self._rank, params=policy_json, flush=flush)
         self._calls.run(
             "set_gradient_compression", to_all_servers(self._num_servers, message), longer=COMPILE_TIMEOUT_SECONDS
         )
@@ -135,10 +136,12 @@ class JobSettings:
 
     def adopt_compression(self, wanted: CompressionPolicy | None) -> None:
         """Adopt the servers' current compression without involving other ranks. Warn if it differs from `wanted`."""
-        in_force = self.status(server_address(0)).compression
-        if in_force != (None if wanted is None else policy_to_json(wanted)):
-            log.warning("rank %d is using the job's compression instead of its own: %s", self._rank, in_force or "none")
-        self.compression = policy_from_json(in_force) if in_force else None
+        current_json = self.status(server_address(0)).compression
+        if current_json != (None if wanted is None else policy_to_json(wanted)):
+            log.warning(
+                "rank %d is using the job's compression instead of its own: %s", self._rank, current_json or "none"
+            )
+        self.compression = policy_from_json(current_json) if current_json else None
 
     def announce_overwrite(self) -> None:
         """Ask all servers to make the other workers drop their prefetched values, after a `set_value`.

@@ -35,9 +35,9 @@ def sum_of_levels(value: ValueEntry, levels: int, frame: Frame, elements: int) -
         raise invalid_answer_error(value, f"it has {levels} levels, expected 3 to {MAX_LEVELS}")
 
     # Each float32 in the table takes 4 bytes.
-    expected = 4 * levels + packed_bytes(elements, levels)
-    if frame_bytes(frame) != expected:
-        raise invalid_answer_error(value, f"it has {frame_bytes(frame)} bytes, expected {expected}")
+    expected_bytes = 4 * levels + packed_bytes(elements, levels)
+    if frame_bytes(frame) != expected_bytes:
+        raise invalid_answer_error(value, f"it has {frame_bytes(frame)} bytes, expected {expected_bytes}")
     packed = np.frombuffer(frame, np.uint8, offset=4 * levels)
     if not are_valid(packed, levels):
         raise invalid_answer_error(value, f"it has a code beyond its {levels} levels")
@@ -59,10 +59,10 @@ def sum_of_pushes(pushes: Iterable[tuple[str, Payload, Context]]) -> tuple[NDArr
     total = np.empty(context.n, accumulator(context.dtype))
 
     # Consecutive ranks with the same codec are added in one call. The first call initializes `total`.
-    for number, (name, group) in enumerate(itertools.groupby(ordered, key=lambda push: push[0])):
-        codec = codec_named(name)
+    for index, (codec_name, group) in enumerate(itertools.groupby(ordered, key=lambda push: push[0])):
+        codec = codec_named(codec_name)
         opened = [codec.open(payload, context) for _, payload, context in group]
-        add_decoded(codec, opened, total, is_first=number == 0)
+        add_decoded(codec, opened, total, is_first=index == 0)
     return total, codec.accumulates
 
 
@@ -77,10 +77,10 @@ def repeat_update(
     rule = rule_from_json(update.rule)
 
     # A state for 0 elements gives the names of the optimizer's arrays without allocating them.
-    names = rule.create_state(0, gradient.dtype).keys()
-    if not names:
+    state_names = rule.create_state(0, gradient.dtype).keys()
+    if not state_names:
         state = {}  # The previous optimizer may have had state.
-    if names != state.keys():
+    if state_names != state.keys():
         raise invalid_answer_error(value, f"optimizer {rule.spec.name!r} does not have the state {sorted(state)}")
 
     rates = Rates(update.lr, update.wd, update.step, update.powers)

@@ -136,15 +136,15 @@ class DistStore(KVStore):
         )
 
         # A synchronous store asks for lossless pulls from the servers that it reaches over a network.
-        remote = remote_servers(config, self._member.servers) if self._sync else frozenset()
-        lossless = LosslessContext.of(config, remote)
+        remote_ranks = remote_servers(config, self._member.servers) if self._sync else frozenset()
+        lossless = LosslessContext.of(config, remote_ranks)
         assert state_machine.session is not None
-        state_machine.session.watch_links(remote, None if lossless is None else lossless.costs)
+        state_machine.session.watch_links(remote_ranks, None if lossless is None else lossless.costs)
 
-        common = KeySettings(self.rank, self._sync, average, lossless, lambda key: key in self._extrapolated)
+        key_settings = KeySettings(self.rank, self._sync, average, lossless, lambda key: key in self._extrapolated)
         self._definitions = KeyCreator(
             config=config,
-            common=common,
+            common=key_settings,
             keys=self._keys,
             settings=self._settings,
             assigner=self._assigner,
@@ -172,7 +172,7 @@ class DistStore(KVStore):
             logged=self._logged,
             state_machine=state_machine,
             participation=self._participation,
-            is_remote=bool(remote),
+            is_remote=bool(remote_ranks),
             failed_checkpoints=self._checkpoints.failures.worst,
         )
         self._key_table = self._keys
@@ -293,7 +293,8 @@ class DistStore(KVStore):
             destinations = self._definitions.broadcast(
                 pairs=pairs, outs=outs, rounds=self._rounds, priority=priority, needed=needed, trainable=trainable
             )
-        return dict(zip([pulled.key.key for pulled in destinations], finish_all(destinations), strict=True))
+        pulled_names = [pulled.key.key for pulled in destinations]
+        return dict(zip(pulled_names, finish_all(destinations), strict=True))
 
     def differing_dtypes(self, arrays: Mapping[Any, Any]) -> dict[Any, DType]:
         if not arrays or (self.num_workers == 1 and not self.replaces):
@@ -364,10 +365,10 @@ class DistStore(KVStore):
 
         # Tell the servers' optimizer the numbers that it cannot know: the schedule's position, and the gradient's
         # scale.
-        behind = self._counts.before_push(keys) if self._settings.has_schedule else ()
-        usual = None if self._rescale_grad is None else UpdateTerms(0, self._rescale_grad)
+        lagging_keys = self._counts.before_push(keys) if self._settings.has_schedule else ()
+        default_terms = None if self._rescale_grad is None else UpdateTerms(0, self._rescale_grad)
         for key in keys:
-            key.terms = UpdateTerms(self._counts.largest, self._rescale_grad) if key in behind else usual
+            key.terms = UpdateTerms(self._counts.largest, self._rescale_grad) if key in lagging_keys else default_terms
             key.contribution = None
 
             # The gradient of an aborted round is often a thousand times too large.
