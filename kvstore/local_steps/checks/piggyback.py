@@ -77,21 +77,23 @@ class JobChecks(Piggyback):
     """
 
     def __init__(self, rank: int, workers: int) -> None:
+        """Create a table with a row for each of the `workers`, and checks that have seen no round yet."""
         super().__init__("checks", (workers, _COUNTS + _NUMBERS + WIDTH))
         self._rank = rank
-        self._speaker = 0
+        self._speaker = 0  # The rank that gives the job's warnings.
 
         self._settings = SettingsComparison()
         self._pauses = PauseTracker()
         self._sizes = UpdateSizes()
 
+        # This worker's measurements for its next row.
         self._update = Magnitude(0.0, 0, FACTOR)
         self._last_step: tuple[int, Sequence[float]] = 0, ()
         self._own_steps = self._steps_with_loss = 0
         self._loss_sum: _Loss = 0.0
         self._has_new_loss = False
-        self._losses: list[float] = []
-        self._seconds = 0.0
+        self._losses: list[float] = []  # The job's mean loss in each round.
+        self._seconds = 0.0  # The job's total time so far.
 
         self._warnings: list[str] = []
         self._has_named_rise = self._has_judged_tally = False
@@ -143,6 +145,8 @@ class JobChecks(Piggyback):
             return
 
         super().after_round()
+
+        # Decode the rows. The lowest rank among them speaks for the job.
         present = {rank: facts for rank, facts in enumerate(map(_Measurements.of, self.result)) if facts.is_present}
         self._speaker = min(present, default=self._speaker)
 
@@ -151,6 +155,7 @@ class JobChecks(Piggyback):
         self._compare_pauses(trained)
         self._compare_updates(present)
 
+        # Record the round's mean loss per step, over all workers that have reported a finite loss.
         with_loss = [facts for facts in trained.values() if facts.steps_with_loss and math.isfinite(facts.loss_sum)]
         if with_loss:
             self._losses.append(sum(one.loss_sum for one in with_loss) / sum(one.steps_with_loss for one in with_loss))
@@ -181,6 +186,8 @@ class JobChecks(Piggyback):
                 f"{100 * rise.share:.0f} % of this run. {cause}, in an empty checkpoint directory"
             )
 
+        # The tally compares the trained amount with the requested one. A job that was stopped is judged only if it
+        # falls short.
         if tally is None or (tally.is_stopped and not tally.falls_short) or self._has_judged_tally:
             return
         self._has_judged_tally = True

@@ -33,7 +33,7 @@ class UpdateSizes:
 
     def __init__(self) -> None:
         self.named: list[int] = []
-        self._rounds: Counter[int] = Counter()
+        self._rounds: Counter[int] = Counter()  # By rank, the consecutive rounds with a large update.
 
     def compare(self, updates: Mapping[int, Magnitude]) -> list[int]:
         """Record one round's update sizes, and return the ranks whose updates keep dwarfing most others.
@@ -45,6 +45,7 @@ class UpdateSizes:
         if len(trained) < 2:
             return []
 
+        # An update is large if it dwarfs those of more than half of the other workers.
         for rank, update in trained.items():
             is_larger = 2 * sum(map(update.dwarfs, trained.values())) > len(trained) - 1
             self._rounds[rank] = self._rounds[rank] + 1 if is_larger else 0

@@ -65,12 +65,15 @@ def scaled_merge(mean: Array, shape: tuple[int, ...], offset: int, workers: floa
         if not 0 < norm < math.inf:
             return
 
+        # Flatten a copy of unit norm, and measure how far that has turned it away from the mean.
         direction = mean / norm
         matrix = whole_rows(direction, shape, offset)
         if matrix is not None:
             take_roots(matrix, workers)
         cosine = float(direction @ mean) / norm
 
+    # Lengthen the step to the workers' average norm. A turned step must be longer by 1 / cosine to go as far along the
+    # mean.
     most = _largest_gain(workers)
     ratio = min(most, max(1.0, math.fsum(norms) / workers / norm))
     ratio = round(ratio * _RATIO_STEPS) / _RATIO_STEPS
@@ -108,6 +111,8 @@ def take_roots(matrix: Array, degree: float) -> None:
         gram = block @ block.T
         squares, vectors = np.linalg.eigh(gram)
         squares = np.maximum(squares, 0)
+
+        # The eigenvalues are the squared singular values. Multiplying a singular value by its gain gives its root.
         gains = (squares + NOISE_FLOOR) ** ((1 / degree - 1) / 2)
         transform = (vectors * gains) @ vectors.T
         transform[gram.diagonal() == 0] = 0  # A row that no worker has changed must stay exactly as it is.
@@ -115,6 +120,7 @@ def take_roots(matrix: Array, degree: float) -> None:
         before += float(squares.sum())
         after += float(squares @ gains**2)
 
+    # Apply the transforms, with one common factor that restores the norm. An all-zero matrix stays as it is.
     if not after:
         return
     for block, transform in zip(blocks, transforms, strict=True):

@@ -15,6 +15,7 @@ def whole_rows(chunk: Array, shape: tuple[int, ...], offset: int) -> Array | Non
     if sum(size > 1 for size in shape) < 2:
         return None
 
+    # Skip the rest of a row that began in the previous chunk.
     columns = columns_of(shape)
     chunk = chunk[-offset % columns :]
     rows = chunk.size // columns

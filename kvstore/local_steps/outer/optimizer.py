@@ -86,6 +86,7 @@ class Diloco(MomentumRule[DilocoParams]):
         if self.params.merge == "spectral":
             flatten_spectra(grad, shape, offset)
         elif self.params.merge == "scaled":
+            # Each entry of `_pushes` describes one chunk, whose `span` counts elements from the start of the key.
             for pushes in self._pushes:
                 mean = grad[pushes.span.start - offset : pushes.span.stop - offset]
                 machines = _machines_of(pushes)
@@ -102,6 +103,7 @@ class Diloco(MomentumRule[DilocoParams]):
 
         `grad` is overwritten.
         """
+        # Scalars are converted to the value's dtype, so that the arithmetic stays in that dtype.
         number = value.dtype.type
         self.rescale(grad)
         if rates.wd:
@@ -111,6 +113,7 @@ class Diloco(MomentumRule[DilocoParams]):
             grad *= number(rates.lr)
             return value - grad
 
+        # Arrays of other libraries than NumPy use the reference kernel.
         kernels = kernels_for("outer", value) if isinstance(value, np.ndarray) else reference
         return kernels.nesterov(value, grad, state["momentum"], number(self._momentum(rates.step)), number(rates.lr))
 
@@ -120,6 +123,7 @@ class Diloco(MomentumRule[DilocoParams]):
         Under `auto_scale` it comes from `scaling_for`, if all workers of the round have scaled their steps. Otherwise
         it is the configured momentum, with its quadratic warm-up.
         """
+        # Each push carries its worker's `work`: the steps that it contains, and how they were scaled.
         if self.params.auto_scale and self._pushes:
             pushes = self._pushes[0]
             if pushes.work and all(work.is_scaled for work in pushes.work):
@@ -151,6 +155,7 @@ MOMENTUM_MIN_STEPS = 30
 DILOCO_MOMENTUM_MIN_STEPS = 50
 """The fewest steps per round at which a given `outer_lr` implies DiLoCo's momentum of 0.9."""
 DEFAULT = make_spec("diloco", learning_rate=1.0, momentum=0.0, merge="scaled")
+"""The outer optimizer if the user gives no outer setting. `is_default` recognizes it by identity."""
 AUTO_SCALED_DEFAULT = make_spec(DEFAULT, auto_scale=True)
 
 
@@ -171,6 +176,7 @@ def outer_optimizer(
         ParameterError: Momentum or a merge other than the mean is combined with a codec that carries part of a push
             over to later rounds.
     """
+    # A codec that carries part of a push over to later rounds allows only the mean, without momentum.
     if (codec := _codec_with_error_feedback(compression_params)) and momentum:
         allowed = (
             "'auto' or another codec without error feedback, or outer_momentum=0: this codec delays part of "
@@ -195,6 +201,7 @@ def outer_optimizer(
         if steps >= MOMENTUM_MIN_STEPS:
             return make_spec(DEFAULT, momentum=0.5, momentum_warmup=16, merge=merge)
 
+    # Fill in DiLoCo's values where momentum is safe, and otherwise take plain steps of rate 1.
     if momentum is None:
         momentum = 0.0 if codec or steps < DILOCO_MOMENTUM_MIN_STEPS else 0.9
     if lr is None:

@@ -91,12 +91,13 @@ def flatten_spectrum(matrix: Array) -> None:
             np.nan_to_num(np.ldexp(matrix, exponent, out=matrix), copy=False)  # An overflow becomes the largest float.
         return
 
+    # All-zero rows are left out, and so stay zero.
     rows = np.flatnonzero(squares)
     if len(rows) < 2:
         return
     live = rows if len(rows) < len(matrix) else slice(None)  # A slice needs no copy.
 
-    # Pad the non-zero rows with zeros, to `count` blocks of equal shape.
+    # Pad the non-zero rows with zeros, to blocks of equal shape: a multiple of 8 rows, and of `BLOCK` columns.
     count = math.ceil(len(rows) / BLOCK)
     columns = matrix.shape[1]
     height = 8 * math.ceil(len(rows) / count / 8)
@@ -111,10 +112,13 @@ def _flatten_blocks(blocks: Array) -> None:
     """Replace each block X by c (X X^T)^(-1/4) X, with the one factor c that keeps the norm of all together."""
     kernels = kernels_for("spectral", blocks)
     grams = kernels.gram_matrices(blocks)
+
     # One scale for all blocks, so that a block of noise or weight decay is not raised to the level of the others.
     grams /= np.sqrt(np.square(grams).sum(axis=(1, 2)).max())
     factors = kernels.inverse_fourth_roots(grams)
+
+    # Scale the factors F so that the total norm is kept. The squared norm of F X is the trace of F X X^T F^T.
     before = grams.trace(axis1=1, axis2=2).sum()
     kernels.multiply(factors, grams)
-    factors *= np.sqrt(before / (grams * factors).sum())  # the squared norm of F X is the trace of F X X^T F^T
+    factors *= np.sqrt(before / (grams * factors).sum())
     kernels.multiply(factors, blocks)

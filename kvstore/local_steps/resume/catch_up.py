@@ -40,6 +40,7 @@ class CatchUp:
     """
 
     def __init__(self, kv: KVStore, fragments: Partition, round_deadline: float | None) -> None:
+        """Start without an announced step, and ask the store whether this worker is behind, as a joiner is."""
         self._kv = kv
         self._partition = weakref.ref(fragments)
         """A weak reference, because a `Departure` keeps this object for longer than the global weights are needed."""
@@ -50,6 +51,7 @@ class CatchUp:
 
     @property
     def _fragments(self) -> Partition:
+        """The partition behind the weak reference. The engine that holds it must still be alive."""
         partition = self._partition()
         assert partition is not None, "the engine holds it"
         return partition
@@ -89,23 +91,27 @@ class CatchUp:
         kv = self._kv
         fragments = self._fragments
         is_joiner = not self.has_announced
+
         # A joiner's first step may lie beyond the target, unless the job is at its start or at a periodic checkpoint.
         # There the step must count, or a restored schedule would be one step ahead.
         initial_checksum = None
         if is_joiner and steps == recorded_step(kv):
             initial_checksum = fragments.checksum()
 
+        # Wait for the rounds in flight, since the pull overwrites the global weights.
         fragments.join()
         position = kv.participation.catch_up(pull_targets(fragments), rounds_adapt)
         self.is_behind = False
         self.has_announced = True
 
+        # A joiner adopts the job's step count. A late worker never moves backwards.
         new_steps = steps
         if position is not None:
             record_round(kv, position.step)
             if is_joiner or position.step > steps:
                 new_steps = position.step
 
+        # Loading an empty state drops the pending round. The piggybacks then read the tables that were just pulled.
         for fragment in fragments:
             fragment.load_state({}, {})
             for piggyback in fragment.piggybacks:
@@ -118,6 +124,7 @@ class CatchUp:
             kv.participation.first_step = new_steps
             inform("worker %d begins to train at step %d", kv.rank, new_steps)
 
+        # The step that was just taken stays valid only if neither the step count nor the global weights have changed.
         keeps_step = initial_checksum is not None and new_steps == steps and initial_checksum == fragments.checksum()
         is_final = position is not None and position.final
         return CatchUpResult(new_steps, is_final, keeps_step and not is_final)

@@ -32,6 +32,7 @@ class PeriodicCheckpointDriver:
     """
 
     def __init__(self, kv: KVStore, fragments: Partition, schedule: Schedule) -> None:
+        """Take over the store's periodic checkpoints for these fragments, and mark the training as unfinished."""
         self._kv = kv
         self._fragments = fragments
         self._schedule = schedule
@@ -73,6 +74,7 @@ class PeriodicCheckpointDriver:
         if not self._checkpoints.enabled:
             return
 
+        # The first fragment `awaits_tables` until its pending round has delivered the piggybacks' sums.
         try:
             if first.awaits_tables:
                 first.read_tables_early()
@@ -114,6 +116,8 @@ class PeriodicCheckpointDriver:
         """
         own = self._fragments.templates
         weights = {key: rounded(array, own[key].dtype) for key, array in self._fragments.global_weights().items()}
+
+        # Unclaimed entries are those of the checkpoint that no registered state has taken yet.
         unclaimed = self._kv.checkpoints.registry.unclaimed
         saved = {name: unclaimed.pop(name) for name in list(unclaimed) if name.startswith(UNSENT_PROGRESS)}
         return with_unsent_progress(weights, saved) if may_differ else weights

@@ -29,6 +29,7 @@ _FOR_JOINERS = (
     "Launch each run as a job of its own, or start all machines together, as with `gradkv launch -n 2 "
     "--remote-workers 1`"
 )
+"""The advice that ends the errors about a joiner in a script with several training runs."""
 
 
 class RunRecord(msgspec.Struct, frozen=True):
@@ -43,6 +44,7 @@ class RunRecord(msgspec.Struct, frozen=True):
     earlier_names: tuple[str, ...] = ()
 
     def __str__(self) -> str:
+        """Return the run's number, and its name if it has one, as in "run 2, 'fold-1'"."""
         return f"run {self.number}, {self.name!r}" if self.name else f"run {self.number}"
 
     @property
@@ -98,6 +100,7 @@ def begin_run(kv: KVStore, name: str | None) -> CurrentRun:
             f"that began the job continue without it. {_FOR_JOINERS}"
         )
 
+    # For the store's first `LocalSteps`, the run is that of the job or the checkpoint, or else run 1.
     current = _CURRENT.get(kv)
     if current is not None:
         # Workers that run out of memory and start over may have taken different numbers of steps.
@@ -177,6 +180,8 @@ def _announce(kv: KVStore, own: RunRecord) -> RunRecord:
     """
     records = kv.group.all_gather(own, "the next training run", RunRecord)
     record: RunRecord = records[records.root]
+
+    # This second collective only leaves the agreed record with the scheduler.
     kv.group.all_gather(record, _TOPIC, RunRecord)
     return record
 

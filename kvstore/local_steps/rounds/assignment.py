@@ -42,6 +42,7 @@ def even_split(sizes: Mapping[Key, int], count: int) -> Split:
     `sizes` has the number of elements of each array. Among equally good seeds, the search prefers a first fragment that
     is small, but has at least half of the average size.
     """
+    # The largest fragment cannot be smaller than the average, or than the largest array.
     total = max(sum(sizes.values()), 1)
     bound = max([total / count, *sizes.values()])
 
@@ -54,6 +55,8 @@ def even_split(sizes: Mapping[Key, int], count: int) -> Split:
         # The first fragment also carries the piggybacks, so it should be small. But the gradient diversity is measured
         # on it, so it must not be too small.
         is_representative = 2 * count * totals[0] >= total
+
+        # Candidates are ordered by their largest fragment. A first fragment that is too small ranks behind all others.
         candidates.append((max(totals), totals[0] if is_representative else 2 * total - totals[0], seed))
         if is_representative and totals[0] == min(totals) and max(totals) <= _TOLERANCE * bound:
             break

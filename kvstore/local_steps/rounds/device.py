@@ -61,13 +61,14 @@ class DeviceWeights:
     """Keeps a copy of the global weights on the GPU, and does the arithmetic of a round there."""
 
     def __init__(self, kv: KVStore, has_delay: bool) -> None:
+        """Start without copies on any device. They are uploaded when a round first needs them."""
         self._kv = kv
         self._models = 3 if has_delay else 2
         """The number of model-sized arrays that a round needs: the copy, the pseudo-gradient, and with a delay the
         snapshot.
         """
         self._copies: dict[Key, Tensor] = {}
-        self._weight_bytes: Counter[torch.device] = Counter()
+        self._weight_bytes: Counter[torch.device] = Counter()  # The most bytes of weights seen on each device.
         self._has_room: dict[torch.device, bool] = {}
         self._job_dtypes: dict[Key, torch.dtype] = {}
         self._has_failed = False
@@ -89,6 +90,7 @@ class DeviceWeights:
             fault = "a round ran out of GPU memory"
             advice = f"{setting('cpu_offload', True)} avoids this warning"
 
+        # Give up the device for good, and release its memory.
         self._has_failed = True
         self._copies = {}
         forget_plans()
@@ -144,6 +146,7 @@ class DeviceWeights:
         Each copy is updated from the pulled payloads if possible, and is otherwise uploaded from `on_host`. It is then
         compared with `on_host`, and a difference raises `_WrongCopyError`. No pull of these keys may be in flight.
         """
+        # The store keeps the compressed differences that it has pulled since the last call. Apply them, or else upload.
         updates: list[ChunkUpdate] = []
         current = {}
         for key, weight in weights.items():
@@ -176,6 +179,8 @@ class DeviceWeights:
             differences = for_each("sub", starts, [sent[key] for key in keys])
             differences = [one.to(self._job_dtypes[key]) for key, one in zip(keys, differences, strict=True)]
 
+            # Compute the norms of all chunks in one call, copy them to the host together, and deal them out to their
+            # keys.
             chunks = [one.reshape(-1).split(chunk_length(one.numel(), chunk_elements)) for one in differences]
             (norms,) = to_host([torch.stack(for_each("norm", list(chain(*chunks)), dtype=torch.float32))])
             remaining = iter(norms.tolist())
@@ -217,12 +222,14 @@ def _compare(copies: Mapping[Key, Tensor], on_host: Mapping[Key, NDArray]) -> No
 
     This synchronizes with the device once, and needs scratch memory for one bucket.
     """
+    # Cut both sides into matching pieces, and group the pairs into buckets of one device and dtype.
     pieces = []
     for key, copy in copies.items():
         sides = (side.reshape(-1).split(BUCKET_BYTES // copy.itemsize) for side in (copy, torch_tensor(on_host[key])))
         pieces += [(pair, (copy.device, copy.dtype), pair[0].nbytes) for pair in zip(*sides, strict=True)]
     groups = list(buckets(pieces))
 
+    # Start all checksums on the device, and then compare each with that of the host's pieces.
     found = [_checksum(pack([piece for piece, _ in group])) for group in groups]
     for group, sums in zip(groups, to_host(found), strict=True):
         own, right = zip(*group, strict=True)
@@ -238,6 +245,8 @@ def _checksum(flat: Tensor) -> Tensor:
     """
     flat.add_(0.0)  # This turns -0.0 into 0.0, as `apply_updates` may have done.
     bits = flat.view(torch.int32 if flat.itemsize == 4 else torch.int16)
+
+    # Sum the bits by columns. The first `rest` elements do not fill a row, and are added separately.
     rows, rest = divmod(len(bits), _COLUMNS)
     sums = bits[rest:].view(rows, _COLUMNS).sum(0, dtype=bits.dtype)
     sums[:rest].add_(bits[:rest])

@@ -49,6 +49,7 @@ class UpdateDetector:
             steps: The step count at which it is sent.
             length: The number of steps in its round.
         """
+        # A longer round may move the weights further. Without an earlier norm, only the first step can be compared.
         if self._largest_norm:
             suspect = norm > MAX_GROWTH * self._largest_norm * max(length / self._longest_round, 1)
         else:
@@ -69,6 +70,7 @@ class UpdateDetector:
                 advice,
             )
 
+        # Only a whole round with a finite norm raises the reference for later rounds.
         self._rounds += 1
         if steps >= length and np.isfinite(norm):
             self._largest_norm = max(self._largest_norm, norm)

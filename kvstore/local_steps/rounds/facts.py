@@ -42,6 +42,7 @@ class RoundFacts(Piggyback):
     """A piggyback with one row of `Fact` values for each worker. No step waits for it, and it costs no round trip."""
 
     def __init__(self, store: KVStore) -> None:
+        """Create a table with a row for each of the store's workers, and mark this worker's row as `PRESENT`."""
         super().__init__("facts", (store.num_workers, len(Fact)))
         self._rank = store.rank
         self.set(Fact.PRESENT, 1)
