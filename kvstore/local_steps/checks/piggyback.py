@@ -132,10 +132,10 @@ class JobChecks(Piggyback):
         loss_sum = float(self._loss_sum)
         pause_seconds = self._pauses.take_own()
         update = self._update.steps, self._update.norm
-        facts = _Measurements(
+        measurements = _Measurements(
             True, step, self._own_steps, self._steps_with_loss, *update, loss_sum, pause_seconds, settings
         )
-        self.own[self._rank] = facts.row()
+        self.own[self._rank] = measurements.row()
         self._start_counting()
         return self.own
 
@@ -147,18 +147,19 @@ class JobChecks(Piggyback):
         super().after_round()
 
         # Decode the rows. The lowest rank among them speaks for the job.
-        present = {rank: facts for rank, facts in enumerate(map(_Measurements.of, self.result)) if facts.is_present}
+        present = {rank: row for rank, row in enumerate(map(_Measurements.of, self.result)) if row.is_present}
         self._speaker = min(present, default=self._speaker)
 
-        trained = {rank: facts for rank, facts in present.items() if facts.own_steps}
+        trained = {rank: row for rank, row in present.items() if row.own_steps}
         self._compare_settings(trained)
         self._compare_pauses(trained)
         self._compare_updates(present)
 
         # Record the round's mean loss per step, over all workers that have reported a finite loss.
-        with_loss = [facts for facts in trained.values() if facts.steps_with_loss and math.isfinite(facts.loss_sum)]
+        with_loss = [row for row in trained.values() if row.steps_with_loss and math.isfinite(row.loss_sum)]
         if with_loss:
-            self._losses.append(sum(one.loss_sum for one in with_loss) / sum(one.steps_with_loss for one in with_loss))
+            mean_loss = sum(entry.loss_sum for entry in with_loss) / sum(entry.steps_with_loss for entry in with_loss)
+            self._losses.append(mean_loss)
 
     def after_reset(self) -> None:
         """Discard the steps, losses and pauses that were measured since the last round."""
@@ -219,23 +220,23 @@ class JobChecks(Piggyback):
         The speaker compares itself with all other workers, and they compare themselves with the speaker. Settings of
         earlier steps are then dropped.
         """
-        for rank, facts in trained.items():
+        for rank, row in trained.items():
             if rank == self._rank or self._speaker not in (rank, self._rank):
                 continue
-            for setting, own, other in self._settings.compare(rank, facts.step, facts.settings):
+            for setting, own_value, other_value in self._settings.compare(rank, row.step, row.settings):
                 self._warnings.append(
-                    f"the {setting} differs between machines: in step {facts.step + 1}, worker {rank} has {other:.4g} "
-                    f"and worker {self._rank} has {own:.4g}. Unless that is intended, give them the same settings, and "
+                    f"the {setting} differs between machines: in step {row.step + 1}, worker {rank} has {other_value:.4g} "
+                    f"and worker {self._rank} has {own_value:.4g}. Unless that is intended, give them the same settings, and "
                     "a schedule that depends only on the step"
                 )
 
         if trained:
-            self._settings.forget_before(min(facts.step for facts in trained.values()))
+            self._settings.forget_before(min(row.step for row in trained.values()))
 
     def _compare_updates(self, present: dict[int, _Measurements]) -> None:
         """Queue a warning for each worker whose updates keep being far larger, on that worker and on the speaker."""
         factor = self._update.factor
-        updates = {rank: Magnitude(facts.update_norm, facts.update_steps, factor) for rank, facts in present.items()}
+        updates = {rank: Magnitude(row.update_norm, row.update_steps, factor) for rank, row in present.items()}
         for rank in self._sizes.compare(updates):
             if self._rank in (self._speaker, rank):
                 self._warnings.append(
@@ -247,7 +248,7 @@ class JobChecks(Piggyback):
 
     def _compare_pauses(self, trained: dict[int, _Measurements]) -> None:
         """Queue a warning if one worker's pauses hold up the job, on that worker and on the speaker."""
-        pauses = {rank: facts.pause_seconds for rank, facts in trained.items()}
+        pauses = {rank: row.pause_seconds for rank, row in trained.items()}
         holdup = self._pauses.after_round(pauses, self._seconds)
         if holdup is not None and self._rank in (self._speaker, holdup.rank):
             self._warnings.append(

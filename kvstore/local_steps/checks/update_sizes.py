@@ -47,9 +47,10 @@ class UpdateSizes:
 
         # An update is large if it dwarfs those of more than half of the other workers.
         for rank, update in trained.items():
-            is_larger = 2 * sum(map(update.dwarfs, trained.values())) > len(trained) - 1
+            dwarfed = sum(map(update.dwarfs, trained.values()))
+            is_larger = 2 * dwarfed > len(trained) - 1
             self._rounds[rank] = self._rounds[rank] + 1 if is_larger else 0
 
-        found = [rank for rank in trained if self._rounds[rank] >= STEADY_ROUNDS and rank not in self.named]
-        self.named += found
-        return found
+        new_ranks = [rank for rank in trained if self._rounds[rank] >= STEADY_ROUNDS and rank not in self.named]
+        self.named += new_ranks
+        return new_ranks

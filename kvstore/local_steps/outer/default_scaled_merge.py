@@ -74,13 +74,14 @@ def scaled_merge(mean: Array, shape: tuple[int, ...], offset: int, workers: floa
 
     # Lengthen the step to the workers' average norm. A turned step must be longer by 1 / cosine to go as far along the
     # mean.
-    most = _largest_gain(workers)
-    ratio = min(most, max(1.0, math.fsum(norms) / workers / norm))
+    max_gain = _largest_gain(workers)
+    average_norm = math.fsum(norms) / workers
+    ratio = min(max_gain, max(1.0, average_norm / norm))
     ratio = round(ratio * _RATIO_STEPS) / _RATIO_STEPS
     if matrix is None:
-        mean *= min(ratio, most)
+        mean *= min(ratio, max_gain)
     else:
-        np.multiply(direction, norm * min(ratio / cosine, most), out=mean)
+        np.multiply(direction, norm * min(ratio / cosine, max_gain), out=mean)
 
 
 def _largest_gain(workers: float) -> float:
@@ -105,8 +106,8 @@ def take_roots(matrix: Array, degree: float) -> None:
 
     # Find each block's transform from the eigenvalues of its Gram matrix, and sum the squared norms before and after.
     transforms = []
-    before = 0.0
-    after = 0.0
+    norm2_before = 0.0
+    norm2_after = 0.0
     for block in blocks:
         gram = block @ block.T
         squares, vectors = np.linalg.eigh(gram)
@@ -117,14 +118,14 @@ def take_roots(matrix: Array, degree: float) -> None:
         transform = (vectors * gains) @ vectors.T
         transform[gram.diagonal() == 0] = 0  # A row that no worker has changed must stay exactly as it is.
         transforms.append(transform)
-        before += float(squares.sum())
-        after += float(squares @ gains**2)
+        norm2_before += float(squares.sum())
+        norm2_after += float(squares @ gains**2)
 
     # Apply the transforms, with one common factor that restores the norm. An all-zero matrix stays as it is.
-    if not after:
+    if not norm2_after:
         return
     for block, transform in zip(blocks, transforms, strict=True):
-        np.matmul(transform * math.sqrt(before / after), block.copy(order="K"), out=block)
+        np.matmul(transform * math.sqrt(norm2_before / norm2_after), block.copy(order="K"), out=block)
 
 
 @cache

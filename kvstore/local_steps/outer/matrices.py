@@ -17,7 +17,8 @@ def whole_rows(chunk: Array, shape: tuple[int, ...], offset: int) -> Array | Non
 
     # Skip the rest of a row that began in the previous chunk.
     columns = columns_of(shape)
-    chunk = chunk[-offset % columns :]
+    first_row_start = -offset % columns
+    chunk = chunk[first_row_start:]
     rows = chunk.size // columns
     if rows < 2 or columns < 2:
         return None

@@ -104,18 +104,20 @@ class Diloco(MomentumRule[DilocoParams]):
         `grad` is overwritten.
         """
         # Scalars are converted to the value's dtype, so that the arithmetic stays in that dtype.
-        number = value.dtype.type
+        as_scalar = value.dtype.type
         self.rescale(grad)
         if rates.wd:
-            grad += value * number(rates.wd)
+            grad += value * as_scalar(rates.wd)
 
         if not (self.params.momentum or self.params.auto_scale):
-            grad *= number(rates.lr)
+            grad *= as_scalar(rates.lr)
             return value - grad
 
         # Arrays of other libraries than NumPy use the reference kernel.
         kernels = kernels_for("outer", value) if isinstance(value, np.ndarray) else reference
-        return kernels.nesterov(value, grad, state["momentum"], number(self._momentum(rates.step)), number(rates.lr))
+        return kernels.nesterov(
+            value, grad, state["momentum"], as_scalar(self._momentum(rates.step)), as_scalar(rates.lr)
+        )
 
     def _momentum(self, step: int) -> float:
         """Return the momentum of update number `step`.
@@ -136,8 +138,8 @@ class Diloco(MomentumRule[DilocoParams]):
                 return rule.scaling_for(_machines_of(pushes), length, diversity, parts, gain=gain).outer_momentum
 
         warmup = self.params.momentum_warmup
-        share = 1.0 if warmup is None else min(1.0, (step - 1) / warmup)
-        return self.params.momentum * share * share
+        warmup_share = 1.0 if warmup is None else min(1.0, (step - 1) / warmup)
+        return self.params.momentum * warmup_share * warmup_share
 
 
 def _machines_of(pushes: ChunkPushes) -> float:

@@ -82,8 +82,8 @@ def flatten_spectrum(matrix: Array) -> None:
         matrix = matrix.T
 
     # Scale a very large or very small matrix into the safe range by a power of two, and back afterwards.
-    squares = np.einsum("ij,ij->i", matrix, matrix)
-    if not _SAFE[0] < squares.sum() < _SAFE[1]:
+    row_squares = np.einsum("ij,ij->i", matrix, matrix)
+    if not _SAFE[0] < row_squares.sum() < _SAFE[1]:
         if 0 < (largest := np.abs(matrix).max()) < math.inf:
             exponent = math.frexp(largest)[1]
             np.ldexp(matrix, -exponent, out=matrix)
@@ -92,20 +92,20 @@ def flatten_spectrum(matrix: Array) -> None:
         return
 
     # All-zero rows are left out, and so stay zero.
-    rows = np.flatnonzero(squares)
-    if len(rows) < 2:
+    nonzero_rows = np.flatnonzero(row_squares)
+    if len(nonzero_rows) < 2:
         return
-    live = rows if len(rows) < len(matrix) else slice(None)  # A slice needs no copy.
+    live_rows = nonzero_rows if len(nonzero_rows) < len(matrix) else slice(None)  # A slice needs no copy.
 
     # Pad the non-zero rows with zeros, to blocks of equal shape: a multiple of 8 rows, and of `BLOCK` columns.
-    count = math.ceil(len(rows) / BLOCK)
+    block_count = math.ceil(len(nonzero_rows) / BLOCK)
     columns = matrix.shape[1]
-    height = 8 * math.ceil(len(rows) / count / 8)
+    height = 8 * math.ceil(len(nonzero_rows) / block_count / 8)
     width = BLOCK * math.ceil(columns / BLOCK)
-    padded = np.zeros((count * height, width), np.float32)
-    padded[: len(rows), :columns] = matrix[live]
-    _flatten_blocks(padded.reshape(count, height, width))
-    matrix[live] = padded[: len(rows), :columns]
+    padded = np.zeros((block_count * height, width), np.float32)
+    padded[: len(nonzero_rows), :columns] = matrix[live_rows]
+    _flatten_blocks(padded.reshape(block_count, height, width))
+    matrix[live_rows] = padded[: len(nonzero_rows), :columns]
 
 
 def _flatten_blocks(blocks: Array) -> None:
@@ -118,7 +118,7 @@ def _flatten_blocks(blocks: Array) -> None:
     factors = kernels.inverse_fourth_roots(grams)
 
     # Scale the factors F so that the total norm is kept. The squared norm of F X is the trace of F X X^T F^T.
-    before = grams.trace(axis1=1, axis2=2).sum()
+    norm2_before = grams.trace(axis1=1, axis2=2).sum()
     kernels.multiply(factors, grams)
-    factors *= np.sqrt(before / (grams * factors).sum())
+    factors *= np.sqrt(norm2_before / (grams * factors).sum())
     kernels.multiply(factors, blocks)

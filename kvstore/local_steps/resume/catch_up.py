@@ -72,7 +72,8 @@ class CatchUp:
 
     def notice_missed_finish(self, steps: int) -> None:
         """Mark this joiner as behind if the servers say that the others have finished at or before `steps`."""
-        finished_at = self._kv.participation.missed_finish(next(iter(pull_targets(self._fragments))))
+        any_key = next(iter(pull_targets(self._fragments)))
+        finished_at = self._kv.participation.missed_finish(any_key)
         if finished_at is not None and finished_at <= steps:
             self.is_behind = True
             self.has_announced = False
@@ -118,8 +119,8 @@ class CatchUp:
                 piggyback.after_round()
 
         if not is_joiner:
-            text = "worker %d was late for a round at step %d, and continues at step %d"
-            log.warning(text, kv.rank, steps, new_steps)
+            message = "worker %d was late for a round at step %d, and continues at step %d"
+            log.warning(message, kv.rank, steps, new_steps)
         elif position is None or not position.final:
             kv.participation.first_step = new_steps
             inform("worker %d begins to train at step %d", kv.rank, new_steps)

@@ -114,8 +114,8 @@ class PeriodicCheckpointDriver:
 
         The unsent progress is removed from the checkpoint's unclaimed state in either case.
         """
-        own = self._fragments.templates
-        weights = {key: rounded(array, own[key].dtype) for key, array in self._fragments.global_weights().items()}
+        templates = self._fragments.templates
+        weights = {key: rounded(array, templates[key].dtype) for key, array in self._fragments.global_weights().items()}
 
         # Unclaimed entries are those of the checkpoint that no registered state has taken yet.
         unclaimed = self._kv.checkpoints.registry.unclaimed
@@ -128,7 +128,7 @@ class PeriodicCheckpointDriver:
         The differences have the accumulator dtype, and are written into reused buffers.
         """
         others = [fragment for fragment in self._fragments if fragment is not self._fragments.first]
-        pushed = dict(read({key: one.pushed_weights(key) for one in others for key in one.global_weights}))
+        pushed = dict(read({key: other.pushed_weights(key) for other in others for key in other.global_weights}))
         self._memory = {key: self._memory.get(key) or ReusedMemory() for key in pushed}
 
         progress = {}

@@ -54,7 +54,8 @@ class RunRecord(msgspec.Struct, frozen=True):
 
     def followed_by(self, name: str) -> RunRecord:
         """Return the record of the next run, which has this `name`."""
-        return RunRecord(1, self.number + 1, name, tuple(sorted({*self.earlier_names, self.name})))
+        earlier_names = tuple(sorted({*self.earlier_names, self.name}))
+        return RunRecord(1, self.number + 1, name, earlier_names)
 
     def is_continued_by(self, name: str) -> bool:
         """Return whether a new process whose first run is called `name` may continue this run.
@@ -104,7 +105,8 @@ def begin_run(kv: KVStore, name: str | None) -> CurrentRun:
     current = _CURRENT.get(kv)
     if current is not None:
         # Workers that run out of memory and start over may have taken different numbers of steps.
-        if not any(kv.group.all_gather(current.has_trained, "whether the last run has trained", bool).values()):
+        trained_by_rank = kv.group.all_gather(current.has_trained, "whether the last run has trained", bool)
+        if not any(trained_by_rank.values()):
             return current
         record = _announce(kv, current.record.followed_by(name))
         _forget_earlier_run(kv)
@@ -127,9 +129,9 @@ def has_trained(kv: KVStore) -> bool:
 
 def check_job_is_at(kv: KVStore, run: CurrentRun) -> None:
     """Raise ConfigError if the job has begun its next run while this joiner was catching up."""
-    job = _run_of_job(kv)
-    if job.number > run.record.number:
-        raise _joined_too_late(kv, job)
+    job_run = _run_of_job(kv)
+    if job_run.number > run.record.number:
+        raise _joined_too_late(kv, job_run)
 
 
 def _resumed_run(kv: KVStore, name: str) -> RunRecord:
@@ -141,17 +143,20 @@ def _resumed_run(kv: KVStore, name: str) -> RunRecord:
     saved = _saved_run(kv)
     if saved.number == 1:
         if kv.rank == 0 and saved.name and name != saved.name:
-            text = "this run, %r, continues the checkpoint of %r. For a new training, choose an empty --checkpoint-dir"
-            log.warning(text, name, saved.name)
+            message = (
+                "this run, %r, continues the checkpoint of %r. For a new training, choose an empty --checkpoint-dir"
+            )
+            log.warning(message, name, saved.name)
         return RunRecord(name=name)
 
     # Paths may differ between machines, so one worker with the saved name is enough.
     is_continued = saved.is_continued_by(name) or accepts_mismatch()
-    if not any(kv.group.all_gather(is_continued, "the checkpoint's training run", bool).values()):
-        proof = "" if saved.has_unique_name else f", and set {ALLOW_MISMATCH}=1, since it has no name of its own"
+    votes = kv.group.all_gather(is_continued, "the checkpoint's training run", bool)
+    if not any(votes.values()):
+        extra_advice = "" if saved.has_unique_name else f", and set {ALLOW_MISMATCH}=1, since it has no name of its own"
         raise MismatchError(
             f"the checkpoint belongs to a later training run of the script ({saved}), but the script has begun with "
-            f"{RunRecord(name=name)}. To continue the checkpoint's run, have the script skip the earlier ones{proof}. "
+            f"{RunRecord(name=name)}. To continue the checkpoint's run, have the script skip the earlier ones{extra_advice}. "
             "To repeat all runs, choose an empty --checkpoint-dir"
         )
     return _announce(kv, saved)
@@ -159,10 +164,10 @@ def _resumed_run(kv: KVStore, name: str) -> RunRecord:
 
 def _joined_run(kv: KVStore, name: str) -> RunRecord:
     """Return the record of the job's run, or raise `ConfigError` if a joiner with this `name` cannot join it."""
-    job = _run_of_job(kv)
-    if not (job.is_continued_by(name) or accepts_mismatch()):
-        raise _joined_too_late(kv, job)
-    return job
+    job_run = _run_of_job(kv)
+    if not (job_run.is_continued_by(name) or accepts_mismatch()):
+        raise _joined_too_late(kv, job_run)
+    return job_run
 
 
 def _joined_too_late(kv: KVStore, job: RunRecord) -> ConfigError:

@@ -23,5 +23,9 @@ def _recorded(kv: KVStore) -> tuple[int, int]:
 
 def steps_after(kv: KVStore, rounds: int, sync_every: int) -> int:
     """Return the step count after `rounds` rounds. Each round since the last recorded one counts `sync_every` steps."""
-    recorded, steps = _recorded(kv)
-    return steps if rounds == recorded else (steps // sync_every + rounds - recorded) * sync_every
+    recorded_round, recorded_steps = _recorded(kv)
+    return (
+        recorded_steps
+        if rounds == recorded_round
+        else (recorded_steps // sync_every + rounds - recorded_round) * sync_every
+    )

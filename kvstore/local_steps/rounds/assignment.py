@@ -44,21 +44,26 @@ def even_split(sizes: Mapping[Key, int], count: int) -> Split:
     """
     # The largest fragment cannot be smaller than the average, or than the largest array.
     total = max(sum(sizes.values()), 1)
-    bound = max([total / count, *sizes.values()])
+    lower_bound = max([total / count, *sizes.values()])
 
     candidates = []
     for seed in range(_MAX_SEEDS):
-        totals = [0] * count
+        fragment_sizes = [0] * count
         for key, size in sizes.items():
-            totals[fragment_of(key, count, seed)] += size
+            fragment_sizes[fragment_of(key, count, seed)] += size
 
         # The first fragment also carries the piggybacks, so it should be small. But the gradient diversity is measured
         # on it, so it must not be too small.
-        is_representative = 2 * count * totals[0] >= total
+        is_representative = 2 * count * fragment_sizes[0] >= total
 
         # Candidates are ordered by their largest fragment. A first fragment that is too small ranks behind all others.
-        candidates.append((max(totals), totals[0] if is_representative else 2 * total - totals[0], seed))
-        if is_representative and totals[0] == min(totals) and max(totals) <= _TOLERANCE * bound:
+        first_penalty = fragment_sizes[0] if is_representative else 2 * total - fragment_sizes[0]
+        candidates.append((max(fragment_sizes), first_penalty, seed))
+        if (
+            is_representative
+            and fragment_sizes[0] == min(fragment_sizes)
+            and max(fragment_sizes) <= _TOLERANCE * lower_bound
+        ):
             break
 
     largest, _, seed = min(candidates)

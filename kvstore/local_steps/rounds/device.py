@@ -96,10 +96,12 @@ class DeviceWeights:
         forget_plans()
         torch.cuda.empty_cache()  # NCCL and cuBLAS cannot use the memory that PyTorch's allocator keeps.
 
-        text = "%s, so worker %d continues its rounds on the host. They take longer, and the model is not affected. %s"
+        message = (
+            "%s, so worker %d continues its rounds on the host. They take longer, and the model is not affected. %s"
+        )
 
         # `gradkv doctor` reads `device_problem`.
-        log.warning(text, fault, self._kv.rank, advice, extra={"device_problem": "fault"})
+        log.warning(message, fault, self._kv.rank, advice, extra={"device_problem": "fault"})
         return None
 
     def note_dtypes(self, global_weights: Mapping[Key, NDArray]) -> None:
@@ -120,7 +122,9 @@ class DeviceWeights:
             return {}
 
         dtypes = self._job_dtypes
-        tensors = {key: one.detach() for key, one in weights.items() if _is_supported(one) and dtypes[key] in _DTYPES}
+        tensors = {
+            key: weight.detach() for key, weight in weights.items() if _is_supported(weight) and dtypes[key] in _DTYPES
+        }
 
         # Check the free memory again only if a device has more weights than before. A conversion needs both dtypes.
         weight_bytes: Counter[torch.device] = Counter()
@@ -152,11 +156,11 @@ class DeviceWeights:
         for key, weight in weights.items():
             differences = self._kv.take_pulled_differences(key)
             copy = self._copies.pop(key, None)  # After an error, the copy is uploaded again.
-            found = None if copy is None or differences is None else updates_of(copy, differences)
-            if copy is None or found is None:
+            chunk_updates = None if copy is None or differences is None else updates_of(copy, differences)
+            if copy is None or chunk_updates is None:
                 copy = _on_device_of(weight, on_host[key])
             else:
-                updates += found
+                updates += chunk_updates
             current[key] = copy
         apply_updates(updates)
 
@@ -177,15 +181,17 @@ class DeviceWeights:
             keys = [key for key, tensor in sent.items() if tensor.device == device]
             starts = [_on_device_of(sent[key], origins[key]).to(sent[key].dtype) for key in keys]
             differences = for_each("sub", starts, [sent[key] for key in keys])
-            differences = [one.to(self._job_dtypes[key]) for key, one in zip(keys, differences, strict=True)]
+            differences = [tensor_.to(self._job_dtypes[key]) for key, tensor_ in zip(keys, differences, strict=True)]
 
             # Compute the norms of all chunks in one call, copy them to the host together, and deal them out to their
             # keys.
-            chunks = [one.reshape(-1).split(chunk_length(one.numel(), chunk_elements)) for one in differences]
+            chunks = [
+                tensor_.reshape(-1).split(chunk_length(tensor_.numel(), chunk_elements)) for tensor_ in differences
+            ]
             (norms,) = to_host([torch.stack(for_each("norm", list(chain(*chunks)), dtype=torch.float32))])
-            remaining = iter(norms.tolist())
-            for key, difference, own_chunks in zip(keys, differences, chunks, strict=True):
-                gradients[key] = DevicePseudoGradient(difference, list(islice(remaining, len(own_chunks))))
+            norm_iter = iter(norms.tolist())
+            for key, difference, key_chunks in zip(keys, differences, chunks, strict=True):
+                gradients[key] = DevicePseudoGradient(difference, list(islice(norm_iter, len(key_chunks))))
         return gradients
 
     def apply(
@@ -203,11 +209,11 @@ class DeviceWeights:
             starts = [] if sent is None else [_on_device_of(weight, sent[key]) for key, weight in weights.items()]
             return starts, list(self.global_weights(on_host, weights).values())
 
-        found = self.attempt(operands)
-        if found is None:
+        prepared = self.attempt(operands)
+        if prepared is None:
             return False
 
-        starts, results = found
+        starts, results = prepared
         targets = list(weights.values())
         if sent is None:
             for_each("copy_", targets, results)
@@ -230,12 +236,12 @@ def _compare(copies: Mapping[Key, Tensor], on_host: Mapping[Key, NDArray]) -> No
     groups = list(buckets(pieces))
 
     # Start all checksums on the device, and then compare each with that of the host's pieces.
-    found = [_checksum(pack([piece for piece, _ in group])) for group in groups]
-    for group, sums in zip(groups, to_host(found), strict=True):
-        own, right = zip(*group, strict=True)
-        flat = scratch(sum(map(len, right)), right[0].dtype, right[0].device)
-        if not torch.equal(sums, _checksum(torch.cat(right, out=flat))):
-            raise _WrongCopyError(f"the global weights on {own[0].device} differ from the host's")
+    device_sums = [_checksum(pack([piece for piece, _ in group])) for group in groups]
+    for group, sums in zip(groups, to_host(device_sums), strict=True):
+        device_pieces, host_pieces = zip(*group, strict=True)
+        flat = scratch(sum(map(len, host_pieces)), host_pieces[0].dtype, host_pieces[0].device)
+        if not torch.equal(sums, _checksum(torch.cat(host_pieces, out=flat))):
+            raise _WrongCopyError(f"the global weights on {device_pieces[0].device} differ from the host's")
 
 
 def _checksum(flat: Tensor) -> Tensor:

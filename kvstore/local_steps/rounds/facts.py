@@ -72,13 +72,13 @@ class RoundFacts(Piggyback):
             self.set(Fact.HAS_IDLE_TIME, 1)
             self.set(Fact.IDLE_MICROSECONDS, round(1e6 * time.last_idle))
 
-        measured = [int(row[Fact.IDLE_MICROSECONDS]) / 1e6 for row in self.result if row[Fact.HAS_IDLE_TIME]]
+        idle_seconds = [int(row[Fact.IDLE_MICROSECONDS]) / 1e6 for row in self.result if row[Fact.HAS_IDLE_TIME]]
         if len(self.result) == 1 or len(self.received(Fact.PRESENT)) == 1:
             time.least_idle = math.inf
         else:
             # Until two workers have measured it, all idle time counts as waiting for stragglers. That wait is longest
             # in the first rounds, which are not balanced yet.
-            time.least_idle = min(measured) if len(measured) > 1 else 0.0
+            time.least_idle = min(idle_seconds) if len(idle_seconds) > 1 else 0.0
 
     def received(self, fact: Fact) -> dict[int, int]:
         """Return the value of `fact` for each worker that took part in the last completed round, by rank."""
