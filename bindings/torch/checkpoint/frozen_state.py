@@ -127,6 +127,8 @@ class FrozenState:
         trained = set(map(id, self.modified.trained()))
         found: set[int] = set()
 
+        # Descend to the largest submodules without trained parameters. In such a submodule, every entry of the state
+        # dict that is not a parameter is a persistent buffer.
         waiting = [] if self.module is None else [self.module]
         while waiting:
             module = waiting.pop()

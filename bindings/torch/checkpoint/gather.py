@@ -77,6 +77,7 @@ def _gather(state: Any, group: Group) -> list[Any]:
         group.gather_bytes(serialize(state), topic)
         return []
 
+    # Rank 0 sends nothing, because it uses its own state directly.
     received = group.gather_bytes(np.empty(0, np.uint8), topic)
     # Popping frees each rank's bytes before the next state is built.
     return [state, *(deserialize(received.pop(rank), f"the state of rank {rank}") for rank in sorted(received))]
@@ -86,6 +87,7 @@ class _TransferChannel(CollectiveChannel):
     """A process-group channel that switches to the fastest available channel at its first large transfer."""
 
     def __init__(self, group: Any, device: torch.device | None, timeout: timedelta) -> None:
+        """Set up the channel over `group`. The faster channel, with this `timeout`, is opened only when needed."""
         super().__init__(group, device)
         self._timeout = timeout
         self._fastest: BaseChannel | None = None
@@ -101,6 +103,7 @@ class _TransferChannel(CollectiveChannel):
         return self._fastest.transfer(data, sizes, receivers, topic)
 
     def close(self) -> None:
+        """Close the faster channel if one was opened, and then this one."""
         if self._fastest is not None:
             self._fastest.close()
         super().close()
@@ -143,6 +146,7 @@ def _gloo_can_connect(device: torch.device) -> bool:
 
     Without that variable, gloo may choose an address that other machines cannot reach, even though NCCL works.
     """
+    # The minimum over all ranks is 1 only if every rank is configured.
     configured = torch.tensor(
         [int("gloo" in dist.get_backend_config() or "GLOO_SOCKET_IFNAME" in os.environ)], device=device
     )

@@ -22,6 +22,7 @@ class OlderSettings:
     """
 
     def __init__(self, state: NDArray) -> None:
+        """Copy the header and the parameter groups' tensors from `state`, the bytes of a safetensors file."""
         header, self._layout, body = _parts(state)
         self._header = header.copy()
         spans = [one["data_offsets"] for name, one in self._layout.items() if name.startswith("/param_groups/")]
@@ -44,6 +45,7 @@ class OlderSettings:
             """Return the bytes `start:stop` of the combined file."""
             piece = np.empty(stop - start, np.uint8)
             for at, data in layers:
+                # Copy the part of this layer that overlaps the requested range.
                 first = max(start, at)
                 end = min(stop, at + len(data))
                 if first < end:
@@ -55,6 +57,7 @@ class OlderSettings:
 
 def _parts(state: NDArray) -> tuple[NDArray, dict[str, Any], NDArray]:
     """Split a safetensors file into its header bytes, the header's tensor entries, and the tensor data."""
+    # The file begins with the length of its JSON header, in 8 bytes.
     end = 8 + int.from_bytes(state[:8].tobytes(), "little")
     layout = msgspec.json.decode(state[8:end].tobytes())
     del layout["__metadata__"]

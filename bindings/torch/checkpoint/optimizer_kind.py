@@ -58,6 +58,7 @@ def looks_like_other_kind(groups: list[Mapping[str, Any]], tensors: Collection[s
     if groups and ("betas" in groups[0]) != ("betas" in optimizer.param_groups[0]):
         return True
 
+    # bitsandbytes calls its first moment "state1".
     has_state = any(name.startswith("/state/") for name in tensors)
     is_of_bitsandbytes = any(name.endswith("/state1") for name in tensors)
     is_bitsandbytes = any(_package_of(parent) == "bitsandbytes" for parent in type(optimizer).__mro__)
@@ -65,4 +66,5 @@ def looks_like_other_kind(groups: list[Mapping[str, Any]], tensors: Collection[s
 
 
 def _package_of(kind: type) -> str:
+    """Return the name of the top-level package in which the class is defined, such as 'torch'."""
     return kind.__module__.partition(".")[0]

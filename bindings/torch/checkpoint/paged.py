@@ -48,6 +48,7 @@ def load_state_dict(stateful: Any, saved: Any) -> None:
         if index in rest and parameter.numel() >= _MIN_PAGED_ELEMENTS:
             rest[index], moments[parameter] = _split(rest[index])
 
+    # Loading replaces the optimizer's state, so hold on to the existing paged buffers.
     before = dict(optimizer.state)
     stateful.load_state_dict({**saved, "state": rest})
 
@@ -87,4 +88,5 @@ def _paged_optimizer(stateful: Any) -> Any:
 
 
 def _is_paged(value: object) -> bool:
+    """Return whether a tensor or an optimizer has a true `is_paged` attribute, as bitsandbytes' paged ones do."""
     return bool(getattr(value, "is_paged", False))

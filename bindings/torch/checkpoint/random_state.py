@@ -74,6 +74,7 @@ def set_initial_seed(seed: int) -> None:
 @contextmanager
 def seeded_temporarily(owner: object, seed: int = 0) -> Iterator[None]:
     """Seed the global generators and those found in `owner`'s attributes, and restore them after the block."""
+    # NumPy accepts only seeds below 2**32. Each of the owner's generators gets its own seed, derived from this one.
     seed %= 2**32
     seeds = random.Random(seed)
     with ExitStack() as stack:

@@ -61,10 +61,10 @@ class RegisteredState:
     """
 
     def __init__(self, keys: BindingKeys, parameters: Parameters, replicated: bool) -> None:
-        """Create the registry of one binding.
+        """Create the registry of one binding, which is empty unless `replicated`.
 
-        With `replicated`, the trained parameters are registered too, and all ranks of a resumed job get one rank's
-        state. Otherwise, each rank gets its own.
+        With `replicated`, the trained parameters are registered at once, and loaded if a checkpoint was read. All ranks
+        of a resumed job then get one rank's state. Otherwise, each rank gets its own.
         """
         self.objects: list[Any] = []
         self._store = keys.store
@@ -114,6 +114,8 @@ class RegisteredState:
             if isinstance(stateful, torch.optim.Optimizer):
                 # Unwrap it: a DistributedOptimizer would wait for the very push during which its state is copied.
                 stateful = getattr(stateful, "wrapped", stateful)
+
+            # The trained weights are saved elsewhere, so register only the rest of this module.
             elif isinstance(stateful, torch.nn.Module) and trained & map(id, stateful.parameters()):
                 self._add_unknown_parameters(stateful)
                 if not _buffers(stateful, self._parameters):
@@ -121,6 +123,8 @@ class RegisteredState:
                 stateful = NamedTensors(partial(_buffers, stateful, self._parameters))
                 label = "the model's buffers"
 
+            # Registering may load the object's state, which must not overwrite the buffers that a frozen entry has
+            # loaded.
             index = len(self.objects)
             self.objects.append(stateful)
             with ExitStack() as stack:
@@ -147,6 +151,7 @@ class RegisteredState:
         if self._checkpoints.periodic:
             entry.serialize_periodic = partial(_serialize_frozen, frozen, self._checkpoints.steps)
 
+        # One callback loads all sets of frozen tensors, so only the first set adds it.
         if not self._frozen:
             self.after_load(self._load_frozen)
         self._frozen[name] = frozen
@@ -226,6 +231,8 @@ class RegisteredState:
         if self._checkpoints.periodic:  # Otherwise avoid this reference cycle, which would delay freeing a model.
             entry.serialize_periodic = periodic
 
+        # Registering returns the entry's saved bytes, if a checkpoint was read. `joined_at` is the round at which a
+        # worker resumes, or 0.
         self._entries.append(entry)
         data = self._checkpoints.register(name, entry)
         if replicated and (store.joined_at or self._checkpoints.resuming):
@@ -246,6 +253,8 @@ class RegisteredState:
         its schedulers are skipped. `label` and `source` name the object and the checkpoint in messages.
         """
         own = represented(stateful)
+
+        # For a scheduler, `optimizer` is the one that it schedules.
         optimizer = optimizer_in(own.optimizer if isinstance(own, torch.optim.lr_scheduler.LRScheduler) else own)
         if optimizer is not None and self._loaded_groups.get(optimizer, ()) is None:
             return False  # A scheduler's state would bring back the old optimizer's settings.
@@ -293,6 +302,8 @@ class RegisteredState:
         if self._checkpoints.periodic:
             self._entries[-1].serialize_periodic = state
         data = self._checkpoints.register(self._entry_name(name), self._entries[-1])
+
+        # A replacement or joiner has read no checkpoint, so look in the latest file of its rank.
         if data is None and self._checkpoints.lacks_own_checkpoint and (own := self._latest_states[0]):
             _, checkpoint = own
             return checkpoint.registered.get(self._entry_name(name))
@@ -379,6 +390,7 @@ class NamedTensors:
         self._others = {} if others is None else others
 
     def state_dict(self) -> dict[str, Any]:
+        """Return `{"tensors": [(name, tensor), ...]}` with the current tensors, or their local shards, not copied."""
         return {"tensors": [(name, as_stored(tensor)) for name, tensor in self._tensors().items()]}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -51,6 +51,7 @@ log = logging.getLogger("kvstore")
 
 FORMAT, FORMAT_3, FORMAT_4 = (f"gradkv torch optimizer {version}" for version in (2, 3, 4))
 _TAGS = {FORMAT_1: TAGS_1, FORMAT: frozenset({"tensor", "stored tensor", "counted", "tuple"})}
+"""The tags that each format version may contain. From version 2 on, each version adds to the previous one."""
 _TAGS[FORMAT_3] = _TAGS[FORMAT] | {"items", "counter", "set", "bytes", "array", "dtype", "device"}
 _TAGS[FORMAT_4] = _TAGS[FORMAT_3] | {
     "tensor subclass",
@@ -81,6 +82,7 @@ class StateDictWrapper:
         self.state_dict = state_dict
 
     def load_state_dict(self, state: Any) -> None:
+        """Make `state_dict` return `state` from now on, without copying it."""
         self.state_dict = lambda: state
 
 
@@ -99,6 +101,8 @@ def serialize(value: Any, memory: ReusedMemory | None = None, names: Sequence[st
     stateful = value if hasattr(value, "state_dict") else StateDictWrapper(lambda: value)
     state = stateful.state_dict()
     encoder = _Encoder()
+
+    # Other state is wrapped, so that a scheduler can be saved together with the settings of its optimizer.
     if not isinstance(stateful, torch.optim.Optimizer):
         settings = [{name: group[name] for name in group if name != "params"} for group in _scheduled_groups(stateful)]
         state = {"state": state, "settings": settings}
@@ -151,11 +155,13 @@ def deserialize_into(stateful: Any, data: NDArray | bytes, source: str) -> None:
     kind = "optimizer" if isinstance(stateful, torch.optim.Optimizer) else "object"
     saved_name = plain.pop("name", None)
     if saved_name != stored_name(stateful):
+        # The same kind of object, saved with or without a `PerProcess` around it, comes from a replica of another size.
         if _stands_for(saved_name, plain) == getattr(stateful, "stands_for", stored_name(stateful)):
             warn_of_other_replica(_stands_for(saved_name, plain))
             return
         raise CheckpointError(f"{source} is not the state of a {name} {kind}", path=source)
 
+    # Check the parameters' shapes, and then decode and load the state.
     try:
         decoder = _Decoder(tensors, _TAGS[metadata["format"]], stateful)
         if metadata["format"] == FORMAT_1:
@@ -167,6 +173,8 @@ def deserialize_into(stateful: Any, data: NDArray | bytes, source: str) -> None:
         state = decoder.decode(plain)
         load_state_dict(stateful, state if kind == "optimizer" else state["state"])
         _match_single_shards(stateful)
+
+        # A scheduler's state also restores the settings of its optimizer.
         for group, settings in zip(_scheduled_groups(stateful), state.get("settings", ()), strict=True):
             group.update(settings)
     except (KeyError, ValueError, TypeError, AttributeError, RuntimeError) as error:
@@ -330,6 +338,8 @@ class _Encoder:
         name = name_of(type(value))
         if name not in safe_classes():
             raise _unsupported(value, place)
+
+        # The flag after the class's name says whether loading calls the class, or only its `__new__`.
         match value.__reduce_ex__(2):
             case (creator, (kind, *arguments), state, None, None) if creator.__name__ == "__newobj__":
                 return self._tagged("safe object", self.encode([name_of(kind), False, arguments, state], place))
@@ -344,6 +354,7 @@ class _Encoder:
 
     def _tensor(self, tensor: Any, place: str) -> dict[str, Any]:
         """Add a tensor of any kind to `tensors`, and return the tagged JSON data from which it can be rebuilt."""
+        # A tensor that occurs again reuses the array that was collected for it, under a new name.
         if id(tensor) in self._plain:
             _, first_name = self._plain[id(tensor)]
             return {"tensor": self._add(self.tensors[first_name], place)}
@@ -369,6 +380,8 @@ class _Encoder:
         name = self._add(stored, place)
         if stored.dtype == tensor.dtype and not sharded:
             return {"tensor": name}
+
+        # The last item is the global shape of a sharded tensor, or False.
         return {"stored tensor": [name, str(tensor.dtype).removeprefix("torch."), sharded and tensor.shape]}
 
     def _add(self, array: Any, place: str) -> str:
@@ -446,6 +459,8 @@ class _Decoder:
             return list(map(self.decode, value))
         if not isinstance(value, dict):
             return value
+
+        # A dict whose only key is a tag encodes another type. In other dicts, decimal keys were ints.
         if len(value) == 1 and value.keys() <= self.tags:
             return self._untagged(*value.popitem())
         return {int(key) if key.isdecimal() else key: self.decode(item) for key, item in value.items()}
@@ -488,6 +503,7 @@ class _Decoder:
             case "device":
                 return torch.device(content)
 
+        # The remaining tags are containers, which are built from their decoded content.
         containers = {"counted": Counter, "counter": Counter, "tuple": tuple, "items": dict, "set": set}
         containers |= {"ordered items": OrderedDict, "torch.Size": torch.Size}
         return containers[tag](self.decode(content))

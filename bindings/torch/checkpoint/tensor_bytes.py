@@ -29,11 +29,13 @@ def safetensors_bytes(
     A tensor that appears under several names is read from its device only once. The `safetensors` package would copy
     each value twice, and block all other threads until it is done, which may take many seconds.
     """
+    # A form is an array that stands in for a value's shape and dtype. The file is the header, followed by the values.
     header, ordered = safetensors_layout({name: _form(value, name) for name, value in values.items()}, metadata)
     end = len(header)
     data = memory.take(end + sum(form.nbytes for _, form in ordered))
     data[:end] = np.frombuffer(header, np.uint8)
 
+    # Assign each value its range of the file. A tensor that occurs again is copied from its first range.
     downloads: dict[int, tuple[NDArray, Tensor]] = {}
     host_copies: list[tuple[NDArray, NDArray]] = []
     for name, form in ordered:
@@ -48,6 +50,7 @@ def safetensors_bytes(
         else:
             downloads[id(value)] = target, value
 
+    # The downloads must come first, because a host copy may read from one.
     copy_all((torch_tensor(target), tensor) for target, tensor in downloads.values())
     for target, source in host_copies:
         target[...] = source
@@ -67,6 +70,7 @@ def tensors_in(data: NDArray | bytes, header: Mapping[str, Any], may_share: bool
     if isinstance(data, bytes) or len(data) < _LARGE_FILE or any(one["dtype"] not in TYPES for one in entries.values()):
         return dict(load(bytes(data)))
 
+    # The tensor data follows the header, whose length is in the first 8 bytes.
     body = data[8 + int.from_bytes(bytes(data[:8]), "little") :]
     tensors = {}
     for name, entry in entries.items():
@@ -77,7 +81,10 @@ def tensors_in(data: NDArray | bytes, header: Mapping[str, Any], may_share: bool
 
 
 def _form(value: NDArray | Tensor, name: str) -> NDArray:
-    """Return an array of the value's shape and dtype, without allocating its elements."""
+    """Return an array of the value's shape and dtype, without allocating its elements.
+
+    A NumPy array is returned unchanged, and a tensor gives a read-only stand-in.
+    """
     if isinstance(value, np.ndarray):
         return value
     template = describe(value, name)

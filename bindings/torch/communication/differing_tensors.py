@@ -78,6 +78,8 @@ def equalize(
         MismatchError: The ranks' tensors differ in name, dtype or shape. No tensor has been changed.
     """
     tensors = {name: tensor for name, tensor in tensors.items() if has_elements(tensor)}
+
+    # The loop repeats only after a source has been lost.
     while True:
         own = _summarize(tensors, stale, any_precision)
         summaries = group.all_gather(own, topic, _Summary)
@@ -115,6 +117,7 @@ def _source(summaries: Gathered[_Summary], index: int) -> int:
 
     Infinity is not a fault, because masks and observers contain it.
     """
+    # False sorts before True, and `min` takes the first of equal ranks.
     return min(summaries, key=lambda rank: (index in summaries[rank].with_nan, index in summaries[rank].stale))
 
 
@@ -154,6 +157,7 @@ def _equalize(
             precision = wanted.precisions[index]
             sent_as[name] = as_stored(target).dtype if precision is None else _FLOATS[precision]
 
+    # Send each source's tensors in batches. A rank that lacks any tensor of a batch receives all of it.
     for source, targets in targets_by_source.items():
         nbytes = {name: as_stored(target).numel() * sent_as[name].itemsize for name, target in targets.items()}
         for names in _batches(nbytes):
@@ -166,6 +170,7 @@ def _equalize(
             if group.rank == source and not summaries.is_late:
                 data = torch.cat([_as_bytes(tensor) for tensor in batch]).numpy()
 
+            # A receiver splits the bytes into its tensors, and then resizes the buffers whose shape differed.
             sizes = [nbytes[name] for name in names]
             for received in group.transfer(data, {source: sum(sizes)}, receivers, topic).values():
                 for name, tensor, part in zip(names, batch, torch.from_numpy(received).split(sizes), strict=True):
@@ -174,6 +179,7 @@ def _equalize(
                     if targets[name] is not tensors[name]:
                         tensors[name].resize_(targets[name].shape).copy_(targets[name])
 
+    # A late rank is not in the summaries, so the others do not send a tensor that only this rank lacks.
     sent = [name for name in tensors if lacking[name] or name in always]
     if missed := outdated.difference(sent):
         text = "rank %d joined too late for %s, so its %r differs from the other ranks'"
@@ -197,6 +203,7 @@ def _summarize(tensors: Mapping[str, Tensor], stale: Collection[str], any_precis
         if name in stale:
             summary.stale.add(index)
 
+        # The layout leaves out what may differ between ranks: the precision if that is allowed, and a buffer's shape.
         may_differ = any_precision and stored.dtype in _FLOATS
         summary.precisions.append(_FLOATS.index(stored.dtype) if may_differ else None)
         dtype = "float" if may_differ else tensor.dtype

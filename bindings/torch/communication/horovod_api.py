@@ -73,6 +73,8 @@ def broadcast_optimizer_state(
     """
     _check_root(root_rank)
     store = open_store(kvstore)
+
+    # A `DistributedOptimizer` keeps its state in the optimizer that it wraps.
     local = getattr(optimizer, "wrapped", optimizer)
 
     own = serialize(local) if store.rank == 0 else None
@@ -128,5 +130,6 @@ def equalize_workers(
 
 
 def _check_root(root_rank: int) -> None:
+    """Raise `ParameterError` unless `root_rank` is 0."""
     if root_rank != 0:
         raise refused("root_rank", root_rank, "0, because stores broadcast only from rank 0")

@@ -40,6 +40,7 @@ class MuonWatcher:
     """
 
     def __init__(self, compression: Compression) -> None:
+        """Register a pre-hook on the steps of all optimizers in the process. `backward_ended` removes it."""
         self._compression = compression
         self._stepped = self._warned = False
         self._handle = register_optimizer_step_pre_hook(self._check)

@@ -53,6 +53,8 @@ def pack(nbytes: Mapping[Key, int]) -> list[tuple[int, dict[Key, int]]]:
     PyTorch rounds pinned allocations up to a power of two, so a single block for all arrays could be half empty.
     """
     largest_first = sorted(nbytes, key=lambda key: -nbytes[key])
+
+    # Round each size up to the alignment. An eighth of the total may be wasted in a block.
     left = {key: -(-nbytes[key] // _ALIGNMENT) * _ALIGNMENT for key in largest_first}
     tolerated_waste = sum(left.values()) // 8
 

@@ -103,6 +103,7 @@ class BindingKeys:
                 "LocalSteps, only another LocalSteps can use the store, once you have called close() on the first"
             )
 
+        # Every binding has an entry in `compression`, so their number gives this binding's prefix.
         count = len(self._sharing.compression)
         self.number = count
         self.prefix = f"{count}/" if count else ""
@@ -114,7 +115,9 @@ class BindingKeys:
         self._row_keys: dict[str, str] = {}
         """The keys that sum sparse gradients, by parameter name. No pattern of `compress` matches them."""
         self._definitions: Counter[str] = Counter()
+        """How often `define_rows` has created a key for each parameter name."""
 
+        # The first hierarchical binding finds the workers on this machine, and later ones share its hierarchy.
         if hierarchical and isinstance(store, DistStore) and not self._sharing.knows_machines:
             if (peers := find_peers(store, node_name())) is not None:
                 self._sharing.hierarchy = TensorHierarchy(store, peers)
@@ -145,6 +148,8 @@ class BindingKeys:
                 "use kvstore='device' or 'dist_sync'"
             )
 
+        # The store has one setting for all keys, so combine the bindings' settings into a default and a rule for each
+        # prefix.
         wanted = {**self._sharing.compression, self.prefix: params}
         settings = [setting for setting in wanted.values() if setting is not None]
         rules = {f"{prefix}*": setting or {"type": "none"} for prefix, setting in wanted.items() if prefix}
@@ -173,6 +178,7 @@ class BindingKeys:
             self._row_keys.pop(name, None)
         self.store.mark_averaged(*map(self._key, tensors))  # The servers then compensate for the share of lost workers.
 
+        # If the optimizer is on the workers, the servers need only keys for sums. Sparse parameters get separate ones.
         if not self._sharing.updates:
             tables = {name: tensor for name, tensor in tensors.items() if name in sparse}
             broadcast_tensors(self.store, {name: t for name, t in tensors.items() if name not in tables}, self.prefix)
@@ -183,6 +189,7 @@ class BindingKeys:
             values = [RowSparse.from_dense(t) if name in sparse else t for name, t in zip(tensors, outs, strict=True)]
             self.store.broadcast([self.prefix + name for name in tensors], values, out=outs)
 
+        # Tell the hierarchy, which sums within the machine first, about the dense keys.
         dense = {self._key(name): tensor for name, tensor in tensors.items() if name not in sparse}
         if self._hierarchy is not None and dense:
             self._hierarchy.assign({key: tensor.numel() for key, tensor in dense.items()})
@@ -279,11 +286,13 @@ class BindingKeys:
         The results go to `outs`, or are returned by the handle if `outs` is None. Any error other than an aborted round
         is recorded, and with several workers every later call raises it again.
         """
+        # After a failure, do not leave this machine's other workers waiting for these gradients.
         if self._failure is not None and self.failed:
             if outs is not None:
                 self._release_machine([self._key(name) for name in values])
             raise self._failure.fresh()
 
+        # The flags are sent as one more key, and their result is written into their table.
         pushed: dict[Key, Any] = {self._key(name): value for name, value in values.items()}
         if flags is not None:
             pushed[flags.key] = torch.tensor(flags.before_round(), device="cpu")
@@ -307,6 +316,7 @@ class BindingKeys:
         """Start summing dense tensors over all workers into `outs`, through the hierarchy or host buffers."""
 
         def start(targets: dict[Key, Tensor]) -> Handle:
+            """Start a pushpull of `values` whose results go to `targets`, and return its handle."""
             return self.store.pushpull_async([*values], [*values.values()], [*targets.values()], priority)
 
         if self._hierarchy is None:
@@ -447,6 +457,7 @@ def broadcast_tensors(store: KVStore, tensors: Mapping[str, Tensor], prefix: str
 
 def broadcast_in_any_precision(store: KVStore, tensors: Mapping[str, Tensor]) -> None:
     """Copy rank 0's values to all ranks, whose floating-point dtypes may differ. Each rank rounds to its own."""
+    # Convert the tensors whose dtypes differ between ranks to a common one, broadcast all, and copy those back.
     own = {BROADCAST + name: as_stored(tensor) for name, tensor in tensors.items() if has_elements(tensor)}
     dtypes = store.differing_dtypes(own)
     converted = {key: own[key].to("cpu", getattr(torch, dtype.name)) for key, dtype in dtypes.items()}

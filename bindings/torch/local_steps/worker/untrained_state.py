@@ -54,11 +54,10 @@ class UntrainedState:
         facts: RoundFacts,
         settings: Settings,
     ) -> None:
-        """Broadcast the frozen tensors if `sync_frozen` is set, register them for checkpoints, and create the
-        `Handover`.
+        """Broadcast the frozen tensors if `sync_frozen` is set, and register them for checkpoints.
 
-        All workers must call it. A worker that has joined later starts as stale. Raises MismatchError if the frozen
-        weights are not those of the job.
+        It also creates the `Handover`, in which a worker that has joined later starts as stale. All workers must call
+        it. Raises MismatchError if the frozen weights are not those of the job.
         """
         self._store = store
         self._parameters = parameters
