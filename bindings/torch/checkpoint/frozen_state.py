@@ -76,13 +76,13 @@ class FrozenState:
         check_version(state, VERSION, "the state of the frozen parameters")
 
         self.notes = dict(state["notes"])
-        unfit = [name for name, value in state["tensors"] if not self._load(name, value)]
-        if unfit:
+        unloaded_names = [name for name, value in state["tensors"] if not self._load(name, value)]
+        if unloaded_names:
             log.warning(
                 "%d saved frozen tensors, such as %r, are not loaded: the model has no frozen tensor of that name and "
                 "shape. Build the whole model before its binding is created",
-                len(unfit),
-                unfit[0],
+                len(unloaded_names),
+                unloaded_names[0],
             )
 
     @contextmanager
@@ -123,18 +123,18 @@ class FrozenState:
     def _buffers_beside(self, names: list[str]) -> list[str]:
         """Return the names of the persistent buffers in untrained submodules that contain one of these parameters."""
         frozen = self.modified.frozen
-        modified = {id(frozen[name]) for name in names}
-        trained = set(map(id, self.modified.trained()))
-        found: set[int] = set()
+        modified_ids = {id(frozen[name]) for name in names}
+        trained_ids = set(map(id, self.modified.trained()))
+        buffer_ids: set[int] = set()
 
         # Descend to the largest submodules without trained parameters. In such a submodule, every entry of the state
         # dict that is not a parameter is a persistent buffer.
-        waiting = [] if self.module is None else [self.module]
-        while waiting:
-            module = waiting.pop()
-            parameters = set(map(id, module.parameters()))
-            if parameters & trained:
-                waiting += module.children()
-            elif parameters & modified:
-                found |= set(map(id, module.state_dict(keep_vars=True).values())) - parameters
-        return [name for name, tensor in frozen.items() if id(tensor) in found and has_elements(tensor)]
+        to_visit = [] if self.module is None else [self.module]
+        while to_visit:
+            module = to_visit.pop()
+            parameter_ids = set(map(id, module.parameters()))
+            if parameter_ids & trained_ids:
+                to_visit += module.children()
+            elif parameter_ids & modified_ids:
+                buffer_ids |= set(map(id, module.state_dict(keep_vars=True).values())) - parameter_ids
+        return [name for name, tensor in frozen.items() if id(tensor) in buffer_ids and has_elements(tensor)]

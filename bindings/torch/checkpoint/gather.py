@@ -147,8 +147,7 @@ def _gloo_can_connect(device: torch.device) -> bool:
     Without that variable, gloo may choose an address that other machines cannot reach, even though NCCL works.
     """
     # The minimum over all ranks is 1 only if every rank is configured.
-    configured = torch.tensor(
-        [int("gloo" in dist.get_backend_config() or "GLOO_SOCKET_IFNAME" in os.environ)], device=device
-    )
+    is_configured = "gloo" in dist.get_backend_config() or "GLOO_SOCKET_IFNAME" in os.environ
+    configured = torch.tensor([int(is_configured)], device=device)
     dist.all_reduce(configured, dist.ReduceOp.MIN)
     return bool(configured)

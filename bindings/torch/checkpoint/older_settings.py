@@ -25,7 +25,7 @@ class OlderSettings:
         """Copy the header and the parameter groups' tensors from `state`, the bytes of a safetensors file."""
         header, self._layout, body = _parts(state)
         self._header = header.copy()
-        spans = [one["data_offsets"] for name, one in self._layout.items() if name.startswith("/param_groups/")]
+        spans = [entry["data_offsets"] for name, entry in self._layout.items() if name.startswith("/param_groups/")]
         self._tensors = {start: body[start:end].copy() for start, end in spans}
 
     def __call__(self, newer: NDArray) -> Streamed | None:
@@ -38,27 +38,31 @@ class OlderSettings:
             return None
 
         # Each layer is a byte offset and its data. Later layers overwrite earlier ones.
-        offset = len(self._header)
-        layers = [(0, self._header), (offset, body), *((offset + at, data) for at, data in self._tensors.items())]
+        body_start = len(self._header)
+        layers = [
+            (0, self._header),
+            (body_start, body),
+            *((body_start + layer_start, data) for layer_start, data in self._tensors.items()),
+        ]
 
         def read(start: int, stop: int) -> NDArray:
             """Return the bytes `start:stop` of the combined file."""
             piece = np.empty(stop - start, np.uint8)
-            for at, data in layers:
+            for layer_start, data in layers:
                 # Copy the part of this layer that overlaps the requested range.
-                first = max(start, at)
-                end = min(stop, at + len(data))
+                first = max(start, layer_start)
+                end = min(stop, layer_start + len(data))
                 if first < end:
-                    piece[first - start : end - start] = data[first - at : end - at]
+                    piece[first - start : end - start] = data[first - layer_start : end - layer_start]
             return piece
 
-        return Streamed((offset + len(body),), body.dtype, read)
+        return Streamed((body_start + len(body),), body.dtype, read)
 
 
 def _parts(state: NDArray) -> tuple[NDArray, dict[str, Any], NDArray]:
     """Split a safetensors file into its header bytes, the header's tensor entries, and the tensor data."""
     # The file begins with the length of its JSON header, in 8 bytes.
-    end = 8 + int.from_bytes(state[:8].tobytes(), "little")
-    layout = msgspec.json.decode(state[8:end].tobytes())
+    header_end = 8 + int.from_bytes(state[:8].tobytes(), "little")
+    layout = msgspec.json.decode(state[8:header_end].tobytes())
     del layout["__metadata__"]
-    return state[:end], layout, state[end:]
+    return state[:header_end], layout, state[header_end:]

@@ -39,10 +39,10 @@ def is_other_kind(saved: str, optimizer: Optimizer) -> bool:
     Packages are compared only if both names have one: a class of the main script has none, unless the script is
     imported.
     """
-    own = kind_of(optimizer)
-    if "." in saved and "." in own:
-        return saved != own
-    return saved.rpartition(".")[2] != own.rpartition(".")[2]
+    current = kind_of(optimizer)
+    if "." in saved and "." in current:
+        return saved != current
+    return saved.rpartition(".")[2] != current.rpartition(".")[2]
 
 
 def looks_like_other_kind(groups: list[Mapping[str, Any]], tensors: Collection[str], optimizer: Optimizer) -> bool:
@@ -60,9 +60,9 @@ def looks_like_other_kind(groups: list[Mapping[str, Any]], tensors: Collection[s
 
     # bitsandbytes calls its first moment "state1".
     has_state = any(name.startswith("/state/") for name in tensors)
-    is_of_bitsandbytes = any(name.endswith("/state1") for name in tensors)
+    saved_by_bitsandbytes = any(name.endswith("/state1") for name in tensors)
     is_bitsandbytes = any(_package_of(parent) == "bitsandbytes" for parent in type(optimizer).__mro__)
-    return has_state and is_of_bitsandbytes != is_bitsandbytes
+    return has_state and saved_by_bitsandbytes != is_bitsandbytes
 
 
 def _package_of(kind: type) -> str:

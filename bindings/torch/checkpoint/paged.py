@@ -42,20 +42,20 @@ def load_state_dict(stateful: Any, saved: Any) -> None:
     # Take the large moments out of the saved state, and let the optimizer load the rest.
     indices = [index for group in saved["param_groups"] for index in group["params"]]
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-    rest = dict(saved["state"])
+    other_state = dict(saved["state"])
     moments = {}
     for index, parameter in zip(indices, parameters, strict=False):  # The optimizer reports a mismatch in length.
-        if index in rest and parameter.numel() >= _MIN_PAGED_ELEMENTS:
-            rest[index], moments[parameter] = _split(rest[index])
+        if index in other_state and parameter.numel() >= _MIN_PAGED_ELEMENTS:
+            other_state[index], moments[parameter] = _split(other_state[index])
 
     # Loading replaces the optimizer's state, so hold on to the existing paged buffers.
-    before = dict(optimizer.state)
-    stateful.load_state_dict({**saved, "state": rest})
+    old_state = dict(optimizer.state)
+    stateful.load_state_dict({**saved, "state": other_state})
 
     # Copy the moments into the existing paged buffers if they fit, and otherwise into new ones.
     for parameter, values in moments.items():
         for name, value in values.items():
-            buffer = before.get(parameter, {}).get(name)
+            buffer = old_state.get(parameter, {}).get(name)
             if not _is_paged(buffer) or buffer.dtype != value.dtype:
                 # AdEMAMix stacks two moments in one tensor.
                 buffer = optimizer.get_state_buffer(parameter.detach().expand(value.shape), dtype=value.dtype)

@@ -99,7 +99,7 @@ class RegisteredState:
             ParameterError: An object has no `state_dict`.
             CheckpointError: The checkpoint has the state of a different object in this position.
         """
-        trained = self._parameters.names.keys()
+        trained_ids = self._parameters.names.keys()
         for stateful in objects:
             if not hasattr(stateful, "state_dict"):
                 raise refused("register_state", type(stateful).__name__, "objects with state_dict and load_state_dict")
@@ -116,7 +116,7 @@ class RegisteredState:
                 stateful = getattr(stateful, "wrapped", stateful)
 
             # The trained weights are saved elsewhere, so register only the rest of this module.
-            elif isinstance(stateful, torch.nn.Module) and trained & map(id, stateful.parameters()):
+            elif isinstance(stateful, torch.nn.Module) and trained_ids & map(id, stateful.parameters()):
                 self._add_unknown_parameters(stateful)
                 if not _buffers(stateful, self._parameters):
                     continue
@@ -175,14 +175,14 @@ class RegisteredState:
         """
         objects = list(map(represented, self.objects))
         groups = [group for stateful in objects for group in getattr(stateful, "param_groups", ())]
-        own = {id(tensor) for group in groups for tensor in group["params"]}
-        own.update(map(id, self._parameters.excluded.values()))
+        skipped_ids = {id(tensor) for group in groups for tensor in group["params"]}
+        skipped_ids.update(map(id, self._parameters.excluded.values()))
 
         modules = {}
         for index, stateful in enumerate(objects):
             # A module without parameters, such as a metric, describes this worker's data.
-            parameters = set(map(id, stateful.parameters())) if isinstance(stateful, torch.nn.Module) else set()
-            if parameters and parameters.isdisjoint(own):
+            parameter_ids = set(map(id, stateful.parameters())) if isinstance(stateful, torch.nn.Module) else set()
+            if parameter_ids and parameter_ids.isdisjoint(skipped_ids):
                 modules[index] = self.objects[index]
         return modules
 
@@ -192,9 +192,9 @@ class RegisteredState:
         A registered module may contain both the binding's model and a teacher. This does nothing unless `add_frozen`
         has been called.
         """
-        known = {*self._parameters.names, *map(id, self._parameters.excluded.values())}
-        known.update(id(tensor) for frozen in self._frozen.values() for tensor in frozen.modified.frozen.values())
-        unknown = {name: t for name, t in module.named_parameters() if id(t) not in known and not is_sharded(t)}
+        known_ids = {*self._parameters.names, *map(id, self._parameters.excluded.values())}
+        known_ids.update(id(tensor) for frozen in self._frozen.values() for tensor in frozen.modified.frozen.values())
+        unknown = {name: t for name, t in module.named_parameters() if id(t) not in known_ids and not is_sharded(t)}
         if unknown and self._frozen:
             self.add_frozen(self._frozen_state(unknown, None))
 
@@ -252,16 +252,18 @@ class RegisteredState:
         If the script has switched to another kind of optimizer, the states of that optimizer (with a warning) and of
         its schedulers are skipped. `label` and `source` name the object and the checkpoint in messages.
         """
-        own = represented(stateful)
+        unwrapped = represented(stateful)
 
         # For a scheduler, `optimizer` is the one that it schedules.
-        optimizer = optimizer_in(own.optimizer if isinstance(own, torch.optim.lr_scheduler.LRScheduler) else own)
+        optimizer = optimizer_in(
+            unwrapped.optimizer if isinstance(unwrapped, torch.optim.lr_scheduler.LRScheduler) else unwrapped
+        )
         if optimizer is not None and self._loaded_groups.get(optimizer, ()) is None:
             return False  # A scheduler's state would bring back the old optimizer's settings.
-        if optimizer is not None and (other := other_optimizer(stateful, data)):
+        if optimizer is not None and (saved_kind := other_optimizer(stateful, data)):
             self._loaded_groups[optimizer] = None
             text = "worker %d has the optimizer %s, which starts without state: %s has that of %s"
-            log.warning(text, self._store.rank, kind_of(optimizer), source, other)
+            log.warning(text, self._store.rank, kind_of(optimizer), source, saved_kind)
             return False
 
         deserialize_into(stateful, data, f"the entry for {label} in {source}")
@@ -271,7 +273,7 @@ class RegisteredState:
         # A scheduler's entry has newer settings than its optimizer's, but gradkv 0.6.0 saved the values of `auto_scale`
         # in it. So remember the settings from such an old optimizer entry, and restore them after the scheduler has
         # loaded.
-        if isinstance(own, torch.optim.Optimizer):
+        if isinstance(unwrapped, torch.optim.Optimizer):
             groups = [] if records_optimizer_kind(data) else optimizer.param_groups
             self._loaded_groups[optimizer] = list(map(_scaled_settings, groups))
         else:
@@ -304,8 +306,8 @@ class RegisteredState:
         data = self._checkpoints.register(self._entry_name(name), self._entries[-1])
 
         # A replacement or joiner has read no checkpoint, so look in the latest file of its rank.
-        if data is None and self._checkpoints.lacks_own_checkpoint and (own := self._latest_states[0]):
-            _, checkpoint = own
+        if data is None and self._checkpoints.lacks_own_checkpoint and (own_latest := self._latest_states[0]):
+            _, checkpoint = own_latest
             return checkpoint.registered.get(self._entry_name(name))
         return data
 
@@ -328,18 +330,18 @@ class RegisteredState:
         """
         role = "joins the training" if self._checkpoints.elastic else "replaces a lost worker"
         # A joiner is expected to come without state. A worker of a resumed job is not.
-        tell = log.info if self._checkpoints.elastic and self._store.replaces else log.warning
+        log_outcome = log.info if self._checkpoints.elastic and self._store.replaces else log.warning
         intro = f"worker {self._store.rank} {role}"
-        (own, other) = self._latest_states
+        (own_latest, other_latest) = self._latest_states
 
-        for source, checkpoint in filter(None, (own, other if is_shareable(stateful) else None)):
+        for source, checkpoint in filter(None, (own_latest, other_latest if is_shareable(stateful) else None)):
             if name in checkpoint.registered:
                 if self._load(stateful, checkpoint.registered[name], label, source):
-                    tell("%s, and loads the state of %s from %s", intro, label, source)
+                    log_outcome("%s, and loads the state of %s from %s", intro, label, source)
                 return
 
         if not is_schedule(stateful):  # A schedule can be recomputed. See `Schedules`.
-            tell("%s, and starts without the state of %s: no checkpoint of this job contains it", intro, label)
+            log_outcome("%s, and starts without the state of %s: no checkpoint of this job contains it", intro, label)
 
     @cached_property
     def _latest_states(self) -> list[tuple[str, Checkpoint] | None]:
@@ -356,9 +358,11 @@ class RegisteredState:
 
     def copy_again(self, objects: Collection[Any]) -> None:
         """Refresh the state of these registered objects in the periodic checkpoint that is waiting to be written."""
-        chosen = set(map(id, objects))
-        names = [self._entry_name(str(index)) for index, stateful in enumerate(self.objects) if id(stateful) in chosen]
-        names += [name for name, frozen in self._frozen.items() if id(frozen) in chosen]
+        chosen_ids = set(map(id, objects))
+        names = [
+            self._entry_name(str(index)) for index, stateful in enumerate(self.objects) if id(stateful) in chosen_ids
+        ]
+        names += [name for name, frozen in self._frozen.items() if id(frozen) in chosen_ids]
         self._checkpoints.steps.copy_again(names)
 
     def _serialize_periodic(self, index: int) -> NDArray:
@@ -445,8 +449,12 @@ def persistent_buffers(module: Source) -> dict[str, torch.Tensor]:
     if not isinstance(module, torch.nn.Module):
         return {}
     state = module.state_dict(keep_vars=True)
-    saved = set(map(id, state.values()))  # Some wrappers rename the entries.
-    return {name: b for name, b in module.named_buffers() if (name in state or id(b) in saved) and has_elements(b)}
+    saved_ids = set(map(id, state.values()))  # Some wrappers rename the entries.
+    return {
+        name: buffer
+        for name, buffer in module.named_buffers()
+        if (name in state or id(buffer) in saved_ids) and has_elements(buffer)
+    }
 
 
 def _scaled_settings(group: Mapping[str, Any]) -> dict[str, Any]:

@@ -119,8 +119,8 @@ def serialize(value: Any, memory: ReusedMemory | None = None, names: Sequence[st
 
 def check_version(state: Mapping[str, Any], known: int, source: str) -> None:
     """Raise CheckpointError unless `state["version"]` is `known`, since a later release's state would be misread."""
-    if (found := state.get("version")) != known:
-        text = f"{source} has version {found!r}, but this release reads up to version {known}: upgrade gradkv"
+    if (version := state.get("version")) != known:
+        text = f"{source} has version {version!r}, but this release reads up to version {known}: upgrade gradkv"
         raise CheckpointError(text)
 
 
@@ -166,9 +166,9 @@ def deserialize_into(stateful: Any, data: NDArray | bytes, source: str) -> None:
         decoder = _Decoder(tensors, _TAGS[metadata["format"]], stateful)
         if metadata["format"] == FORMAT_1:
             plain["shapes"] = saved_shapes(decoder.decode(copy.deepcopy(plain)), _shapes(stateful))
-        for place, (before, now) in enumerate(zip(plain.pop("shapes"), _shapes(stateful), strict=True)):
-            if before != now:  # PyTorch would load the state, and fail only in the next step.
-                raise ValueError(f"parameter {place} had shape {tuple(before)}, but now has {tuple(now)}")
+        for index, (saved_shape, shape) in enumerate(zip(plain.pop("shapes"), _shapes(stateful), strict=True)):
+            if saved_shape != shape:  # PyTorch would load the state, and fail only in the next step.
+                raise ValueError(f"parameter {index} had shape {tuple(saved_shape)}, but now has {tuple(shape)}")
 
         state = decoder.decode(plain)
         load_state_dict(stateful, state if kind == "optimizer" else state["state"])
@@ -189,8 +189,8 @@ def _moves_state(stateful: Any) -> bool:
 
 def other_optimizer(stateful: Any, data: NDArray) -> str | None:
     """Return the kind of optimizer that saved `data`, if `stateful` is an optimizer of a different kind, or None."""
-    own = represented(stateful)
-    if (optimizer := optimizer_in(own)) is None:
+    unwrapped = represented(stateful)
+    if (optimizer := optimizer_in(unwrapped)) is None:
         return None
 
     try:
@@ -206,7 +206,9 @@ def other_optimizer(stateful: Any, data: NDArray) -> str | None:
     # State from gradkv 0.6 or earlier does not record its kind.
     if "param_groups" not in plain:
         return None
-    is_other = plain["name"] != stored_name(own) or looks_like_other_kind(plain["param_groups"], header, optimizer)
+    is_other = plain["name"] != stored_name(unwrapped) or looks_like_other_kind(
+        plain["param_groups"], header, optimizer
+    )
     return "another optimizer" if is_other else None
 
 
@@ -217,7 +219,8 @@ def records_optimizer_kind(data: NDArray) -> bool:
 
 def _header(data: NDArray | bytes) -> Any:
     """Parse the JSON header of a safetensors file. The file begins with the header's length, in 8 bytes."""
-    return json.loads(bytes(data[8 : 8 + int.from_bytes(bytes(data[:8]), "little")]))
+    header_length = int.from_bytes(bytes(data[:8]), "little")
+    return json.loads(bytes(data[8 : 8 + header_length]))
 
 
 def represented(stateful: Any) -> Any:

@@ -71,7 +71,8 @@ def tensors_in(data: NDArray | bytes, header: Mapping[str, Any], may_share: bool
         return dict(load(bytes(data)))
 
     # The tensor data follows the header, whose length is in the first 8 bytes.
-    body = data[8 + int.from_bytes(bytes(data[:8]), "little") :]
+    header_length = int.from_bytes(bytes(data[:8]), "little")
+    body = data[8 + header_length :]
     tensors = {}
     for name, entry in entries.items():
         array = body[slice(*entry["data_offsets"])].view(TYPES[entry["dtype"]]).reshape(entry["shape"])

@@ -81,17 +81,23 @@ def equalize(
 
     # The loop repeats only after a source has been lost.
     while True:
-        own = _summarize(tensors, stale, any_precision)
-        summaries = group.all_gather(own, topic, _Summary)
+        own_summary = _summarize(tensors, stale, any_precision)
+        summaries = group.all_gather(own_summary, topic, _Summary)
         if not summaries:
             return Equalized([], is_root=False)
 
-        _check_layouts(summaries, group.rank, own, topic)
+        _check_layouts(summaries, group.rank, own_summary, topic)
         sources = [_source(summaries, index) for index in range(len(tensors))]
 
         try:
             return _equalize(
-                group=group, tensors=tensors, topic=topic, always=always, own=own, summaries=summaries, sources=sources
+                group=group,
+                tensors=tensors,
+                topic=topic,
+                always=always,
+                own=own_summary,
+                summaries=summaries,
+                sources=sources,
             )
         except PeerLostError as error:
             # If the job continues without a lost source, retry with the next rank. In other jobs, the all-gather of the
@@ -141,9 +147,11 @@ def _equalize(
     sent_as: dict[str, torch.dtype] = {}
     targets_by_source: dict[int, dict[str, Tensor]] = {}
     for index, (name, source) in enumerate(zip(tensors, sources, strict=True)):
-        wanted = summaries[source]
-        lacking[name] = {rank for rank in summaries if summaries[rank].checksums[index] != wanted.checksums[index]}
-        if own.checksums[index] != wanted.checksums[index]:
+        source_summary = summaries[source]
+        lacking[name] = {
+            rank for rank in summaries if summaries[rank].checksums[index] != source_summary.checksums[index]
+        }
+        if own.checksums[index] != source_summary.checksums[index]:
             outdated.add(name)
 
         # What is sent depends only on the gathered summaries, so that a late rank expects the same batches.
@@ -151,10 +159,10 @@ def _equalize(
             target = tensors[name]
 
             # A buffer keeps its shape until the values have arrived, because the source may be lost before then.
-            if own.buffer_shapes.get(name) != wanted.buffer_shapes.get(name):
-                target = target.new_empty(wanted.buffer_shapes[name])
+            if own.buffer_shapes.get(name) != source_summary.buffer_shapes.get(name):
+                target = target.new_empty(source_summary.buffer_shapes[name])
             targets_by_source.setdefault(source, {})[name] = target
-            precision = wanted.precisions[index]
+            precision = source_summary.precisions[index]
             sent_as[name] = as_stored(target).dtype if precision is None else _FLOATS[precision]
 
     # Send each source's tensors in batches. A rank that lacks any tensor of a batch receives all of it.

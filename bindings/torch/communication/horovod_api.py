@@ -75,14 +75,14 @@ def broadcast_optimizer_state(
     store = open_store(kvstore)
 
     # A `DistributedOptimizer` keeps its state in the optimizer that it wraps.
-    local = getattr(optimizer, "wrapped", optimizer)
+    inner = getattr(optimizer, "wrapped", optimizer)
 
-    own = serialize(local) if store.rank == 0 else None
-    data = store.group.broadcast_bytes(own, "the optimizer's state")
+    serialized = serialize(inner) if store.rank == 0 else None
+    data = store.group.broadcast_bytes(serialized, "the optimizer's state")
     if data is None:
         log.warning("rank %d keeps its own optimizer state: rank 0 is gone, or has sent its state earlier", store.rank)
     elif store.rank != 0:
-        deserialize_into(local, data, "the state that rank 0 sent")
+        deserialize_into(inner, data, "the state that rank 0 sent")
 
 
 def equalize_workers(

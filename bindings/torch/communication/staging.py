@@ -55,23 +55,23 @@ def pack(nbytes: Mapping[Key, int]) -> list[tuple[int, dict[Key, int]]]:
     largest_first = sorted(nbytes, key=lambda key: -nbytes[key])
 
     # Round each size up to the alignment. An eighth of the total may be wasted in a block.
-    left = {key: -(-nbytes[key] // _ALIGNMENT) * _ALIGNMENT for key in largest_first}
-    tolerated_waste = sum(left.values()) // 8
+    unplaced = {key: -(-nbytes[key] // _ALIGNMENT) * _ALIGNMENT for key in largest_first}
+    tolerated_waste = sum(unplaced.values()) // 8
 
     blocks = []
-    while left:
+    while unplaced:
         # Use one block for all remaining arrays, unless that wastes too much.
-        size = _power_of_two(sum(left.values()))
-        if size - sum(left.values()) > tolerated_waste:
-            size = max(size // 2, _power_of_two(max(left.values())))
+        size = _power_of_two(sum(unplaced.values()))
+        if size - sum(unplaced.values()) > tolerated_waste:
+            size = max(size // 2, _power_of_two(max(unplaced.values())))
 
         # Fill the block greedily, starting with the largest array.
         offsets = {}
         used = 0
-        for key, length in list(left.items()):
+        for key, length in list(unplaced.items()):
             if used + length <= size:
                 offsets[key] = used
-                used += left.pop(key)
+                used += unplaced.pop(key)
         blocks.append((size, offsets))
 
     return blocks
@@ -82,9 +82,9 @@ def copy_to_host(targets: Mapping[Key, Tensor], sources: Mapping[Key, Tensor]) -
 
     Only a device's last copy blocks, because the others precede it in the stream.
     """
-    last = {source.device: key for key, source in sources.items() if source.numel()}
+    last_key = {source.device: key for key, source in sources.items() if source.numel()}
     for key, source in sources.items():
-        targets[key].copy_(source, non_blocking=source.is_cuda and key != last.get(source.device))
+        targets[key].copy_(source, non_blocking=source.is_cuda and key != last_key.get(source.device))
 
 
 def _power_of_two(least: int) -> int:

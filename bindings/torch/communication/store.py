@@ -150,17 +150,17 @@ class BindingKeys:
 
         # The store has one setting for all keys, so combine the bindings' settings into a default and a rule for each
         # prefix.
-        wanted = {**self._sharing.compression, self.prefix: params}
-        settings = [setting for setting in wanted.values() if setting is not None]
-        rules = {f"{prefix}*": setting or {"type": "none"} for prefix, setting in wanted.items() if prefix}
+        by_prefix = {**self._sharing.compression, self.prefix: params}
+        settings = [setting for setting in by_prefix.values() if setting is not None]
+        rules = {f"{prefix}*": setting or {"type": "none"} for prefix, setting in by_prefix.items() if prefix}
 
         if not settings:
             self.store.clear_gradient_compression()
-        elif wanted.get("") is not None:  # The first binding's keys have no prefix, so its setting is the default.
+        elif by_prefix.get("") is not None:  # The first binding's keys have no prefix, so its setting is the default.
             self.store.set_gradient_compression(settings[0], GeneratedPatterns(rules))
         else:
             self.store.set_gradient_compression(settings[0], GeneratedPatterns({**rules, "*": {"type": "none"}}))
-        self._sharing.compression = wanted
+        self._sharing.compression = by_prefix
 
     def broadcast(self, tensors: Mapping[str, Tensor], sparse: Collection[str] = ()) -> None:
         """Copy rank 0's values to all ranks, in place, and create the keys. Names in `sparse` get row-sparse keys.
@@ -200,7 +200,8 @@ class BindingKeys:
         """Create row-sparse keys that sum the sparse gradients of these parameters. No values are sent."""
         for name, table in tables.items():
             count = self._definitions[name]  # A parameter whose shape has changed needs a new key.
-            key = self._row_keys[name] = f"rows/{self.prefix}{name}" + (f"#{count}" if count else "")
+            suffix = f"#{count}" if count else ""
+            key = self._row_keys[name] = f"rows/{self.prefix}{name}" + suffix
             self._definitions[name] += 1
             self.store.mark_averaged(key)
             self.store.init(
@@ -458,9 +459,9 @@ def broadcast_tensors(store: KVStore, tensors: Mapping[str, Tensor], prefix: str
 def broadcast_in_any_precision(store: KVStore, tensors: Mapping[str, Tensor]) -> None:
     """Copy rank 0's values to all ranks, whose floating-point dtypes may differ. Each rank rounds to its own."""
     # Convert the tensors whose dtypes differ between ranks to a common one, broadcast all, and copy those back.
-    own = {BROADCAST + name: as_stored(tensor) for name, tensor in tensors.items() if has_elements(tensor)}
-    dtypes = store.differing_dtypes(own)
-    converted = {key: own[key].to("cpu", getattr(torch, dtype.name)) for key, dtype in dtypes.items()}
-    broadcast_tensors(store, own | converted, prefix="")
+    stored = {BROADCAST + name: as_stored(tensor) for name, tensor in tensors.items() if has_elements(tensor)}
+    dtypes = store.differing_dtypes(stored)
+    converted = {key: stored[key].to("cpu", getattr(torch, dtype.name)) for key, dtype in dtypes.items()}
+    broadcast_tensors(store, stored | converted, prefix="")
     for key, value in converted.items():
-        own[key].copy_(value)
+        stored[key].copy_(value)
