@@ -331,8 +331,8 @@ class RestartPolicy:
     def _refused(self, exit: Exit, job: JobSituation, is_ours: bool) -> Decision:
         """Decide on a worker that the job has refused for its settings, model or data. It is never replaced.
 
-        The job stops if no worker runs any more and one that the launcher has started (`launched_by_us`) was refused.
-        It also stops if it cannot start or continue without this local worker. Otherwise it continues.
+        The job stops if no worker runs any more and one that the launcher has started (`is_ours`) was refused. It also
+        stops if it cannot start or continue without this local worker. Otherwise it continues.
         """
         plan = self._plan
         reason = str(exit)

@@ -40,6 +40,7 @@ class RosterView:
         if status is None:
             return replace(self, awaits_start=False, waiting=())  # The job may have started since the last answer.
 
+        # The job has started once any process is past joining.
         taken = [slot for slot in status.processes if slot.state != SlotState.VACANT]
         if any(slot.state != SlotState.JOINING for slot in taken):
             return RosterView(tuple(status.processes), is_final=status.sequence == LAST)
@@ -51,6 +52,7 @@ class RosterView:
 
     @property
     def has_started(self) -> bool:
+        """Whether the job is known to have started, which is so once the view has slots."""
         return bool(self.slots)
 
     def state_of(self, rank: int) -> str | None:
@@ -93,6 +95,8 @@ class RosterView:
         worker that stopped the job knows why.
         """
         reports = [slot.report for slot in self.workers(SlotState.LEFT).values() if slot.report is not None]
+
+        # `max` returns the first of equal rounds, so sort the tallies that are at their limit to the front.
         reports.sort(key=lambda report: not (report.tally and report.tally.is_at_limit))
         return max(reports, key=lambda report: report.round).tally if reports else None
 
@@ -100,12 +104,15 @@ class RosterView:
     def throughputs(self) -> list[Throughput]:
         """The throughput measurements of all workers, including workers that were lost or replaced."""
         latest = [slot.report.throughput for slot in self.slots if slot.report is not None]
+
+        # A slot's earlier throughput is that of the workers that held it before.
         return [one for one in (*latest, *(slot.earlier_throughput for slot in self.slots)) if one is not None]
 
     @property
     def first_step(self) -> int | None:
         """The step at which this launch began to train, or None if no initial worker has reported its throughput."""
         for slot in self.slots:
+            # Only a worker that joined later reports a `first_step` of its own.
             if (report := slot.report) and report.throughput and report.first_step is None:
                 return min(one.first_step for one in self.throughputs)
         return None

@@ -127,6 +127,7 @@ class Supervision:
     """
 
     def __init__(self, plan: LaunchPlan, restarts_left: int, remote: RemoteWorkers) -> None:
+        """Begin in the STARTING phase with no process, an empty roster, and a policy with `restarts_left`."""
         self.plan = plan
         self.policy = RestartPolicy(plan, restarts_left)
         self.remote = remote
@@ -143,7 +144,7 @@ class Supervision:
         self.is_interrupted = False
         self.saves_until = -math.inf
         self.kills = False
-        self._signals: set[int] = set()
+        self._signals: set[int] = set()  # The signals that have arrived so far.
         self._exits: list[Exit] = []
         """The exits of the processes that were not replaced."""
         self._without_store: list[int] = []
@@ -186,6 +187,7 @@ class Supervision:
         worker's `join`. A withdrawal is only recorded, and reported if it vacates a slot. `suspended` has the local
         processes that SIGSTOP or a debugger has stopped.
         """
+        # In a withdrawal, a `join` announces that it is stopping its worker, which may still be running.
         process = exit.process
         if exit.is_withdrawal:
             self._exits.append(exit)
@@ -198,6 +200,7 @@ class Supervision:
         is_reported = self._is_reported(exit)  # Ask first, because the decision may change the phase.
         took_part = not exit.is_remote or self.policy.took_part(process.rank, self.roster)
 
+        # The report to the scheduler goes first, so that it is sent before any replacement starts.
         decision = self._decide(exit, now, suspended)
         actions = self._carry_out(decision, exit, now)
         is_replaced = isinstance(decision, Replace)
@@ -243,6 +246,7 @@ class Supervision:
         if number == signal.SIGINT and self.plan.share is not None:  # It comes from `SupervisorHandle.stop`.
             return self.abandoned(signal.SIGTERM)
 
+        # Ctrl-C during a grace period ends that period.
         self._signals.add(number)
         if number == signal.SIGINT and self.phase is JobPhase.GRACE:
             self._end()
@@ -251,6 +255,7 @@ class Supervision:
                 return [Say("killing the job")]
             return []
 
+        # Only the first signal stops the job. It also cancels a pending restart.
         if self.is_interrupted or (self.phase is JobPhase.OVER and not self.restarts_job):
             return []
         self.is_interrupted = True
@@ -258,8 +263,9 @@ class Supervision:
         if self.phase is not JobPhase.GRACE:  # Otherwise the failure counts, since it came first.
             self._set_verdict(f"stopped by {signal.Signals(number).name}", SIGNAL_EXIT_BASE + number)
             if self.plan.share is not None:
-                self.closing_message = ""  # the workers' launcher reports that
+                self.closing_message = ""  # The workers' launcher reports the signal.
 
+        # Start the grace period, and pass the signal on. All signals but SIGINT become SIGTERM.
         if self.phase is JobPhase.OVER:
             return []
         self._enter_grace(now, self.plan.grace if self.plan.signal_grace is None else self.plan.signal_grace)
@@ -401,9 +407,12 @@ class Supervision:
         """Return the ranks that a waiting `join` cannot get, even if no other `join` has them."""
         plan = self.plan
         roster = self.roster_before_stop
+
+        # A job that tolerates no lost workers takes no replacements once it has started.
         if roster.has_started and not plan.tolerates_lost_workers:
             return set(range(plan.workers))
 
+        # A running elastic job gives away the slot of a local worker that has exited. Otherwise those stay reserved.
         if plan.is_elastic and self.takes_workers:
             closed = {worker.rank for worker in self.local_workers}
         else:
@@ -439,6 +448,8 @@ class Supervision:
         """
         if self.exit_code or self.is_stopped or not self.roster.has_finished:
             return ""
+
+        # The line is omitted if a worker that has left the job has then exited with an error.
         codes = {exit.process.rank: exit.code for exit in self._exits if exit.process.role is Role.WORKER}
         ended = set(self.roster.workers(SlotState.LEFT)) - self.running_ranks
         known = [codes[rank] for rank in ended if rank in codes]
@@ -447,6 +458,7 @@ class Supervision:
         # If all scripts still run on other machines, none is known to have saved the model.
         text = "the job has succeeded" if known else "the training has finished"
 
+        # Append the summary of the training, and then the warnings.
         details = self._describe_training()
         text += f": {'; '.join(details)}" if details else ""
         count, cause = self.roster.failed_checkpoints
@@ -465,6 +477,7 @@ class Supervision:
         details = []
         is_resumed = bool(roster.first_step or self.plan.env.get(ENVIRONMENT["resume"]))
 
+        # Say how much was trained, and how that was counted.
         if tally := roster.tally:
             details.append(str(tally))
             notes = ["after any packing"] if self.plan.local_steps and tally.unit == "samples" else []
@@ -499,6 +512,7 @@ class Supervision:
             suspended=suspended,
             remote_workers_run=self.remote.running > 0,
             is_draining=self.phase is JobPhase.DRAINING,
+            # Worker 0 has vacated its slot if it left an elastic job on purpose.
             worker_0_vacated=any(earlier.vacates and earlier.process.rank == 0 for earlier in self._exits),
             refused=self.ranks_in(CommandState.REFUSED),
         )
@@ -506,6 +520,7 @@ class Supervision:
 
     def _carry_out(self, decision: Decision, exit: Exit, now: float) -> list[Action]:
         """Apply `decision` to the verdict, the exit code and the phase, and return the actions that it requires."""
+        # A failure needs a nonzero code, even if the process itself exited with 0.
         exit_code = shell_code(exit.code) or 1
         match decision:
             case Continue(message, failure):
@@ -593,6 +608,7 @@ class Supervision:
                 self._enter(JobPhase.DRAINING, now + plan.drain)
             return
 
+        # Draining gives the scheduler and the servers time to exit by themselves.
         if self._all_workers_finished():
             self._enter(JobPhase.DRAINING, now + plan.drain)
             return
@@ -635,6 +651,7 @@ class Supervision:
             self._end()
             return []
 
+        # After `EXPLAIN_AFTER` seconds, stop waiting if only workers with nothing to save are left.
         if now < self._explain_at:
             return []
         if self.running_ranks and self.running_ranks <= self._outsiders():
@@ -643,6 +660,7 @@ class Supervision:
         if self.running_ranks and self.running_ranks <= self.ranks_in(CommandState.REFUSED) | self._outsiders():
             return []  # They are printing their errors.
 
+        # Explain the wait only once.
         self._explain_at = math.inf
         if self.local_workers:
             awaited = f"worker {listed_ranks([worker.rank for worker in self.local_workers])}"
@@ -674,6 +692,7 @@ class Supervision:
         if plan.is_elastic:
             return self.roster.is_final
 
+        # The remote workers are done if none runs, and either no more are expected or all have finished.
         if self.remote.running:
             return False
         if not self.remote.expects_more:
@@ -719,5 +738,6 @@ class Supervision:
             self._set_verdict(*self._first_failure)
 
     def _enter(self, phase: JobPhase, deadline: float = math.inf) -> None:
+        """Switch to `phase`, which ends at `deadline`. By default it has no deadline."""
         self.phase = phase
         self._deadline = deadline

@@ -74,6 +74,8 @@ def supervise(
     """
     config = read_config(plan.environment(SCHEDULER, plan.port, os.environ), required=REQUIRED_FOR_GOSSIP)
     messages = Sink(err)
+
+    # Runs are numbered from a random start, so that a `join` does not mistake a run of another launch for its own.
     remote = RemoteWorkers(silence_limit(config), this_machine(), first_run=1 + secrets.randbits(60))
 
     with ExitStack() as stack:
@@ -108,6 +110,7 @@ def supervise(
             ssh=ssh,
         )
 
+        # Run the job, and run it again for each restart. `has_crashed` stays True if the supervisor itself raises.
         supervision = Supervision(plan, plan.restarts, remote)
         has_crashed = True
         outcome = ""
@@ -198,6 +201,7 @@ def _end_remote_workers(
             say(resources.err, "every `gradkv join` keeps waiting: run the same command again, and they reconnect")
         return
 
+    # Otherwise choose the exit code and the message for every `join`.
     if has_crashed:
         code = 1
         text = "the job's launcher has failed"

@@ -50,6 +50,10 @@ class ChildProcesses:
     """
 
     def __init__(self, plan: LaunchPlan, out: Sink, err: Sink) -> None:
+        """Start the guard process and create the servers' temporary directory, but start no child yet.
+
+        Raises `KVStoreError` if either fails.
+        """
         self._plan = plan
         self._out = out
         self._err = err
@@ -88,6 +92,7 @@ class ChildProcesses:
             self._spawn(process, root_port, [], [])
             return
 
+        # The child writes its endpoint to a pipe, whose writing end only the child keeps open.
         reading, writing = os.pipe()
         self._ready_pipes[process] = reading
         self.selector.register(reading, selectors.EVENT_READ, partial(self._read_endpoint, process, on_endpoint))
@@ -150,12 +155,14 @@ class ChildProcesses:
         if survivors:
             say(self._err, f"could not terminate {', '.join(map(str, sorted(survivors)))}")
 
+        # Copy the output that is still in the pipes, and then any unfinished lines.
         deadline = time.monotonic() + LAST_OUTPUT
         while self._streams and time.monotonic() < deadline:
             self.wait(TICK)
         for lines, sink in self._streams.values():
             sink.write(lines.flush())
 
+        # Reap the children, which `exit_code` has avoided so far.
         for child in self._all:
             child.poll()
             for stream in (child.stdout, child.stderr):
@@ -176,6 +183,8 @@ class ChildProcesses:
         if process.role is Role.SERVER:
             inherited["TMPDIR"] = self._server_tmpdir
         environment = plan.environment(process, root_port, inherited)
+
+        # The worker records in its command file whether it has started, finished or been refused.
         if process.role is Role.WORKER:
             path = Path(self._server_tmpdir, f"command-{len(self._all)}")
             self._commands[process.rank] = command_file.CommandFile(path)
@@ -183,6 +192,7 @@ class ChildProcesses:
         if self._err.colour:  # We write to a terminal, but the child sees only a pipe.
             environment = environment_of(progress="bar") | environment
 
+        # The scheduler inherits the dashboard's listening socket, so that the port survives its replacement.
         if process.role is Role.SCHEDULER and plan.page is not None:
             descriptors = [*descriptors, plan.page.listener.fileno()]
         output = None
@@ -250,6 +260,7 @@ def exit_code(child: subprocess.Popen[bytes]) -> int | None:
     if child.returncode is not None or not hasattr(os, "waitid"):
         return child.poll()
 
+    # WNOWAIT reads the status without reaping the child.
     seen = os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     if seen is None:
         return None

@@ -38,10 +38,12 @@ class Exit:
     vacates: bool = False
 
     def __str__(self) -> str:
+        """Return the process and how it ended, as in 'worker 1 exited with code 3'."""
         return f"{self.process} {self.cause}"
 
     @property
     def is_remote(self) -> bool:
+        """Whether the process is a remote worker, which a `join` runs."""
         return bool(self.node)
 
     @property
@@ -74,6 +76,7 @@ def describe_loss(slot: ProcessStatus, exits: Sequence[Exit]) -> str:
     if slot.failed:  # Its exit code may arrive later, or too late.
         cause = "reported an error"
 
+    # The last exit of this rank that explains the loss wins. An exit that follows a withdrawal is only its result.
     for exit in exits:
         if exit.process != worker or exit.vacates:  # After the slot was vacated, the lost worker is a later one.
             continue

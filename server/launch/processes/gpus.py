@@ -20,7 +20,9 @@ from pathlib import Path
 from kvstore.errors import ConfigError
 from kvstore.server.launch.processes.output import counted
 
-CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
+CUDA = "CUDA_VISIBLE_DEVICES"
+HIP = "HIP_VISIBLE_DEVICES"
+ROCR = "ROCR_VISIBLE_DEVICES"
 """ROCm applies ROCR first. HIP, or else CUDA, then selects among the GPUs that are left, by position."""
 AMD_NODES = Path("/sys/class/kfd/kfd/topology/nodes")
 WSL_NVIDIA_SMI = Path("/usr/lib/wsl/lib/nvidia-smi")
@@ -74,6 +76,7 @@ def find_gpus(environment: Mapping[str, str], per_worker: int = 0) -> Gpus:
     They are read from a `*_VISIBLE_DEVICES` variable if one is set, and otherwise from nvidia-smi or the ROCm driver.
     Raises `ConfigError` if there are fewer than `per_worker`.
     """
+    # If several of the variables are set, read the one that is applied last.
     limit = next((name for name in (HIP, CUDA, ROCR) if name in environment), None)
     if limit is None:
         ids = _nvidia(environment) or _amd()
@@ -81,6 +84,8 @@ def find_gpus(environment: Mapping[str, str], per_worker: int = 0) -> Gpus:
     else:
         listed = (part.strip() for part in environment[limit].split(","))
         ids = list(takewhile(re.compile(r"\d+|(GPU|MIG)-.+").fullmatch, listed))  # Drivers stop at an invalid entry.
+
+        # A worker's GPUs are chosen by HIP or CUDA, which count positions among the GPUs that ROCR leaves.
         ids = [str(position) for position in range(len(ids))] if limit == ROCR else ids
         reason = f"in {limit}={environment[limit]!r}"
 
@@ -117,5 +122,6 @@ def _amd() -> list[str]:
     count = 0
     for properties in AMD_NODES.glob("*/properties"):
         with suppress(OSError):
+            # Only a GPU has SIMD units.
             count += bool(re.search(r"^simd_count [1-9]", properties.read_text(), re.MULTILINE))
     return [str(number) for number in range(count)]

@@ -55,6 +55,8 @@ def _piped(descriptors: Sequence[int]) -> Iterator[None]:
     At the end, the descriptors are restored and the remaining output is copied.
     """
     _flush()
+
+    # Keep a descriptor of the file for the thread. The second pipe only tells the thread to stop.
     file = os.dup(descriptors[0])
     (reading, writing) = os.pipe()
     (ended, end) = os.pipe()

@@ -43,6 +43,7 @@ _BEFORE_NESTED = re.compile(_UNFINISHED + rb"(?=\r[^\r\n]*?\r?(?P<up>(?:\x1b\[A)
 _UNDECIDED = re.compile(_UNFINISHED + rb"(?:\r(?:(?!\x1b\[A)[^\r\n]){0,4096}\r?(?:\x1b\[?)?)?\Z")
 """Matches an unfinished bar at the end of the output, where the meaning of its newlines is not yet known."""
 _COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
+"""The ANSI color codes that the prefixes of workers and servers take in turn."""
 
 
 def name(role: Role, rank: int) -> str:
@@ -71,6 +72,8 @@ def prefix(process: ProcessSlot, *, colour: bool) -> bytes:
     (role, rank) = process
     if not colour:
         return text.encode()
+
+    # The scheduler is gray (90). Servers start halfway through the colors, so that they differ from workers.
     code = 90 if role is Role.SCHEDULER else _COLOURS[(rank + 5 * (role is Role.SERVER)) % len(_COLOURS)]
     return f"\x1b[{code}m{text}\x1b[0m".encode()
 
@@ -102,12 +105,14 @@ class LinePrefixer:
         end = match.end("bar") if (match := _UNDECIDED.search(text)) else len(text)
         self._undecided = text[end:]
 
+        # Take the complete lines. An incomplete one is shown in pieces once it is too long.
         *complete, self._rest = text[:end].split(b"\n")
         shown = [piece for line in complete for piece in self._line(line)]
         while len(self._rest) > MAX_LINE_BYTES:
             shown.append(self._rest[:MAX_LINE_BYTES])
             self._rest = self._rest[MAX_LINE_BYTES:]
 
+        # A file gets the progress bar as a line of its own, and a terminal gets it in place.
         if not self.in_place:
             return self._prefixed(shown + self._redrawn(now))
         if shown:
@@ -132,6 +137,7 @@ class LinePrefixer:
         Return b"" if there is no bar or it is not due. Earlier states are discarded. The state is shown even if it may
         be incomplete, because the next one can be a long step away.
         """
+        # Keep only the bar's latest state, which begins at the last carriage return that has text after it.
         self._rest = self._rest[max(self._rest.rstrip(b"\r").rfind(b"\r"), 0) :]
         state = _last_state(self._rest)
         if b"\r" not in self._rest or not state.strip() or now - self._drawn < REDRAW:
@@ -186,7 +192,7 @@ class Sink:
         self.interrupted: Callable[[], bool] = lambda: False
         self._lost = 0
         """The number of bytes that were dropped since the file last accepted any."""
-        self._reason = ""
+        self._reason = ""  # Why the file has refused output.
 
     @property
     def colour(self) -> bool:
@@ -198,6 +204,7 @@ class Sink:
 
         If a file has refused earlier output, a notice with the number of missing bytes is written first.
         """
+        # If the notice cannot be written either, `data` is lost as well.
         if self._lost and data:
             notice = f"\ngradkv: {self._lost} bytes of output are missing here: {self._reason}\n"
             if self._write(notice.encode()):

@@ -15,6 +15,7 @@ from kvstore.server.observe.web import LOOPBACK
 from kvstore.shared_types import Role
 
 _ADDRESS = re.compile(r"(?:\[(?P<ipv6>[^]]*:[^]]*)\]|(?P<host>[\w.-]+))(?::(?P<port>[0-9]{1,5}))?")
+"""Matches a host name, an IPv4 address or a bracketed IPv6 address, with an optional port."""
 _PRIVATE = tuple(
     ipaddress.ip_network(network)
     for network in (
@@ -27,6 +28,7 @@ _PRIVATE = tuple(
         "fe80::/10",
     )
 )
+"""The networks that the internet does not route: private, carrier-grade NAT and link-local ranges."""
 
 
 def split_address(text: str, option: str) -> tuple[str, int]:
@@ -35,9 +37,12 @@ def split_address(text: str, option: str) -> tuple[str, int]:
     Raises `ConfigError` for an invalid address. The message names `option` as its source.
     """
     text = text.strip()
+
+    # A bare IPv6 address has colons, but no port.
     if _numeric(text) is not None:
         return text, 0
 
+    # A port that is given must be from 1 to 65535.
     found = _ADDRESS.fullmatch(text)
     if not found or not 0 < int(found["port"] or 1) < 1 << 16 or _is_mistyped(found["ipv6"] or found["host"]):
         raise ConfigError(
@@ -68,6 +73,8 @@ def local_address(host: str) -> str:
     """
     with suppress(AddressError, OSError):
         numeric = addresses.resolve(host, Role.SCHEDULER)
+
+        # Binding succeeds only for an address of this machine.
         family, kind, _, _, address = socket.getaddrinfo(numeric, 0, type=socket.SOCK_STREAM)[0]
         with socket.socket(family, kind) as probe:
             probe.bind(address)
@@ -93,10 +100,12 @@ class PublicAddress:
     listen_port: int = 0
 
     def __str__(self) -> str:
+        """Return the address that workers dial, as 'HOST:PORT'."""
         return join_address(self.host, self.dialed_port)
 
     @property
     def dialed_port(self) -> int:
+        """The port that workers dial: `port`, or `listen_port` if that is 0."""
         return self.port or self.listen_port
 
     def listen(self) -> socket.socket:
@@ -125,6 +134,8 @@ class PublicAddress:
         text = f"Only one TCP port has to be reachable: {self}"
         if gossip:
             text = f"Gossip workers have to reach each other directly, and this TCP port: {self}"
+
+        # The dialed address is not the one that is listened on, as behind NAT.
         if (self.host, self.dialed_port) != (self.listen_host, self.listen_port):
             text += f" must lead to port {self.listen_port} of this machine"
 

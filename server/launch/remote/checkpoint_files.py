@@ -31,6 +31,8 @@ def files_to_resume(resume: str) -> list[tuple[str, int]]:
     from kvstore.checkpoint.periodic import resumed
 
     periodic, _ = resumed(resume)
+
+    # Worker 0 reads the servers' parts, or else the single file from `kv.save`, and its own state.
     shared = [*map(periodic.part, range(periodic.parts))] or [periodic.folder]
     paths = [*shared, source_of(periodic).worker_file(0)]
     return [(str(path), path.stat().st_size) for path in paths if path.is_file()]
@@ -80,13 +82,15 @@ class CheckpointDownload:
     """
 
     def __init__(self, resume: str, files: Files, patience: float, now: float) -> None:
+        """Create the temporary directory, and set `resume` to name the copy in it. No piece is requested yet."""
         self.started = self._progressed_at = now
         self._files = files
         self._patience = patience
         self._count = sum(math.ceil(size / PIECE) for _, size in files)
-        self._next = 0
-        self._requested = set[int]()
+        self._next = 0  # The first piece that has never been requested.
+        self._requested = set[int]()  # The pieces in flight.
 
+        # `resume` is a JSON list whose first item is the checkpoint's path, which is replaced by that of the copy.
         self._folder = Path(tempfile.mkdtemp(prefix="kvstore-checkpoint-"))
         place = self._local(files[0][0]) if _is_saved_file(resume, files) else self._folder
         self.resume = json.dumps([str(place), *json.loads(resume)[1:]])

@@ -56,6 +56,7 @@ def fetch_token(environment: Mapping[str, str]) -> str:
                     f"cannot join {link.problem}. Use the KVSTORE_SECRET and the gradkv of the first machine"
                 )
 
+            # An empty `JoinToken` is the request. It is repeated in each pass, until the answer arrives.
             if link.connected:
                 transport.send(LAUNCHER, wire.encode(JoinToken()))
             for _, frames in transport.receive(_POLL):
@@ -73,6 +74,8 @@ def fetch_token(environment: Mapping[str, str]) -> str:
                 raise JoinError(
                     f"giving up after {timeout:g} s (KVSTORE_JOIN_TIMEOUT): cannot reach the first machine at {problem}"
                 )
+
+            # Mere silence is mentioned only after a while, and only if no problem has been shown.
             if problem not in shown and (link.problem or (waited > SHOW_FAULT_AFTER and not shown)):
                 shown.add(problem)
                 write_line(

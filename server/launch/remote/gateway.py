@@ -46,6 +46,7 @@ class LauncherGateway:
 
     def add(self, process: ProcessSlot, port: int) -> None:
         """Add a route to the scheduler or a server, which listens on the loopback port `port`."""
+        # A server's route is named after its port.
         self._routes[process] = SCHEDULER_ROUTE if process.role is Role.SCHEDULER else str(port)
         self._tunnel.route(self._routes[process], (LOOPBACK, port))
 
