@@ -278,16 +278,16 @@ def _check_checkpoint_options(options: Mapping[str, Any], config: Config) -> Non
 
     The temporary directory of a job with restarts counts as a directory, and so does one that `--resume` names.
     """
-    given_options = [name for name in ("checkpoint_dir", "checkpoint_every", "resume") if options[name] is not None]
-    if given_options and options["gossip"]:
+    given = [name for name in ("checkpoint_dir", "checkpoint_every", "resume") if options[name] is not None]
+    if given and options["gossip"]:
         raise ConfigError(
-            f"--{given_options[0].replace('_', '-')} is for jobs with servers, which write the checkpoints: in a gossip job "
+            f"--{given[0].replace('_', '-')} is for jobs with servers, which write the checkpoints: in a gossip job "
             "each worker has the whole model and saves it itself"
         )
 
     has_temporary_dir = config.max_restarts and (config.remote_workers < config.num_workers or config.max_workers)
     has_directory = config.snapshot_dir or has_temporary_dir or (config.resume and not Path(config.resume).is_file())
-    if given_options not in ([], ["resume"]) and not has_directory:
+    if given not in ([], ["resume"]) and not has_directory:
         raise ConfigError(f"--checkpoint-every {config.snapshot_every} needs a --checkpoint-dir")
 
 

@@ -41,13 +41,13 @@ class RosterView:
             return replace(self, awaits_start=False, waiting=())  # The job may have started since the last answer.
 
         # The job has started once any process is past joining.
-        taken = [slot for slot in status.processes if slot.state != SlotState.VACANT]
-        if any(slot.state != SlotState.JOINING for slot in taken):
+        occupied = [slot for slot in status.processes if slot.state != SlotState.VACANT]
+        if any(slot.state != SlotState.JOINING for slot in occupied):
             return RosterView(tuple(status.processes), is_final=status.sequence == LAST)
 
         if self.has_started:
             return self  # The answer comes from a replacement scheduler, with which nobody has registered yet.
-        waiting = tuple(slot.rank for slot in taken if slot.role is Role.WORKER)
+        waiting = tuple(slot.rank for slot in occupied if slot.role is Role.WORKER)
         return RosterView(awaits_start=True, waiting=waiting)
 
     @property
@@ -106,7 +106,11 @@ class RosterView:
         latest = [slot.report.throughput for slot in self.slots if slot.report is not None]
 
         # A slot's earlier throughput is that of the workers that held it before.
-        return [one for one in (*latest, *(slot.earlier_throughput for slot in self.slots)) if one is not None]
+        return [
+            throughput
+            for throughput in (*latest, *(slot.earlier_throughput for slot in self.slots))
+            if throughput is not None
+        ]
 
     @property
     def first_step(self) -> int | None:
@@ -114,7 +118,7 @@ class RosterView:
         for slot in self.slots:
             # Only a worker that joined later reports a `first_step` of its own.
             if (report := slot.report) and report.throughput and report.first_step is None:
-                return min(one.first_step for one in self.throughputs)
+                return min(throughput.first_step for throughput in self.throughputs)
         return None
 
     @property
@@ -136,8 +140,10 @@ class RosterView:
     def failed_after_training(self) -> bool:
         """Whether all workers' slots are lost or vacant, and a script has raised an error after its last round."""
         states = {slot.state for slot in self.slots if slot.role is Role.WORKER}
-        failed = [slot.report for slot in self.workers(SlotState.LOST).values() if slot.failed]
-        return states <= {SlotState.LOST, SlotState.VACANT} and any(one and one.has_finished for one in failed)
+        failed_reports = [slot.report for slot in self.workers(SlotState.LOST).values() if slot.failed]
+        return states <= {SlotState.LOST, SlotState.VACANT} and any(
+            report and report.has_finished for report in failed_reports
+        )
 
     @property
     def all_workers_lost(self) -> bool:

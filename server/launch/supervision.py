@@ -319,10 +319,10 @@ class Supervision:
 
     def tick(self, now: float) -> list[Action]:
         """Advance the phase if it is due, and return the due actions, including delayed dismissals."""
-        due = [exit for exit, deadline in self._dismiss_at.items() if now >= deadline]
-        for exit in due:
+        due_exits = [exit for exit, deadline in self._dismiss_at.items() if now >= deadline]
+        for exit in due_exits:
             del self._dismiss_at[exit]
-        return [*map(Dismiss, due), *self._tick_phase(now)]
+        return [*map(Dismiss, due_exits), *self._tick_phase(now)]
 
     def _tick_phase(self, now: float) -> list[Action]:
         """Apply the current phase's rule for entering the next one, and return any messages for the user.
@@ -400,8 +400,8 @@ class Supervision:
 
         They are tracked here because a replacement scheduler may have missed them.
         """
-        clean = [exit for exit in self._exits if exit.is_remote and exit.code == 0]
-        return {exit.process.rank for exit in clean if not exit.is_withdrawal}
+        clean_exits = [exit for exit in self._exits if exit.is_remote and exit.code == 0]
+        return {exit.process.rank for exit in clean_exits if not exit.is_withdrawal}
 
     def closed_ranks(self) -> set[int]:
         """Return the ranks that a waiting `join` cannot get, even if no other `join` has them."""
@@ -451,21 +451,21 @@ class Supervision:
 
         # The line is omitted if a worker that has left the job has then exited with an error.
         codes = {exit.process.rank: exit.code for exit in self._exits if exit.process.role is Role.WORKER}
-        ended = set(self.roster.workers(SlotState.LEFT)) - self.running_ranks
-        known = [codes[rank] for rank in ended if rank in codes]
-        if any(known):
+        ended_ranks = set(self.roster.workers(SlotState.LEFT)) - self.running_ranks
+        known_codes = [codes[rank] for rank in ended_ranks if rank in codes]
+        if any(known_codes):
             return ""
         # If all scripts still run on other machines, none is known to have saved the model.
-        text = "the job has succeeded" if known else "the training has finished"
+        text = "the job has succeeded" if known_codes else "the training has finished"
 
         # Append the summary of the training, and then the warnings.
         details = self._describe_training()
         text += f": {'; '.join(details)}" if details else ""
-        count, cause = self.roster.failed_checkpoints
-        if count:
-            text += f". But its last {f'{count} checkpoints have' if count > 1 else 'checkpoint has'} failed: {cause}"
+        failed_count, cause = self.roster.failed_checkpoints
+        if failed_count:
+            text += f". But its last {f'{failed_count} checkpoints have' if failed_count > 1 else 'checkpoint has'} failed: {cause}"
         if shortfall := self.roster.shortfall:
-            text += f". {'And' if count else 'But'} {shortfall}"
+            text += f". {'And' if failed_count else 'But'} {shortfall}"
         return text
 
     def _describe_training(self) -> list[str]:

@@ -96,9 +96,9 @@ def supervise(
             plan = replace(plan, public=gateway.address)
             gateway.join_server.token = write_token(plan.remote_environment(os.environ))
         if plan.has_scheduler and plan.dashboard is not None:
-            page = stack.enter_context(DashboardAddress.at(plan.dashboard))
-            say(messages, f"dashboard at {page.url}")
-            plan = replace(plan, page=page)
+            dashboard = stack.enter_context(DashboardAddress.at(plan.dashboard))
+            say(messages, f"dashboard at {dashboard.url}")
+            plan = replace(plan, page=dashboard)
 
         resources = SupervisorResources(
             out=Sink(out),
@@ -123,11 +123,11 @@ def supervise(
 
             has_crashed = False
             outcome = supervision.describe_success()
-            place = _place_of_model(plan)
-            if outcome and (place or plan.local_steps):
-                outcome += f". {place or _ONLY_ON_WORKERS}"
-            elif place:  # The job has failed after its last round.
-                say(messages, place)
+            model_location = _place_of_model(plan)
+            if outcome and (model_location or plan.local_steps):
+                outcome += f". {model_location or _ONLY_ON_WORKERS}"
+            elif model_location:  # The job has failed after its last round.
+                say(messages, model_location)
         finally:
             if gateway is not None:
                 remote.halt(outcome=outcome)

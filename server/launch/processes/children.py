@@ -93,13 +93,13 @@ class ChildProcesses:
             return
 
         # The child writes its endpoint to a pipe, whose writing end only the child keeps open.
-        reading, writing = os.pipe()
-        self._ready_pipes[process] = reading
-        self.selector.register(reading, selectors.EVENT_READ, partial(self._read_endpoint, process, on_endpoint))
+        read_end, write_end = os.pipe()
+        self._ready_pipes[process] = read_end
+        self.selector.register(read_end, selectors.EVENT_READ, partial(self._read_endpoint, process, on_endpoint))
         try:
-            self._spawn(process, root_port, ["--ready-fd", str(writing)], [writing])
+            self._spawn(process, root_port, ["--ready-fd", str(write_end)], [write_end])
         finally:
-            os.close(writing)
+            os.close(write_end)
 
     def wait(self, seconds: float) -> None:
         """Wait up to `seconds` for output or endpoints, and call the handler of each readable file."""
@@ -134,10 +134,10 @@ class ChildProcesses:
 
     def ignore_endpoint(self, process: ProcessSlot) -> None:
         """Close the pipe on which `process` would report its endpoint, if it is still open."""
-        reading = self._ready_pipes.pop(process, None)
-        if reading is not None:
-            self.selector.unregister(reading)
-            os.close(reading)
+        read_end = self._ready_pipes.pop(process, None)
+        if read_end is not None:
+            self.selector.unregister(read_end)
+            os.close(read_end)
 
     def strays(self, alive: Iterable[ProcessSlot]) -> set[int]:
         """Return the pids of the job's running processes, except those of the children that are `alive`."""
@@ -159,8 +159,8 @@ class ChildProcesses:
         deadline = time.monotonic() + LAST_OUTPUT
         while self._streams and time.monotonic() < deadline:
             self.wait(TICK)
-        for lines, sink in self._streams.values():
-            sink.write(lines.flush())
+        for prefixer, sink in self._streams.values():
+            sink.write(prefixer.flush())
 
         # Reap the children, which `exit_code` has avoided so far.
         for child in self._all:
@@ -230,7 +230,7 @@ class ChildProcesses:
         At the end of the stream, write the rest and stop watching the pipe. PyTorch's error about a missing torchrun
         sets `wants_torchrun`.
         """
-        lines, sink = self._streams[descriptor]
+        prefixer, sink = self._streams[descriptor]
         try:
             data = os.read(descriptor, 1 << 16)
         except BlockingIOError:
@@ -238,9 +238,9 @@ class ChildProcesses:
 
         if data:
             self.wants_torchrun |= WANTS_TORCHRUN in data
-            sink.write(lines.feed(data, time.monotonic()))
+            sink.write(prefixer.feed(data, time.monotonic()))
         else:
-            sink.write(lines.flush())
+            sink.write(prefixer.flush())
             self.selector.unregister(descriptor)
             del self._streams[descriptor]
 
@@ -261,12 +261,12 @@ def exit_code(child: subprocess.Popen[bytes]) -> int | None:
         return child.poll()
 
     # WNOWAIT reads the status without reaping the child.
-    seen = os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-    if seen is None:
+    status = os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    if status is None:
         return None
-    if seen.si_code == os.CLD_EXITED:
-        return seen.si_status
-    return -seen.si_status
+    if status.si_code == os.CLD_EXITED:
+        return status.si_status
+    return -status.si_status
 
 
 def _make_tmpdir() -> str:

@@ -50,8 +50,8 @@ class Gpus:
         if not self.per_worker:
             return {}
         first = local_rank * self.per_worker
-        own = (self.ids[index % len(self.ids)] for index in range(first, first + self.per_worker))
-        return dict.fromkeys(self.variables, ",".join(own))
+        worker_ids = (self.ids[index % len(self.ids)] for index in range(first, first + self.per_worker))
+        return dict.fromkeys(self.variables, ",".join(worker_ids))
 
     def of_server(self) -> dict[str, str]:
         """Return the variables that hide all GPUs from a server, or none if the GPUs are not divided."""
@@ -77,23 +77,24 @@ def find_gpus(environment: Mapping[str, str], per_worker: int = 0) -> Gpus:
     Raises `ConfigError` if there are fewer than `per_worker`.
     """
     # If several of the variables are set, read the one that is applied last.
-    limit = next((name for name in (HIP, CUDA, ROCR) if name in environment), None)
-    if limit is None:
+    limit_variable = next((name for name in (HIP, CUDA, ROCR) if name in environment), None)
+    if limit_variable is None:
         ids = _nvidia(environment) or _amd()
-        reason = f"found by nvidia-smi or the ROCm driver; set {CUDA}=0,1 to list them explicitly"
+        origin = f"found by nvidia-smi or the ROCm driver; set {CUDA}=0,1 to list them explicitly"
     else:
-        listed = (part.strip() for part in environment[limit].split(","))
+        listed = (part.strip() for part in environment[limit_variable].split(","))
         ids = list(takewhile(re.compile(r"\d+|(GPU|MIG)-.+").fullmatch, listed))  # Drivers stop at an invalid entry.
 
         # A worker's GPUs are chosen by HIP or CUDA, which count positions among the GPUs that ROCR leaves.
-        ids = [str(position) for position in range(len(ids))] if limit == ROCR else ids
-        reason = f"in {limit}={environment[limit]!r}"
+        ids = [str(position) for position in range(len(ids))] if limit_variable == ROCR else ids
+        origin = f"in {limit_variable}={environment[limit_variable]!r}"
 
     if per_worker > len(ids):
         raise ConfigError(
-            f"--gpus-per-worker is {per_worker}, but this machine has {counted(len(ids), 'GPU')} {reason}"
+            f"--gpus-per-worker is {per_worker}, but this machine has {counted(len(ids), 'GPU')} {origin}"
         )
-    return Gpus(tuple(ids), (CUDA, HIP) if HIP in environment or ROCR in environment else (CUDA,), per_worker)
+    variables = (CUDA, HIP) if HIP in environment or ROCR in environment else (CUDA,)
+    return Gpus(tuple(ids), variables, per_worker)
 
 
 def _nvidia(environment: Mapping[str, str]) -> list[str]:
@@ -103,7 +104,7 @@ def _nvidia(environment: Mapping[str, str]) -> list[str]:
     """
     program = shutil.which("nvidia-smi", path=environment.get("PATH", os.defpath)) or WSL_NVIDIA_SMI
     try:
-        listed = subprocess.run(
+        listing = subprocess.run(
             [program, "-L"],
             env=environment,
             stdin=subprocess.DEVNULL,
@@ -114,7 +115,7 @@ def _nvidia(environment: Mapping[str, str]) -> list[str]:
         ).stdout
     except (OSError, subprocess.TimeoutExpired):
         return []
-    return re.findall(r"UUID: (MIG-[^)]+)", listed) or re.findall(r"^GPU (\d+):", listed, re.MULTILINE)
+    return re.findall(r"UUID: (MIG-[^)]+)", listing) or re.findall(r"^GPU (\d+):", listing, re.MULTILINE)
 
 
 def _amd() -> list[str]:

@@ -59,8 +59,8 @@ def _piped(descriptors: Sequence[int]) -> Iterator[None]:
     # Keep a descriptor of the file for the thread. The second pipe only tells the thread to stop.
     file = os.dup(descriptors[0])
     (reading, writing) = os.pipe()
-    (ended, end) = os.pipe()
-    thread = threading.Thread(target=_copy, args=(reading, Sink(file), ended), name="log file", daemon=True)
+    (stop_reading, stop_writing) = os.pipe()
+    thread = threading.Thread(target=_copy, args=(reading, Sink(file), stop_reading), name="log file", daemon=True)
     thread.start()
     for descriptor in descriptors:
         os.dup2(writing, descriptor)
@@ -74,17 +74,17 @@ def _piped(descriptors: Sequence[int]) -> Iterator[None]:
 
         # Stop the thread explicitly. End of file may never come, since a process that has left the job may hold the
         # pipe.
-        os.write(end, b"\0")
+        os.write(stop_writing, b"\0")
         thread.join()
-        for descriptor in (file, reading, writing, ended, end):
+        for descriptor in (file, reading, writing, stop_reading, stop_writing):
             os.close(descriptor)
 
 
-def _copy(reading: int, sink: Sink, ended: int) -> None:
-    """Copy from the pipe `reading` to `sink` until the pipe `ended` becomes readable. Runs on its own thread."""
+def _copy(reading: int, sink: Sink, stop_reading: int) -> None:
+    """Copy from the pipe `reading` to `sink` until the pipe `stop_reading` becomes readable. Runs on its own thread."""
     ready: list[int] = []
-    while ended not in ready:
-        ready = select.select([reading, ended], [], [])[0]
+    while stop_reading not in ready:
+        ready = select.select([reading, stop_reading], [], [])[0]
         if reading in ready:
             sink.write(os.read(reading, _WHOLE_PIPE))
 

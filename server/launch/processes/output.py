@@ -102,12 +102,12 @@ class LinePrefixer:
         """
         # Remove tqdm's moves between nested bars, and hold back newlines that may yet turn out to be such moves.
         text = _BEFORE_NESTED.sub(_without_moves, _MOVE_DOWN.sub(rb"\1\r", self._rest + self._undecided + data))
-        end = match.end("bar") if (match := _UNDECIDED.search(text)) else len(text)
-        self._undecided = text[end:]
+        decided_end = match.end("bar") if (match := _UNDECIDED.search(text)) else len(text)
+        self._undecided = text[decided_end:]
 
         # Take the complete lines. An incomplete one is shown in pieces once it is too long.
-        *complete, self._rest = text[:end].split(b"\n")
-        shown = [piece for line in complete for piece in self._line(line)]
+        *complete_lines, self._rest = text[:decided_end].split(b"\n")
+        shown = [piece for line in complete_lines for piece in self._line(line)]
         while len(self._rest) > MAX_LINE_BYTES:
             shown.append(self._rest[:MAX_LINE_BYTES])
             self._rest = self._rest[MAX_LINE_BYTES:]

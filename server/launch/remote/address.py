@@ -43,12 +43,12 @@ def split_address(text: str, option: str) -> tuple[str, int]:
         return text, 0
 
     # A port that is given must be from 1 to 65535.
-    found = _ADDRESS.fullmatch(text)
-    if not found or not 0 < int(found["port"] or 1) < 1 << 16 or _is_mistyped(found["ipv6"] or found["host"]):
+    match = _ADDRESS.fullmatch(text)
+    if not match or not 0 < int(match["port"] or 1) < 1 << 16 or _is_mistyped(match["ipv6"] or match["host"]):
         raise ConfigError(
             f"{option} {text!r} is not an address; examples: 203.0.113.7:9091, example.org:9091, [2001:db8::7]:9091"
         )
-    return found["ipv6"] or found["host"], int(found["port"] or 0)
+    return match["ipv6"] or match["host"], int(match["port"] or 0)
 
 
 def join_address(host: str, port: int) -> str:
@@ -121,13 +121,13 @@ class PublicAddress:
             return socket.create_server(address, family=family)
         except OSError as error:
             where = join_address(self.listen_host or "0.0.0.0", self.listen_port)
-            trouble = {
+            advice = {
                 errno.EADDRINUSE: "in use. Choose another --port, or stop the process that is using it, which may be "
                 "an earlier launch",
                 errno.EADDRNOTAVAIL: "not a local address. Change or unset KVSTORE_BIND_HOST",
                 errno.EACCES: "this port needs privileges. Choose a --port above 1023, and map the public port to it",
             }.get(error.errno or 0, str(error))
-            raise AddressError(f"cannot listen on {where}: {trouble}", address=where) from error
+            raise AddressError(f"cannot listen on {where}: {advice}", address=where) from error
 
     def advice(self, gossip: bool = False) -> str:
         """Return a message that says which port must be reachable, with a warning for a loopback or private host."""

@@ -45,7 +45,7 @@ def are_here(resume: str, files: Files) -> bool:
     result is False.
     """
     return not _is_saved_file(resume, files) and all(
-        Path(p).is_file() and Path(p).stat().st_size == n for p, n in files
+        Path(path).is_file() and Path(path).stat().st_size == size for path, size in files
     )
 
 
@@ -92,8 +92,8 @@ class CheckpointDownload:
 
         # `resume` is a JSON list whose first item is the checkpoint's path, which is replaced by that of the copy.
         self._folder = Path(tempfile.mkdtemp(prefix="kvstore-checkpoint-"))
-        place = self._local(files[0][0]) if _is_saved_file(resume, files) else self._folder
-        self.resume = json.dumps([str(place), *json.loads(resume)[1:]])
+        local_path = self._local(files[0][0]) if _is_saved_file(resume, files) else self._folder
+        self.resume = json.dumps([str(local_path), *json.loads(resume)[1:]])
         """The value of KVSTORE_RESUME that names the copy."""
 
     @property
@@ -111,10 +111,10 @@ class CheckpointDownload:
             self._progressed_at = now
             return sorted(self._requested)
 
-        new = range(self._next, min(self._next + WINDOW - len(self._requested), self._count))
-        self._next += len(new)
-        self._requested.update(new)
-        return list(new)
+        new_pieces = range(self._next, min(self._next + WINDOW - len(self._requested), self._count))
+        self._next += len(new_pieces)
+        self._requested.update(new_pieces)
+        return list(new_pieces)
 
     def add(self, piece: int, data: Frame, now: float) -> None:
         """Write a received piece to its file, unless it is not in flight. Raises `CheckpointError` if that fails."""

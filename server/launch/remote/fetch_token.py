@@ -44,7 +44,7 @@ def fetch_token(environment: Mapping[str, str]) -> str:
 
     timeout = config.join_timeout or float(JOIN_TIMEOUT)
     wire = Wire()
-    shown = set[str]()
+    shown_problems = set[str]()
     with closing(ZmqTransport(config)) as transport:
         transport.connect(LAUNCHER, join_gateway(config.root_uri, config.root_port, LAUNCHER_ROUTE))
         began = time.monotonic()
@@ -76,8 +76,8 @@ def fetch_token(environment: Mapping[str, str]) -> str:
                 )
 
             # Mere silence is mentioned only after a while, and only if no problem has been shown.
-            if problem not in shown and (link.problem or (waited > SHOW_FAULT_AFTER and not shown)):
-                shown.add(problem)
+            if problem not in shown_problems and (link.problem or (waited > SHOW_FAULT_AFTER and not shown_problems)):
+                shown_problems.add(problem)
                 write_line(
                     remark(f"waiting up to {timeout:g} s (KVSTORE_JOIN_TIMEOUT) for the first machine at {problem}")
                 )
