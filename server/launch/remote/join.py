@@ -123,6 +123,10 @@ class _JoinClient:
     """
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str], signals: list[int], gpus: Gpus) -> None:
+        """Read the job's settings from `environment`, and begin to connect to the launcher without waiting.
+
+        No worker is started yet. `signals` is the list to which the signal handler appends.
+        """
         self.gpus = gpus
         self.machine = this_machine()
         self.command = command
@@ -191,6 +195,7 @@ class _JoinClient:
             elif time.monotonic() > self.answered_at + SHOW_FAULT_AFTER and not self._waits_for_launcher():
                 break
 
+        # An assignment with an exit code is the launcher's dismissal.
         if self.assignment.code is not None:
             self._leave()
 
@@ -198,6 +203,8 @@ class _JoinClient:
         while self._runs and not self.assignment.code and not self.signals:
             time.sleep(TICK)
 
+        # The exit code is that of a signal, else the launcher's, else the worker's. Run 0 means that no worker was
+        # assigned.
         if self.signals:
             return self._stop(self.signals.pop(0))
         if self.assignment.code:
@@ -217,6 +224,8 @@ class _JoinClient:
         self._end_worker(LaunchPlan.kill_after)
         if self.assignment.code is None:
             self._send_heartbeat(leaves=True)
+
+        # Wait for the last message to be sent only if the launcher can be reached.
         if self.assignment.code is None and self.has_answered and not self.outage_messages:
             self.transport.close(flush=FLUSH)
         else:
@@ -299,6 +308,7 @@ class _JoinClient:
 
         A new run number ends the old worker and starts a new one, after downloading the checkpoint if that is needed.
         """
+        # Every answer repeats the whole assignment, so act only on the fields that have changed.
         before = self.assignment
         self.assignment = assignment
         if assignment.signal and not before.signal:
@@ -308,6 +318,7 @@ class _JoinClient:
         if assignment.run != before.run:
             self._end_worker(0.0)  # The old worker has no job any more.
 
+        # No worker starts without a run, or in a job that is being stopped.
         if not assignment.run or assignment.signal or assignment.code is not None:
             return
         if assignment.run == before.run:
@@ -367,6 +378,7 @@ class _JoinClient:
             self._say(text)
             self.advice = ""  # Repeat the advice, since a worker that has failed meanwhile has printed a lot.
 
+        # If the outage interrupts a running job, say how to recover it.
         is_interrupted_job = self.outage_messages and self.has_answered and not has_finished
         if is_interrupted_job and (advice := self._outage_advice(timeout, setting)) != self.advice:
             self.advice = advice
@@ -434,6 +446,7 @@ class _JoinClient:
         if leaves:
             leaves = self._await_departure()
 
+        # Wait for the worker to exit, and explain once if that takes long.
         self._signal(number)
         deadline = time.monotonic() + self.config.signal_grace
         # During an outage, even a prompt exit takes seconds: the worker tries to send its last messages.
@@ -467,6 +480,7 @@ class _JoinClient:
         deadline = time.monotonic() + DEPARTURE_TIMEOUT
         while time.monotonic() < deadline:
             for answer in self._receive():
+                # An exit code confirms the departure, whereas a signal means that the whole job is being stopped.
                 if answer.code is not None or answer.signal:
                     return answer.code is not None
         return True
@@ -494,6 +508,7 @@ class _JoinClient:
             # Check now: during an outage, it could hang.
             self.has_mount = mount_of(Path(self.config.snapshot_dir)).is_shared
 
+        # Remember the ranks, which this `join` asks for again if it loses its slot.
         self.survivors = assignment.remote_workers
         self.last_rank = assignment.rank
         self.last_local_rank = assignment.local_rank
@@ -509,6 +524,7 @@ class _JoinClient:
         if self.child is None and (text := self.gpus.remark(assignment.local_rank + 1)):
             self._say(text)
 
+        # The worker reports its state through a command file in a new directory.
         try:
             directory = tempfile.mkdtemp(prefix="kv-")
             self.command_file = command_file.CommandFile(Path(directory, "command"))

@@ -62,6 +62,7 @@ class JoinServer:
             if not arrived:
                 return
 
+            # `node` identifies the connection of a `join`. Each message is also answered with that `join`'s assignment.
             for node, frames in arrived:
                 with suppress(ProtocolError):
                     message, _ = self._wire.decode(frames)
@@ -109,6 +110,7 @@ class JoinServer:
             self.poll(closed_ranks=(), seconds=0.02)
 
     def close(self) -> None:
+        """Close the socket."""
         self._transport.close()
 
     def _send_pieces(self, node: str, heartbeat: JoinHeartbeat) -> None:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 FILE = "join-secret"
+"""The name of the secret's file in the checkpoint directory."""
 _HEADER = "gradkv join secret 1\n"  # The number is the version of the format.
 _CONTENT = re.compile(re.escape(_HEADER) + r"([\w-]{22,})\n", re.ASCII)
 
@@ -24,6 +25,7 @@ def read_secret(directory: Path) -> str:
     Raises:
         OSError: The file cannot be read or is damaged, or another user may know the secret.
     """
+    # Do not follow a symbolic link, and do not block if the path is a named pipe.
     try:
         descriptor = os.open(directory / FILE, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     except FileNotFoundError:
@@ -46,6 +48,7 @@ def write_secret(directory: Path, secret: str) -> None:
     Raises:
         OSError: The file cannot be written, or its file system cannot restrict it to its owner.
     """
+    # Create the file anew, so that it cannot keep an earlier file's permissions.
     path = directory / FILE
     path.unlink(missing_ok=True)
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)

@@ -55,6 +55,7 @@ def takeover_command(
     # `launch` refuses a minimum above its workers. An elastic job's minimum is 1 without the option.
     min_workers = None if config.max_workers and config.min_workers <= 1 else min(config.min_workers, workers)
 
+    # This machine runs one worker, and the others join it. An option whose value is 0 or None is omitted.
     options = {
         "-n": workers,
         "--remote-workers": workers - 1,
@@ -71,6 +72,7 @@ def takeover_command(
     words += [str(word) for option, value in options.items() if value for word in (option, value)]
     words += ["--no-token"] if hides_token else []
 
+    # Pass the remaining job settings with `--env`. The upload rate applies only to the old, shared directory.
     variables = settings_in(environment)
     if not has_shared_mount:
         variables.pop(ENVIRONMENT["checkpoint_upload_rate"], None)

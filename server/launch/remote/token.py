@@ -23,6 +23,8 @@ _ALWAYS = tuple(
 
 The address is that of the launcher's gateway.
 """
+
+# These settings belong to one machine, to one process, or to the supervisor, and so are in no token.
 _OF_MACHINE = (
     *("interface", "node_host", "bind_host", "port", "gateway_port", "proxy", "transport", "local_checkpoints"),
     "trace",  # It can overwrite a file.
@@ -57,7 +59,8 @@ def read_token(text: str) -> dict[str, str]:
             )
         raise ConfigError(f"this is not a join token, which starts with {PREFIX}: {_ADVICE}, or pass HOST:PORT")
 
-    # Packing the payload again verifies both the checksum and the encoding.
+    # Restore the padding, and drop the 4 bytes of the checksum. Packing the payload again verifies both the checksum
+    # and the encoding.
     try:
         payload = base64.b64decode(text.removeprefix(PREFIX) + "==", altchars=b"-_")[:-4]
     except ValueError:
@@ -65,6 +68,7 @@ def read_token(text: str) -> dict[str, str]:
     if _pack(payload) != text:
         raise ConfigError(f"the token is corrupt or incomplete: {_ADVICE}")
 
+    # The values of `_ALWAYS` come first, without their names.
     values = payload.decode(errors="surrogateescape").split("\0")
     others = {name: value for name, _, value in (text.partition("=") for text in values[len(_ALWAYS) :])}
     if foreign := [name for name in others if not _is_optional(name)]:

@@ -72,6 +72,7 @@ class RemoteWorker:
     is_interrupted: bool = False
 
     def __str__(self) -> str:
+        """Return the worker's name for messages, as in 'worker 1 on HOST'."""
         host = self.machine.partition(" ")[0] or "an unknown host"
         return f"worker {self.rank} on {host}"
 
@@ -111,7 +112,7 @@ class RemoteWorkers:
         self._machine = machine
         self._plan: LaunchPlan | None = None
         """The job's plan while it takes workers, and otherwise None."""
-        self._runs = itertools.count(first_run)
+        self._runs = itertools.count(first_run)  # Each start of a worker's command gets a new, higher run number.
         self._news: list[str] = []
         self._exits: list[Exit] = []
 
@@ -170,12 +171,14 @@ class RemoteWorkers:
             self._news.append(f"{worker} is back after {worker.silence:.0f} s")
         worker.silence = 0.0
 
+        # A heartbeat about an earlier run says nothing about the current command.
         if worker.rank is not None and heartbeat.run == worker.assignment.run and not heartbeat.leaves:
             self.states[worker.rank] = heartbeat.state
         if heartbeat.interrupted:
             self._note_interruption(worker)
         self._note_exit(worker, heartbeat)
 
+        # A `join` without a rank is waiting for one, unless it has been told to exit or is being stopped.
         if heartbeat.leaves:
             del self.by_node[node]
         elif worker.rank is None and worker.assignment.code is None and not heartbeat.interrupted:
@@ -188,6 +191,7 @@ class RemoteWorkers:
         """
         seconds = min(seconds, self._dead_after / 4)  # A pause of the launcher is not the joins' fault.
         for worker in self.by_node.values():
+            # Report an outage once, as the silence crosses the threshold.
             if worker.rank is not None and worker.silence <= SILENT < worker.silence + seconds:
                 self._news.append(f"{worker} has not responded for {SILENT:g} s: its link or its machine is down")
             worker.silence += seconds
@@ -351,6 +355,7 @@ class RemoteWorkers:
         if plan.local_workers or not placed or 0 in placed or 0 in self.reserved:
             return
 
+        # Vacate both slots, so that the scheduler counts neither as lost.
         highest = max(placed)
         worker = placed[highest]
         self._evict(plan, 0)
@@ -374,6 +379,7 @@ class RemoteWorkers:
         if worker is None:
             return
 
+        # A command that was refused or has finished needs no remark that it is not restarted.
         last = structs.replace(worker.assignment, code=code, text=text)
         if exit.code != 0 and self.states.get(exit.process.rank) in (CommandState.REFUSED, CommandState.FINISHED):
             last = structs.replace(last, text=str(exit))

@@ -55,6 +55,7 @@ class Loader:
         self._loader = loader
 
     def __getattr__(self, name: str) -> Any:
+        """Forward any other attribute to the wrapped loader."""
         return getattr(self._loader, name)
 
     def exec_module(self, module: ModuleType) -> None:
