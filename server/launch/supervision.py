@@ -461,11 +461,11 @@ class Supervision:
         # Append the summary of the training, and then the warnings.
         details = self._describe_training()
         text += f": {'; '.join(details)}" if details else ""
-        failed_count, cause = self.roster.failed_checkpoints
-        if failed_count:
-            text += f". But its last {f'{failed_count} checkpoints have' if failed_count > 1 else 'checkpoint has'} failed: {cause}"
+        count, cause = self.roster.failed_checkpoints
+        if count:
+            text += f". But its last {f'{count} checkpoints have' if count > 1 else 'checkpoint has'} failed: {cause}"
         if shortfall := self.roster.shortfall:
-            text += f". {'And' if failed_count else 'But'} {shortfall}"
+            text += f". {'And' if count else 'But'} {shortfall}"
         return text
 
     def _describe_training(self) -> list[str]:

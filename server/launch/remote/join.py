@@ -184,9 +184,9 @@ class _JoinClient:
             interval = TICK
             if self.outage_messages:  # Heartbeats queue up during an outage.
                 interval = SHOW_FAULT_AFTER
-            is_due = time.monotonic() >= self.sent_at + interval
+            heartbeat_is_due = time.monotonic() >= self.sent_at + interval
             # The first heartbeat waits for the connection, because it reports the round-trip time.
-            if is_due and (self.has_answered or self.transport.link(LAUNCHER).connected):
+            if heartbeat_is_due and (self.has_answered or self.transport.link(LAUNCHER).connected):
                 self._send_heartbeat()
             if answers := self._receive():
                 self._note_answer()
@@ -309,19 +309,19 @@ class _JoinClient:
         A new run number ends the old worker and starts a new one, after downloading the checkpoint if that is needed.
         """
         # Every answer repeats the whole assignment, so act only on the fields that have changed.
-        before = self.assignment
+        previous = self.assignment
         self.assignment = assignment
-        if assignment.signal and not before.signal:
+        if assignment.signal and not previous.signal:
             self._signal(assignment.signal)
-        if assignment.text and (assignment.text, assignment.run) != (before.text, before.run):
+        if assignment.text and (assignment.text, assignment.run) != (previous.text, previous.run):
             self._say(assignment.text)
-        if assignment.run != before.run:
+        if assignment.run != previous.run:
             self._end_worker(0.0)  # The old worker has no job any more.
 
         # No worker starts without a run, or in a job that is being stopped.
         if not assignment.run or assignment.signal or assignment.code is not None:
             return
-        if assignment.run == before.run:
+        if assignment.run == previous.run:
             if self.download and self.child is None:
                 self._follow_download(self.download)
         elif assignment.files and not are_here(assignment.resume, assignment.files):
@@ -371,8 +371,8 @@ class _JoinClient:
         problem = cause or f"{self.address}: it does not respond, and may be suspended or overloaded"
         timeout, setting = launcher_timeout(self.config, self.has_answered, has_finished)
         hint = "" if self.has_answered else f". {MAY_HAVE_FINISHED}"
-        limit = "" if self._runs else f" for up to {timeout:g} s"
-        text = f"cannot reach the launcher at {problem}; retrying{limit}{hint}"
+        limit_text = "" if self._runs else f" for up to {timeout:g} s"
+        text = f"cannot reach the launcher at {problem}; retrying{limit_text}{hint}"
         if text not in self.outage_messages and (cause or (not self.outage_messages and silence > SHOW_OUTAGE_AFTER)):
             self.outage_messages.add(text)
             self._say(text)

@@ -34,10 +34,10 @@ def read_secret(directory: Path) -> str:
     with os.fdopen(descriptor, encoding="ascii", errors="replace") as file:
         if not _is_private(descriptor):
             raise PermissionError("other users have access to it")
-        found = _CONTENT.fullmatch(file.read(1024))
-    if found is None:
+        match = _CONTENT.fullmatch(file.read(1024))
+    if match is None:
         raise OSError("it is damaged")
-    return found[1]
+    return match[1]
 
 
 def write_secret(directory: Path, secret: str) -> None:
@@ -66,11 +66,11 @@ def write_secret(directory: Path, secret: str) -> None:
         raise
 
     with suppress(OSError):  # Some file systems cannot sync a directory.
-        entry = os.open(directory, os.O_RDONLY)
+        folder_descriptor = os.open(directory, os.O_RDONLY)
         try:
-            os.fsync(entry)
+            os.fsync(folder_descriptor)
         finally:
-            os.close(entry)
+            os.close(folder_descriptor)
 
 
 def remove_secret(directory: Path) -> None:
@@ -81,5 +81,5 @@ def remove_secret(directory: Path) -> None:
 
 def _is_private(descriptor: int) -> bool:
     """Return whether the open file belongs to the current user, and grants its group and others no access."""
-    facts = os.fstat(descriptor)
-    return facts.st_uid == os.geteuid() and not facts.st_mode & 0o077
+    status = os.fstat(descriptor)
+    return status.st_uid == os.geteuid() and not status.st_mode & 0o077

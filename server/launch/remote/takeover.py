@@ -49,8 +49,12 @@ def takeover_command(
         has_shared_mount: Whether the old checkpoint directory is on a shared file system.
         hides_token: Whether to add `--no-token`.
     """
-    old = Path(config.snapshot_dir)
-    directory = old / f"takeover-{copy.job}" if has_shared_mount else f"{old.name or 'checkpoints'}-{copy.job}"
+    old_directory = Path(config.snapshot_dir)
+    directory = (
+        old_directory / f"takeover-{copy.job}"
+        if has_shared_mount
+        else f"{old_directory.name or 'checkpoints'}-{copy.job}"
+    )
     workers = max(config.min_workers, 1) if config.max_workers else survivors
     # `launch` refuses a minimum above its workers. An elastic job's minimum is 1 without the option.
     min_workers = None if config.max_workers and config.min_workers <= 1 else min(config.min_workers, workers)
@@ -89,8 +93,8 @@ def _local_steps_options(settings: str) -> list[str]:
     """Return the `--local-steps` arguments that reproduce the JSON `settings`, or [] if they cannot be parsed."""
     # A job without the flag has '' here. A worker refuses any other text that cannot be parsed.
     with suppress(ValueError, AttributeError):
-        given = [f"{name}={_as_option(value)}" for name, value in json.loads(settings).items()]
-        return ["--local-steps", *(word for option in given for word in ("--local-steps-option", option))]
+        assignments = [f"{name}={_as_option(value)}" for name, value in json.loads(settings).items()]
+        return ["--local-steps", *(word for option in assignments for word in ("--local-steps-option", option))]
     return []
 
 

@@ -38,9 +38,9 @@ _ADVICE = "copy everything that `gradkv launch` printed between `join` and `--`"
 
 def write_token(environment: Mapping[str, str]) -> str:
     """Return the token of the job whose workers have this environment."""
-    always = [environment.get(name, "") for name in _ALWAYS]
-    others = [f"{name}={value}" for name, value in settings_in(environment).items()]
-    return _pack("\0".join(always + others).encode(errors="surrogateescape"))
+    fixed_values = [environment.get(name, "") for name in _ALWAYS]
+    optional = [f"{name}={value}" for name, value in settings_in(environment).items()]
+    return _pack("\0".join(fixed_values + optional).encode(errors="surrogateescape"))
 
 
 def read_token(text: str) -> dict[str, str]:
@@ -52,9 +52,9 @@ def read_token(text: str) -> dict[str, str]:
     """
     text = text.strip()
     if not text.startswith(PREFIX):
-        if other := re.match(r"gradkv\d{1,4}_", text):
+        if other_prefix := re.match(r"gradkv\d{1,4}_", text):
             raise ConfigError(
-                f"the token is from a different version: it starts with {other[0]}, and this version reads {PREFIX}. "
+                f"the token is from a different version: it starts with {other_prefix[0]}, and this version reads {PREFIX}. "
                 "Install the same version of gradkv on all machines"
             )
         raise ConfigError(f"this is not a join token, which starts with {PREFIX}: {_ADVICE}, or pass HOST:PORT")
@@ -70,10 +70,10 @@ def read_token(text: str) -> dict[str, str]:
 
     # The values of `_ALWAYS` come first, without their names.
     values = payload.decode(errors="surrogateescape").split("\0")
-    others = {name: value for name, _, value in (text.partition("=") for text in values[len(_ALWAYS) :])}
-    if foreign := [name for name in others if not _is_optional(name)]:
-        raise ConfigError(f"the token sets {', '.join(foreign)}, which is not a job setting: do not trust it")
-    return dict(zip(_ALWAYS, values, strict=False)) | others
+    optional = {name: value for name, _, value in (text.partition("=") for text in values[len(_ALWAYS) :])}
+    if forbidden := [name for name in optional if not _is_optional(name)]:
+        raise ConfigError(f"the token sets {', '.join(forbidden)}, which is not a job setting: do not trust it")
+    return dict(zip(_ALWAYS, values, strict=False)) | optional
 
 
 def settings_in(environment: Mapping[str, str]) -> dict[str, str]:

@@ -218,8 +218,8 @@ class RemoteWorkers:
     def _note_exit(self, worker: RemoteWorker, heartbeat: JoinHeartbeat) -> None:
         """Queue an `Exit` if `heartbeat` is the first to report the exit code of the worker's current run."""
         # Every heartbeat repeats the exit code until the next run starts.
-        is_news = heartbeat.run == worker.assignment.run and heartbeat.run > worker.last_ended_run
-        if heartbeat.code is None or not is_news:
+        is_unreported = heartbeat.run == worker.assignment.run and heartbeat.run > worker.last_ended_run
+        if heartbeat.code is None or not is_unreported:
             return
 
         worker.last_ended_run = heartbeat.run
@@ -380,12 +380,12 @@ class RemoteWorkers:
             return
 
         # A command that was refused or has finished needs no remark that it is not restarted.
-        last = structs.replace(worker.assignment, code=code, text=text)
+        final_assignment = structs.replace(worker.assignment, code=code, text=text)
         if exit.code != 0 and self.states.get(exit.process.rank) in (CommandState.REFUSED, CommandState.FINISHED):
-            last = structs.replace(last, text=str(exit))
+            final_assignment = structs.replace(final_assignment, text=str(exit))
         elif exit.code != 0:
-            last = structs.replace(last, text=f"{exit}; the job does not restart it")
-        worker.release(last)
+            final_assignment = structs.replace(final_assignment, text=f"{exit}; the job does not restart it")
+        worker.release(final_assignment)
 
     def dismiss_unfinished(self, roster: RosterView) -> None:
         """Tell every `join` whose worker has not finished to exit with 0, because the elastic job has finished.
@@ -408,15 +408,15 @@ class RemoteWorkers:
 
     def give_up(self, ssh_rank: int) -> int | None:
         """Mark the `join` of an ssh session that has ended as dead. Return the rank that this frees, if any."""
-        freed = None
+        freed_rank = None
         for worker in self.by_node.values():
             if worker.ssh_rank != ssh_rank:
                 continue
             if worker.rank is not None:
-                freed = worker.rank
+                freed_rank = worker.rank
             worker.release(JoinAssignment(code=1))
             worker.silence = math.inf
-        return freed
+        return freed_rank
 
     def halt(self, **fields: object) -> None:
         """Start no more workers, and change `fields` in the assignment of each `join` not yet told to exit."""

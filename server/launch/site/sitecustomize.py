@@ -78,12 +78,12 @@ def hide_interrupts() -> None:
 
     Ctrl-C also reaches wrappers such as `trl`, whose tracebacks are of no use. `launch` and `join` report the stop.
     """
-    usual = sys.excepthook
+    previous_hook = sys.excepthook
 
     def report(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         """Pass any uncaught exception but `KeyboardInterrupt` to the previous `sys.excepthook`."""
         if kind is not KeyboardInterrupt:
-            usual(kind, error, trace)
+            previous_hook(kind, error, trace)
 
     if os.environ.get("KVSTORE_LOG", "").strip().lower() != "debug":
         sys.excepthook = report
