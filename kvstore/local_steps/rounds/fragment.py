@@ -69,6 +69,7 @@ class Fragment:
         outlier_factor: float | None,
         device: DeviceWeights | None,
     ) -> None:
+        """Keep `global_weights` without copying them, and start with no pending round, piggybacks or steps."""
         self.global_weights = global_weights
         """The global weights on the host. Only pulls may write these arrays, since they may be the store's own copy."""
         self.index = index
@@ -127,12 +128,15 @@ class Fragment:
                 in the background.
             bits: The bits per element, or None to keep the codec's own.
         """
+        # Gather this fragment's weights where its round runs. The round borrows them until `subtract` takes a snapshot.
         on_device = self._on_device(weights, self.global_weights)
         on_host = dict(read({key: weights[key] for key in self.global_weights if key not in on_device}))
         sent = {key: on_device[key] if key in on_device else on_host[key] for key in self.global_weights}
         round = RoundInFlight(sent, borrowed=True, stopwatch=stopwatch)
         origins = {key: self.origin(key) for key in sent}
-        chunk_elements = getattr(self._kv, "chunk_elements", CHUNK_ELEMENTS)  # only a distributed store has its own
+
+        # Only a distributed store has a chunk size of its own.
+        chunk_elements = getattr(self._kv, "chunk_elements", CHUNK_ELEMENTS)
         gradients: dict[Key, PseudoGradient | DevicePseudoGradient] = {}
 
         def subtract() -> bool:
@@ -170,20 +174,24 @@ class Fragment:
             """
             return self._device.attempt(stage) if self._device is not None and on_device else stage()
 
+        # Compute the pseudo-gradients, on the GPU if possible.
         if not attempt(subtract):
             subtract_on_host()
 
+        # Record their size, which also shows whether weights were loaded without `set_weights`.
         norms = {key: gradient.norm for key, gradient in gradients.items()}
         self.sent_norm = math.hypot(*norms.values())
         self.sent_steps = self.local_steps
         self._detector.observe(self.sent_norm, steps, self._schedule.grid.length(steps - 1))
 
+        # Describe the push for the servers. `work` must be read before `_make_pending` resets `local_steps`.
         round.contribution = self._contribution(round.sent, norms)
         work = self._schedule.work(self.local_steps)
         round.external_updates = self._take_external_updates(norms, frozen)
         self._make_pending(round)
 
-        tables = {one.key: one.before_round().copy() for one in self.piggybacks}  # Their owners may change them.
+        # The piggybacks' tables are copied, since their owners may change them while the round is in flight.
+        tables = {one.key: one.before_round().copy() for one in self.piggybacks}
         outs = list(pull_targets([self]).values())
 
         def push() -> Handle:
@@ -194,6 +202,7 @@ class Fragment:
                 gradient.bits = bits
             return self._kv.pushpull_async([*gradients, *tables], [*gradients.values(), *tables.values()], out=outs)
 
+        # External updates must reach the servers before the pseudo-gradients that are measured from them.
         try:
             self._send_external_updates(round, norms)
             round.handle = attempt(push)
@@ -238,6 +247,7 @@ class Fragment:
                 self._pull_applied_chunks()
             raise
 
+        # The round has completed, so its external updates no longer have to be kept for an abort.
         warn_if_overridden(round.external_updates, round.tolerances, self.global_weights)
         round.external_updates = {}
         round.tolerances = {}
@@ -272,7 +282,8 @@ class Fragment:
         for piggyback in self.piggybacks:
             piggyback.after_round()
             checkpoints.user_state.update(piggyback.user_state())
-        # What the piggybacks record now describes the step at which the round began.
+
+        # The state that the piggybacks record now describes the step at which the round began.
         checkpoints.steps.amend({name: new for name, new in checkpoints.user_state.items() if before.get(name) != new})
 
     @property
@@ -292,6 +303,7 @@ class Fragment:
         assert round is not None
         keys = [key for key in round.sent if key not in self.external_updates]
 
+        # The device updates its tensors in place. After a fault, the host handles them with the others.
         on_device = self._on_device(weights, keys)
         sent = None if round.borrowed else round.sent
         if self._device is not None and on_device and not self._device.apply(on_device, self.global_weights, sent):
@@ -344,11 +356,13 @@ class Fragment:
 
         No round may be in flight.
         """
+        # Collect all mappings by key, including those of the pending round and its fallback.
         tables: list[dict[Key, Any]] = [self.global_weights, self.external_updates, self._spare]
         round = self.pending
         while round is not None:
             tables += round.sent, round.external_updates, round.tolerances
             round = round.fallback
+
         for table in tables:
             for key in [key for key in table if key not in keys]:
                 del table[key]
@@ -447,6 +461,7 @@ class Fragment:
         # With a pending round, the global weights are out of date, so they must not be written back.
         if self.pending is not None:
             return updates
+
         # Setting a frozen key to its global weights clears its outer momentum, which would keep moving it.
         idle = {key for key, norm in norms.items() if norm == 0 and key in frozen}
         newly_idle = sorted(idle - self._idle, key=str)
@@ -473,6 +488,8 @@ class Fragment:
         updates = round.external_updates
         if not updates:
             return
+
+        # `workers` lists the live ranks, lowest first.
         if self._kv.rank == self._kv.workers[0]:
             values = [in_job_dtype(value, self.global_weights[key]) for key, value in updates.items()]
             self._kv.set_value(list(updates), values, reset_optimizer=True)

@@ -56,6 +56,7 @@ class Partition:
         self._outlier_factor = outlier_factor
         self._device = device
 
+        # Deal the arrays out round-robin.
         count = schedule.fragments
         self._fragments = [self._new_fragment(dict(items[index::count]), index) for index in range(count)]
         self._seed: int | None = None
@@ -70,12 +71,15 @@ class Partition:
         self.templates: dict[Key, Template] = {key: describe(array, key) for key, array in arrays.items()}
         sizes = {key: array.size for key, array in self.global_weights().items()}
         self.size = sum(sizes.values())
+
+        # If the job may split the model later, find in advance a seed that gives even fragments.
         if self._schedule.auto.may_split:
             self._schedule.auto.split = even_split(sizes, STALENESS_DIVISOR)
         if self._device is not None:
             self._device.note_dtypes(self.global_weights())
 
     def __iter__(self) -> Iterator[Fragment]:
+        """Iterate over the fragments, in the order of their indices."""
         return iter(self._fragments)
 
     def follow_schedule(self) -> None:
@@ -116,6 +120,7 @@ class Partition:
         self._seed = seed
 
     def _new_fragment(self, global_weights: dict[Key, NDArray], index: int) -> Fragment:
+        """Return a new `Fragment` of these global weights, with this partition's store, schedule and device."""
         return Fragment(
             kv=self._kv,
             global_weights=global_weights,
@@ -234,6 +239,8 @@ class Partition:
         for fragment in self:
             fragment.retain(unchanged)
 
+        # A new array is placed by its hash once the job has regrouped, and otherwise in the fragment with the fewest
+        # arrays.
         for key, array in added.items():
             if self._seed is not None:
                 fragment = self._fragments[fragment_of(key, len(self._fragments), self._seed)]
@@ -282,6 +289,7 @@ class Partition:
         the global weights and their dtypes. Checkpoints store the names of these entries. `synced` says whether all
         workers will have the same weights, and is saved as False if a pending round was aborted.
         """
+        # In the saved format, "loaded" has the external updates, and "riders" has the piggybacks' states.
         state: dict[str, Any] = {"sent": {}, "loaded": {}, "synced": synced}
         for fragment in self:
             aborted = is_aborted(fragment.join())
@@ -310,6 +318,7 @@ class Partition:
         for fragment in self:
             fragment.load_state(sent, loaded)
 
+        # Keep the piggybacks' states, since some piggybacks may be attached only later.
         self._piggyback_states = state.get("riders", {})
         for piggyback in self.first.piggybacks:
             piggyback.load_state(self._piggyback_states.get(piggyback.name))

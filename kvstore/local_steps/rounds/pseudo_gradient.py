@@ -55,7 +55,10 @@ def _on_host(
     """
     if weights.dtype == job_dtype:
         return PseudoGradient(origin, weights, is_snapshot, chunk_elements)
+
     # Rounding the weights first would lose steps below the job's precision, which the servers can add up.
     with np.errstate(all="ignore"):
         difference = rounded(np.asarray(rounded(origin, weights.dtype) - weights), job_dtype)
+
+    # `PseudoGradient` subtracts its two arguments, so the finished difference is paired with zeros.
     return PseudoGradient(difference, np.zeros(weights.shape, job_dtype), is_snapshot, chunk_elements)

@@ -41,6 +41,7 @@ class RoundInFlight:
     has_read_tables: bool = False
     """Whether the piggybacks have had their `after_round`."""
     stopwatch: Stopwatch = field(default_factory=Stopwatch)
+    """Times the exchange with the servers."""
 
     @property
     def left_out(self) -> str | None:

@@ -53,6 +53,7 @@ class BatchCount(int):
     parts: int
 
     def __new__(cls, batches: int, samples: int, parts: int = 1) -> BatchCount:
+        """Return the integer `batches`, with `samples` and `parts` as its attributes."""
         count = super().__new__(cls, batches)
         count.samples = samples
         count.parts = parts
@@ -83,6 +84,7 @@ def _memoized(method: Callable[[Ledger, int, int], T]) -> cached_property[Callab
         """Return `method` with an LRU cache, bound to a blank ledger of this type, size, shard count and goal."""
         return lru_cache(4 * SHARDS)(partial(method, kind(size, 0, 0, 0, [0] * shards, [], goal=goal)))
 
+    # Each ledger looks up its job's cached function once, and keeps it as an attribute.
     return cached_property(lambda ledger: of_job(ledger.__class__, ledger.size, len(ledger.cursors), ledger.goal))
 
 
@@ -138,6 +140,7 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
 
     @property
     def shards(self) -> range:
+        """The range of the shards' indices."""
         return range(len(self.cursors))
 
     @property
@@ -160,6 +163,7 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
 
     def length(self, shard: int) -> int:
         """Return how many samples a shard has in each epoch."""
+        # Samples are dealt round-robin, so the first shards may have one more than the others.
         return (self.size - 1 - shard) // len(self.cursors) + 1
 
     def start(self, shard: int) -> int:
@@ -202,6 +206,8 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         length = self.length(shard)
         epoch, offset = divmod(cursor, length)
         rest = length - offset
+
+        # While a shard tapers, its stage ends as soon as the rest falls below the largest power of two in it.
         if self._tapers(shard, epoch):
             return rest - (1 << (rest.bit_length() - 1)) + 1
         return rest
@@ -214,6 +220,8 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         """
         length = self.length(shard)
         epoch, offset = divmod(cursor, length)
+
+        # Each halving of the rest begins a later stage, and all of them precede the next epoch's.
         if self._tapers(shard, epoch):
             return (epoch + 1) * _STAGES - (length - offset).bit_length(), -offset, shard
         return epoch * _STAGES, -offset, shard
@@ -240,6 +248,7 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
             kept: The shards that the worker keeps.
             speed: The samples that it needs per round.
         """
+        # From its lowest bit up, a cell has a 1 that shows it was sent, the kept flag, the owner and the cursor.
         cells = (
             cursors[shard] << _CURSOR | self.owners[shard] << _OWNER | (shard in kept) << _IS_KEPT | 1 << _IS_SENT
             for shard in self.shards
@@ -260,10 +269,13 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         Each cursor is the maximum over the rows, and the owners are those of the newest row. A shard is free if its
         owner is absent or has not kept it. The result is None if the table is empty or not newer than this ledger.
         """
+        # No cell that was sent is 0, so a row without a zero has arrived completely.
         ranks = np.flatnonzero(table.all(axis=1))
         if not ranks.size or table[ranks, _VERSION].max() <= self.version:
             return None
 
+        # Unpack the cells: the cursor is in the bits from `_CURSOR` up, and the owner in those between `_OWNER` and
+        # `_CURSOR`.
         newest = table[ranks[table[ranks, _VERSION].argmax()]]
         cursors = (table[ranks, _FIRST_SHARD:] >> _CURSOR).max(axis=0)
         owners = newest[_FIRST_SHARD:] % (1 << _CURSOR) >> _OWNER
@@ -272,6 +284,7 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
             self, version=int(newest[_VERSION]), cursors=cursors.tolist(), owners=owners.tolist(), plan=None
         )
 
+        # Only the owner's own kept flag counts.
         kept = (table[:, _FIRST_SHARD:] >> _IS_KEPT & 1).tolist()
         free = [shard for shard, owner in enumerate(merged.owners) if owner not in speeds or not kept[owner][shard]]
         return MergedRound(merged, free, speeds)
@@ -298,6 +311,10 @@ class _Dealer:
     """
 
     def __init__(self, ledger: Ledger, free: Sequence[int], speeds: Mapping[int, int]) -> None:
+        """Count the kept shards towards their owners' supplies, and queue the `free` shards by urgency.
+
+        No free shard is assigned until `deal`, and `ledger` is not changed.
+        """
         self._present = list(speeds)
         self._absent = [rank for rank in range(ledger.workers) if rank not in speeds]
         self._typical_supply = ledger.length(0)
@@ -314,7 +331,7 @@ class _Dealer:
 
         self._speeds = dict.fromkeys(self._absent, max(speeds.values())) | dict(speeds)
         self._owners = list(ledger.owners)
-        self._supply = [0] * ledger.workers
+        self._supply = [0] * ledger.workers  # By rank, the samples that its shards have left in their stages.
         self._without_shard = set(self._speeds)
 
         # Count the kept shards towards their owners' supply.
@@ -362,6 +379,8 @@ class _Dealer:
         length = self._typical_supply
         supply = self._supply
         speeds = self._speeds
+
+        # Order the ranks by the rounds that they would need with one more typical shard.
         heap = sorted(((supply[rank] + length) / speeds[rank], rank) for rank in ranks)
 
         while self._free and heap:

@@ -22,6 +22,7 @@ def shuffled(position: int, size: int, seed: int, epoch: int) -> int:
         left = position >> half
         right = position & low
         for key in _round_keys(seed, epoch):
+            # The round function hashes the right half by two 64-bit multiplications, with constants from SplitMix64.
             mixed = (right ^ key) * 0x9E3779B97F4A7C15 & _MASK
             mixed = (mixed ^ mixed >> 32) * 0xBF58476D1CE4E5B9 & _MASK
             left, right = right, left ^ (mixed >> 32 & low)

@@ -98,10 +98,12 @@ class LedgerPiggyback(Piggyback):
         `size` is a number of samples, a `BatchCount`, or a `ShardCount` for a stream. Raises `ParameterError` if the
         job has more than `MAX_WORKERS` workers, or if `size` is less than two for each worker.
         """
+        # Every worker that the job may have needs two shards, so that shards can change owners.
         kv.group.check_settings("the shared data", data_settings(size, seed))
         if kv.num_workers > MAX_WORKERS:
             allowed = f"at most {MAX_WORKERS} workers: lower -n or --max-workers"
             raise wrong_parameter("share_data or ElasticSampler", "num_workers", kv.num_workers, allowed)
+
         is_stream = isinstance(size, ShardCount)
         if is_stream and size < 2 * kv.num_workers:
             allowed = (
@@ -113,11 +115,13 @@ class LedgerPiggyback(Piggyback):
                 command=", or turn streaming off",
             )
             raise wrong_parameter("share_data", "loader.dataset.num_shards", size, allowed)
+
         if isinstance(size, BatchCount) and size < 2 * kv.num_workers:
             allowed = (
                 f"at least {2 * kv.num_workers} batches, two for each worker: lower the batch size or --max-workers"
             )
             raise wrong_parameter("share_data", "len(loader)", size, allowed)
+
         if size < 2 * kv.num_workers:
             allowed = (
                 f"at least {2 * kv.num_workers} samples, two for each worker that the job may have: use more data, "
@@ -125,6 +129,7 @@ class LedgerPiggyback(Piggyback):
             )
             raise wrong_parameter("share_data or ElasticSampler", "len(dataset)", size, allowed)
 
+        # A row has the ledger's columns, and then those of the plan.
         ledger_type, reader_type = (StreamLedger, StreamReader) if is_stream else (Ledger, SampleReader)
         self.reader = reader_type.new(ledger_type.new(int(size), seed, kv.num_workers), kv.rank)
         workers, self._ledger_columns = self.reader.ledger.table_shape
@@ -133,22 +138,24 @@ class LedgerPiggyback(Piggyback):
         self._kv = kv
         self._size = size
         self.schedule = schedule
-        self._arrived: Ledger | None = None
+        self._arrived: Ledger | None = None  # The next ledger, if a checkpoint has restored it.
         self.step = 0
 
+        # The inputs of the plan, which `start_planning` sets. A throughput counts samples per `Planner.period` steps.
         self._planner: Planner | None = None
         self._throughput = 0
-        self._reported: ThroughputReport | None = None
+        self._reported: ThroughputReport | None = None  # This worker's report in the round in flight.
         self._initial_throughputs: Mapping[int, int] = {}
         self.accumulation = 1
         self._initial_accumulations: Mapping[int, int] = {}
         self.repeats_goal = False
         self.limits: set[int] = set()
 
+        # The counters for the *tally*, which compares the trained amount with the job's target.
         self._own_steps = self._first_step = 0
         self._trained = 0
         """The samples that the job has trained on, as of the last round. Repeats from before a resume are not known."""
-        self._last_round: int | None = None
+        self._last_round: int | None = None  # The step count of the last round.
         self._idle_steps = 0
         """The steps of the rounds that only workers on standby have completed, because the others were lost."""
         self._unsent = self._in_flight = 0
@@ -193,12 +200,14 @@ class LedgerPiggyback(Piggyback):
         ends = {"epochs": planner.epochs, "steps": planner.steps}
         kv.group.check_settings("share_data", ends | {"divide_accumulation": by_data and planner.epochs is None})
 
+        # The first plan needs the throughput of every worker that begins the job.
         self._throughput = throughput
         self._initial_throughputs = self._gather_from_initial_workers(throughput, "batch sizes")
         if by_data and planner.epochs is None:
             planner = planner.for_data_of_steps(self.reader.ledger.size, self._first_throughput)
         self._planner = planner
 
+        # Only a job that measures the gradient diversity can divide its accumulation.
         if self.schedule.diversity is not None:
             self._initial_accumulations = self._gather_from_initial_workers(accumulation, "accumulations")
             self.offer_accumulation(accumulation)
@@ -264,12 +273,14 @@ class LedgerPiggyback(Piggyback):
         if self._planner is None:
             return
 
+        # Count and measure from this step on.
         self._own_steps = 0
         self._first_step = self.step
         self._meter = ThroughputMeter()
         self._is_alone = len(self._initial_throughputs) == 1
         self.start_division()
 
+        # Report each initial worker's throughput, with the share of its accumulation that the first steps use.
         planner = self._planner
         reports = {}
         if self.divides:
@@ -278,6 +289,7 @@ class LedgerPiggyback(Piggyback):
             share = self.share_of_accumulation(self._initial_accumulations.get(rank, 1))
             reports[rank] = self._report_at(self.step, int(throughput * share))
 
+        # The reader needs new shards only if the plan has changed the owners.
         ledger = planner.at_start(self._with_goal(self.reader.ledger), reports)
         if ledger.owners != self.reader.ledger.owners:
             self.reader.adopt(ledger)
@@ -312,6 +324,7 @@ class LedgerPiggyback(Piggyback):
         self._unsent += count
         self._own_steps += 1
 
+        # The tally is reported to the scheduler only while the job is short of its last step.
         if self.plan is not None and step >= self.plan.end:
             participation.tally = None
         elif participation.tally is not None:  # The script may exit before the next round.
@@ -341,6 +354,9 @@ class LedgerPiggyback(Piggyback):
             return False
         if self._own_steps <= self._planner.epochs and any(limit <= self._first_step for limit in self.limits):
             return True  # The script has resumed beyond its limit, and leaves each pass at once.
+
+        # The script's loop may count this process's steps, from 0 or from the first step, or follow the job's step
+        # count.
         return not self.limits.isdisjoint((self._own_steps, self._first_step + self._own_steps, step))
 
     def tally(self) -> Tally | None:
@@ -392,6 +408,8 @@ class LedgerPiggyback(Piggyback):
         report = self._report()
         in_flight = math.ceil(len(self._steps_in_flight(report)) * self._divided_throughput / self._planner.period)
         report = report._replace(until_new_shards=report.prefetched + in_flight)
+
+        # A throughput of 0 means standby.
         if not report.throughput:
             cells = reader.releasing_row()
         elif ledger.goal is None:
@@ -404,6 +422,7 @@ class LedgerPiggyback(Piggyback):
                 cells = reader.releasing_row()
                 report = report._replace(until_complete=0)
 
+        # The samples since the last round are now in flight. They count as trained once the result arrives.
         self._in_flight = self._in_flight + self._unsent
         self._unsent = 0
         self._reported = report = report._replace(
@@ -425,6 +444,8 @@ class LedgerPiggyback(Piggyback):
             if self._in_flight:
                 self._meter.note_round(trained_before)
                 self._kv.participation.throughput = self._meter.read()
+
+            # A round in which no worker has trained or will train was completed by workers on standby alone.
             step = max(one.step for one in reports)
             if self._last_round is not None and not any(one.trained or one.throughput for one in reports):
                 self._idle_steps += step - self._last_round
@@ -451,6 +472,7 @@ class LedgerPiggyback(Piggyback):
         auto = self.schedule.adaptive
         plan = self.plan
         if auto is not None and plan is not None:
+            # The division changes at the step `pivot`, so convert the steps after it, unless that makes them more.
             agreement = auto.agreement
             step_ratio = convert_steps(1, from_parts=agreement.parts_before, to_parts=agreement.parts_after)
             steps_left = (plan.end - agreement.pivot) * min(step_ratio, 1)
@@ -502,6 +524,7 @@ class LedgerPiggyback(Piggyback):
         if saved.ledger.workers != kv.num_workers:
             saved = _saved((saved.arrived or saved.ledger).dealt_evenly(kv.num_workers))
 
+        # Another rank's reader is of no use here, so a new one starts from the newest ledger.
         if saved.reader is not None and saved.reader.rank == kv.rank:
             self.reader = saved.reader
             self._arrived = saved.arrived
@@ -530,6 +553,7 @@ class LedgerPiggyback(Piggyback):
 
     def _reports_in(self, table: NDArray) -> list[ThroughputReport]:
         """Return the `ThroughputReport` of each row of `table` that has arrived completely."""
+        # No cell of the ledger that was sent is 0.
         return [plan.report_in(row) for row in table[table[:, : self._ledger_columns].all(axis=1)].tolist()]
 
     @property
@@ -549,6 +573,7 @@ class LedgerPiggyback(Piggyback):
         if schedule.balancer is None:
             return self._report_at(self.step, throughput, prefetched)
 
+        # A straggler takes only its own steps of the round's `length`.
         own = schedule.own_steps
         length = schedule.length
         report = self._report_at(schedule.steps, math.ceil(throughput * own / length), prefetched)
@@ -563,6 +588,8 @@ class LedgerPiggyback(Piggyback):
         """Return the step counts that this worker may reach before it has the result of the round of `report`."""
         steps = [report.step]
         next_round = self.schedule.grid.next_start(report.step)
+
+        # Follow this worker's steps, which may skip counts, until the delay has passed or the next round begins.
         while steps[-1] < report.step + report.delay and (step := self.schedule.next_step(steps[-1])) < next_round:
             steps.append(step)
         return steps[1:]
@@ -603,6 +630,8 @@ class LedgerPiggyback(Piggyback):
         The reader's shards and cursors do not change.
         """
         self.reader.ledger = ledger
+
+        # The balancer needs to know where the job and its epochs end, since no straggler may skip those steps.
         balancer = self.schedule.balancer
         if balancer is not None and self._planner is not None and ledger.plan is not None:
             balancer.end = ledger.plan.end
@@ -625,6 +654,7 @@ class LedgerPiggyback(Piggyback):
 
         An empty or old table moves no cursors.
         """
+        # A joiner learns `keeps_order` from the other workers' reports.
         if any(report.keeps_order for report in self._reports_in(table)):
             ledger = msgspec.structs.replace(ledger, keeps_order=True)
 
@@ -655,6 +685,7 @@ def _saved(ledger: Ledger, reader: SampleReader | None = None) -> _Saved:
 
 
 def _encode(saved: _Saved) -> str:
+    """Return the saved state as JSON text."""
     return msgspec.json.encode(saved).decode()
 
 
@@ -663,6 +694,7 @@ def _decode(text: str) -> _Saved | None:
     if not text:
         return None
     try:
+        # Format 3 is that of a stream.
         if msgspec.json.decode(text, type=_Format).format == 3:
             return msgspec.json.decode(text, type=_SavedStream)
         return msgspec.json.decode(text, type=_Saved)

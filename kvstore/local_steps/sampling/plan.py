@@ -36,6 +36,7 @@ class ThroughputReport(NamedTuple):
     next_plan_at: int
     """The latest step at which the next round's result is applied."""
     prefetched: int = 0
+    """The samples that the worker has drawn, but not trained on yet."""
     straggler_delay: int = 0
     """Replaces `delay` if it is larger: a straggler gets the result only between two of its steps."""
     until_complete: int = 0
@@ -66,6 +67,7 @@ class ThroughputReport(NamedTuple):
 
 _PLAN_COLUMNS = tuple(name for name in ProgressPlan.__struct_fields__ if name != "earlier")
 COLUMNS = len(_PLAN_COLUMNS) + len(ThroughputReport._fields)
+"""The number of planning cells in a worker's row."""
 
 
 def row(plan: ProgressPlan, report: ThroughputReport) -> list[int]:
@@ -135,6 +137,7 @@ class Planner:
 
         In a job that ends by epochs, the result has a plan with that machine's total number of steps.
         """
+        # The small term keeps a rounding error from losing a sample.
         samples = math.floor(epoch * ledger.size + 1e-6)
         ledger = ledger.read_up_to(samples, is_shuffled)
 
@@ -167,6 +170,8 @@ class Planner:
             MergedRound(ledger, free, {rank: reports[rank].throughput for rank in reports}), reports
         )
 
+        # With the same target, keep the saved plan if it still holds. Otherwise plan again from the progress that it
+        # had reached.
         if saved is not None and self.has_same_goal(saved, ledger):
             if self._still_holds(saved, ledger, step, throughput):
                 has_new_slots = ledger == ledger.dealt_evenly(ledger.workers)
@@ -193,11 +198,13 @@ class Planner:
         `rows` has each rank's cells from `row`. The new plan starts at the step at which the result is applied. The
         earlier plan is kept if the job may end before then, or if all remaining workers are on standby.
         """
+        # The fastest worker's row has the plan so far, and determines the step at which this result is applied.
         reports = {rank: report_in(rows[rank]) for rank in merged.speeds}
         fastest = max(reports, key=lambda rank: reports[rank].step)
         earlier = msgspec.convert(dict(zip(_PLAN_COLUMNS, rows[fastest], strict=False)), ProgressPlan)
         applied_at = reports[fastest].step + reports[fastest].delay
 
+        # Workers on standby report a throughput of 0, and are left out of the new plan.
         reports = {rank: report for rank, report in reports.items() if report.throughput}
         ledger, loads = self._deal(merged, reports)
 
@@ -205,10 +212,13 @@ class Planner:
         # throughput in a later round.
         if earlier.end <= applied_at or not reports:
             return msgspec.structs.replace(ledger, plan=earlier)
+
         # Until a straggler has the result, it looks for the ends of epochs in the earlier plan.
         known_at = max(report.step + report.straggler_delay for report in reports.values())
         start = max(applied_at, min(known_at, earlier.end - 1))
-        samples = max(earlier.samples_at(start), math.ceil(earlier.samples_at(start - 1)))  # in spite of rounding
+
+        # The progress must not fall from one step to the next, in spite of rounding.
+        samples = max(earlier.samples_at(start), math.ceil(earlier.samples_at(start - 1)))
         plan = self._plan(
             ledger=ledger,
             reports=reports,
@@ -227,10 +237,13 @@ class Planner:
         """
         assert ledger.plan is not None
         plan = ledger.plan
+
+        # Estimate the job's remaining steps from the plan and from the cursors, and take the smaller number.
         steps = min(plan.end - report.step, self._steps_for(plan.end_samples - sum(ledger.cursors), plan.throughput))
         if plan.end <= report.step + report.delay or steps > LAST_ROUNDS * (report.next_plan_at - report.step):
             return False
 
+        # Giving the shards up helps only if this worker is later than the time that new shards take to be used.
         late_by = self._steps_for(report.until_complete, report.exact_throughput) - steps
         return late_by > self._steps_for(report.until_new_shards, plan.throughput)
 
@@ -251,6 +264,7 @@ class Planner:
             for rank, report in reports.items()
         }
 
+        # The goal is near once the missing samples no longer exceed the usual supply of all ranks.
         missing = list(map(ledger.missing, ledger.shards, ledger.cursors))
         if sum(missing) > SUPPLY_ROUNDS * sum(speeds.values()):
             return ledger.dealt_by(speeds, free), {}
@@ -350,11 +364,14 @@ def _deal_last_samples(
     """
     owners = list(ledger.owners)
     throughputs = {rank: float(report.exact_throughput) for rank, report in reports.items()}
+
+    # A rank's load begins with the samples that its kept shards still lack.
     kept: Counter[int] = Counter()
     for shard in set(ledger.shards).difference(free):
         kept[owners[shard]] += missing[shard]
     loads = {rank: max(kept[rank], report.until_complete) for rank, report in reports.items()}
 
+    # A rank can begin a new shard only after `until_new_shards` samples. Choose the rank that would finish it first.
     for shard in sorted(filter(missing.__getitem__, free), key=lambda shard: -missing[shard]):
         with_shard = {rank: max(loads[rank], reports[rank].until_new_shards) + missing[shard] for rank in reports}
         _, owner = min((load / throughputs[rank], rank) for rank, load in with_shard.items())

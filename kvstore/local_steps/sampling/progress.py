@@ -30,6 +30,7 @@ class ProgressPlan(msgspec.Struct, frozen=True, omit_defaults=True):
 
         As in the Trainer, an interval is a whole number of steps, here out of `initial_steps`.
         """
+        # Convert the progress to a position among the initial steps. Only the job's end reaches the last of them.
         position = self.initial_steps
         if step < self.end:
             position = min(round(self.initial_steps * self.samples_at(step) / self.end_samples), position - 1)
