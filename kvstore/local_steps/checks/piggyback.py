@@ -223,10 +223,10 @@ class JobChecks(Piggyback):
         for rank, row in trained.items():
             if rank == self._rank or self._speaker not in (rank, self._rank):
                 continue
-            for setting, own_value, other_value in self._settings.compare(rank, row.step, row.settings):
+            for setting, own, other in self._settings.compare(rank, row.step, row.settings):
                 self._warnings.append(
-                    f"the {setting} differs between machines: in step {row.step + 1}, worker {rank} has {other_value:.4g} "
-                    f"and worker {self._rank} has {own_value:.4g}. Unless that is intended, give them the same settings, and "
+                    f"the {setting} differs between machines: in step {row.step + 1}, worker {rank} has {other:.4g} "
+                    f"and worker {self._rank} has {own:.4g}. Unless that is intended, give them the same settings, and "
                     "a schedule that depends only on the step"
                 )
 

@@ -153,10 +153,10 @@ def _resumed_run(kv: KVStore, name: str) -> RunRecord:
     is_continued = saved.is_continued_by(name) or accepts_mismatch()
     votes = kv.group.all_gather(is_continued, "the checkpoint's training run", bool)
     if not any(votes.values()):
-        extra_advice = "" if saved.has_unique_name else f", and set {ALLOW_MISMATCH}=1, since it has no name of its own"
+        hint = "" if saved.has_unique_name else f", and set {ALLOW_MISMATCH}=1, since it has no name of its own"
         raise MismatchError(
             f"the checkpoint belongs to a later training run of the script ({saved}), but the script has begun with "
-            f"{RunRecord(name=name)}. To continue the checkpoint's run, have the script skip the earlier ones{extra_advice}. "
+            f"{RunRecord(name=name)}. To continue the checkpoint's run, have the script skip the earlier ones{hint}. "
             "To repeat all runs, choose an empty --checkpoint-dir"
         )
     return _announce(kv, saved)

@@ -181,13 +181,11 @@ class DeviceWeights:
             keys = [key for key, tensor in sent.items() if tensor.device == device]
             starts = [_on_device_of(sent[key], origins[key]).to(sent[key].dtype) for key in keys]
             differences = for_each("sub", starts, [sent[key] for key in keys])
-            differences = [tensor_.to(self._job_dtypes[key]) for key, tensor_ in zip(keys, differences, strict=True)]
+            differences = [diff.to(self._job_dtypes[key]) for key, diff in zip(keys, differences, strict=True)]
 
             # Compute the norms of all chunks in one call, copy them to the host together, and deal them out to their
             # keys.
-            chunks = [
-                tensor_.reshape(-1).split(chunk_length(tensor_.numel(), chunk_elements)) for tensor_ in differences
-            ]
+            chunks = [diff.reshape(-1).split(chunk_length(diff.numel(), chunk_elements)) for diff in differences]
             (norms,) = to_host([torch.stack(for_each("norm", list(chain(*chunks)), dtype=torch.float32))])
             norm_iter = iter(norms.tolist())
             for key, difference, key_chunks in zip(keys, differences, chunks, strict=True):

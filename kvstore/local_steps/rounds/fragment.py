@@ -146,7 +146,7 @@ class Fragment:
             """
             if round.borrowed and not borrow:
                 round.take_snapshot(self._spare)
-            found = pseudo_gradients(
+            computed = pseudo_gradients(
                 round=round,
                 origins=origins,
                 global_weights=self.global_weights,
@@ -156,8 +156,8 @@ class Fragment:
             )
             if self.index == 0 and self._schedule.diversity is not None:
                 version = self._schedule.auto.agreement.rule_version
-                self._schedule.diversity.sample(found, self.last_start(steps), version)
-            gradients.update(found)
+                self._schedule.diversity.sample(computed, self.last_start(steps), version)
+            gradients.update(computed)
             return True
 
         def subtract_on_host() -> None:
@@ -191,7 +191,7 @@ class Fragment:
         self._make_pending(round)
 
         # The piggybacks' tables are copied, since their owners may change them while the round is in flight.
-        tables = {one.key: one.before_round().copy() for one in self.piggybacks}
+        tables = {piggyback.key: piggyback.before_round().copy() for piggyback in self.piggybacks}
         outs = list(pull_targets([self]).values())
 
         def push() -> Handle:
@@ -278,13 +278,14 @@ class Fragment:
         round.has_read_tables = True
 
         checkpoints = self._kv.checkpoints
-        before = dict(checkpoints.user_state)
+        old_state = dict(checkpoints.user_state)
         for piggyback in self.piggybacks:
             piggyback.after_round()
             checkpoints.user_state.update(piggyback.user_state())
 
         # The state that the piggybacks record now describes the step at which the round began.
-        checkpoints.steps.amend({name: new for name, new in checkpoints.user_state.items() if before.get(name) != new})
+        changed = {name: value for name, value in checkpoints.user_state.items() if old_state.get(name) != value}
+        checkpoints.steps.amend(changed)
 
     @property
     def left_out(self) -> str | None:
@@ -309,13 +310,13 @@ class Fragment:
         if self._device is not None and on_device and not self._device.apply(on_device, self.global_weights, sent):
             on_device = {}
 
-        others = {key: weights[key] for key in keys if key not in on_device}
+        host_weights = {key: weights[key] for key in keys if key not in on_device}
         if round.borrowed:  # Training has not continued, so there is no progress.
-            yield from ((key, self.global_weights[key]) for key in others)
+            yield from ((key, self.global_weights[key]) for key in host_weights)
             return
 
         # Update the weights in their own memory where possible, which saves a copy.
-        for key, view in read(others):
+        for key, view in read(host_weights):
             current = view.copy() if is_immutable(weights[key]) else view
             base = rounded(self.global_weights[key], current.dtype)
             kernels_for("outer", current).rebase(current, host_view(round.sent[key], key), base)
@@ -357,15 +358,15 @@ class Fragment:
         No round may be in flight.
         """
         # Collect all mappings by key, including those of the pending round and its fallback.
-        tables: list[dict[Key, Any]] = [self.global_weights, self.external_updates, self._spare]
+        mappings: list[dict[Key, Any]] = [self.global_weights, self.external_updates, self._spare]
         round = self.pending
         while round is not None:
-            tables += round.sent, round.external_updates, round.tolerances
+            mappings += round.sent, round.external_updates, round.tolerances
             round = round.fallback
 
-        for table in tables:
-            for key in [key for key in table if key not in keys]:
-                del table[key]
+        for mapping in mappings:
+            for key in [key for key in mapping if key not in keys]:
+                del mapping[key]
 
     def state(self, aborted: bool) -> tuple[dict[Key, NDArray], dict[Key, NDArray]]:
         """Return the pending round's sent weights on the host, and the unsent external updates, for a checkpoint.
@@ -445,8 +446,8 @@ class Fragment:
         if non_finite:
             key = non_finite[0]
             count = int(np.count_nonzero(~np.isfinite(host_view(sent[key], key))))
-            text = f"key {key!r}, worker {self._kv.rank}: the pseudo-gradient is NaN or infinite"
-            contribution.error = NonFiniteError(text, key=key, rank=self._kv.rank, count=count)
+            message = f"key {key!r}, worker {self._kv.rank}: the pseudo-gradient is NaN or infinite"
+            contribution.error = NonFiniteError(message, key=key, rank=self._kv.rank, count=count)
         return contribution
 
     def _take_external_updates(self, norms: Mapping[Key, float], frozen: Container[Key]) -> dict[Key, NDArray]:
@@ -535,8 +536,8 @@ def _non_finite_weights(error: NonFiniteError) -> NonFiniteError:
         "optimizer's state, for example from a checkpoint",
         command="Lower the learning rate, or train in bf16 or float32 instead of fp16",
     )
-    text = (
+    message = (
         f"the weights {error.key!r} of worker {error.rank} contain NaN or infinity, so all workers skip this round. "
         f"{advice}"
     )
-    return NonFiniteError(text, **error.facts)
+    return NonFiniteError(message, **error.facts)

@@ -87,8 +87,8 @@ class Partition:
         schedule = self._schedule
         seed = schedule.auto.agreement.fragment_seed  # A checkpoint may bring another seed.
         if schedule.update_fragments() or (schedule.fragments > 1 and self._seed not in (None, seed)):
-            text = "from step %d on, delay='auto' synchronizes %d fragments in turn"
-            log.info(text, schedule.steps + 1, schedule.fragments)
+            message = "from step %d on, delay='auto' synchronizes %d fragments in turn"
+            log.info(message, schedule.steps + 1, schedule.fragments)
             self.regroup(schedule.fragments, seed)
 
     def regroup(self, count: int, seed: int) -> None:
@@ -102,9 +102,9 @@ class Partition:
         sent: dict[Key, NDArray] = {}
         external_updates: dict[Key, NDArray] = {}
         for fragment in self:
-            own_sent, own_updates = fragment.state(aborted=False)
-            sent |= own_sent
-            external_updates |= own_updates
+            fragment_sent, fragment_updates = fragment.state(aborted=False)
+            sent |= fragment_sent
+            external_updates |= fragment_updates
 
         groups: list[dict[Key, NDArray]] = [{} for _ in range(count)]
         for key, array in self.global_weights().items():
@@ -191,10 +191,10 @@ class Partition:
         The order matters because each reads the results of the earlier ones, and would otherwise see their previous
         round.
         """
-        tables = self._schedule.piggybacks
+        of_schedule = self._schedule.piggybacks
         attached = self.first.piggybacks
-        self.attach(*(piggyback for piggyback in tables if piggyback not in attached), is_resumed=False)
-        attached[:] = [*tables, *(piggyback for piggyback in attached if piggyback not in tables)]
+        self.attach(*(piggyback for piggyback in of_schedule if piggyback not in attached), is_resumed=False)
+        attached[:] = [*of_schedule, *(piggyback for piggyback in attached if piggyback not in of_schedule)]
 
     def add_external_updates(self, weights: Mapping[Key, Any]) -> None:
         """Store host copies of `weights`, which replace the global weights of their keys in the next rounds."""
@@ -226,16 +226,16 @@ class Partition:
         """
         known = self.templates
         unchanged = set()
-        new = {}
+        new_arrays = {}
         for key, array in arrays.items():
             template = describe(array, key)
             if key in known and (template.shape, template.dtype) == (known[key].shape, known[key].dtype):
                 unchanged.add(key)
             else:
-                new[key] = array
+                new_arrays[key] = array
 
         self.join()
-        added = broadcast_to_host(self._kv, new)
+        added = broadcast_to_host(self._kv, new_arrays)
         for fragment in self:
             fragment.retain(unchanged)
 
@@ -265,8 +265,8 @@ class Partition:
     def in_job_dtypes(self, arrays: Mapping[Any, Any]) -> dict[Any, NDArray]:
         """Return copies, in the job's dtypes, of the arrays that have another dtype. No round may be in flight."""
         global_weights = self.global_weights()
-        own = self.templates
-        differing = {key: array for key, array in arrays.items() if own[key].dtype != global_weights[key].dtype}
+        templates = self.templates
+        differing = {key: array for key, array in arrays.items() if templates[key].dtype != global_weights[key].dtype}
         return {key: in_job_dtype(array, global_weights[key]) for key, array in read(differing)}
 
     def with_saved_progress(self, saved: Mapping[Key, Any]) -> dict[Key, NDArray]:
@@ -274,12 +274,12 @@ class Partition:
 
         Keys that have a pending round or an external update are left out.
         """
-        own = self.templates
+        templates = self.templates
         converted = {}
         for fragment in self:
-            for key, start in fragment.global_weights.items():
-                if fragment.origin(key) is start and describe(saved[key], key).dtype != own[key].dtype:
-                    converted[key] = with_same_progress(host_view(saved[key], key), start, own[key].dtype)
+            for key, global_array in fragment.global_weights.items():
+                if fragment.origin(key) is global_array and describe(saved[key], key).dtype != templates[key].dtype:
+                    converted[key] = with_same_progress(host_view(saved[key], key), global_array, templates[key].dtype)
         return converted
 
     def state(self, synced: bool) -> dict[str, Any]:
@@ -325,5 +325,5 @@ class Partition:
 
     def _in_own_dtypes(self, saved: Mapping[Key, Any]) -> dict[Key, NDArray]:
         """Return the `saved` arrays of this model's keys on the host, rounded to this worker's dtypes."""
-        own = self.templates
-        return {key: rounded(host_view(saved[key], key), own[key].dtype) for key in own if key in saved}
+        templates = self.templates
+        return {key: rounded(host_view(saved[key], key), templates[key].dtype) for key in templates if key in saved}

@@ -124,7 +124,8 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
 
         A new job uses this, since it knows no speeds.
         """
-        places = {shard: place for place, shard in enumerate(sorted(self.shards, key=self._urgency))}
+        by_urgency = sorted(self.shards, key=self._urgency)
+        places = {shard: place for place, shard in enumerate(by_urgency)}
         return msgspec.structs.replace(self, workers=workers, owners=[places[shard] % workers for shard in self.shards])
 
     def dealt_by(self, speeds: Mapping[int, int], free: Sequence[int] | None = None) -> Ledger:
@@ -173,8 +174,8 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
 
     def resized(self, size: int) -> Ledger:
         """Return a new ledger of `size` samples that has been read, in order, for as many epochs as this one."""
-        new = self.new(size, self.seed, self.workers)
-        return new.read_up_to(sum(self.cursors) * size // self.size, is_shuffled=False)
+        unread = self.new(size, self.seed, self.workers)
+        return unread.read_up_to(sum(self.cursors) * size // self.size, is_shuffled=False)
 
     def read_up_to(self, count: int, is_shuffled: bool) -> Ledger:
         """Return a copy with the cursors after one process has read `count` samples, and the shards dealt evenly.
@@ -209,7 +210,8 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
 
         # While a shard tapers, its stage ends as soon as the rest falls below the largest power of two in it.
         if self._tapers(shard, epoch):
-            return rest - (1 << (rest.bit_length() - 1)) + 1
+            power_of_two = 1 << (rest.bit_length() - 1)
+            return rest - power_of_two + 1
         return rest
 
     @_memoized
@@ -276,12 +278,13 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
 
         # Unpack the cells: the cursor is in the bits from `_CURSOR` up, and the owner in those between `_OWNER` and
         # `_CURSOR`.
-        newest = table[ranks[table[ranks, _VERSION].argmax()]]
+        newest_rank = ranks[table[ranks, _VERSION].argmax()]
+        newest_row = table[newest_rank]
         cursors = (table[ranks, _FIRST_SHARD:] >> _CURSOR).max(axis=0)
-        owners = newest[_FIRST_SHARD:] % (1 << _CURSOR) >> _OWNER
+        owners = newest_row[_FIRST_SHARD:] % (1 << _CURSOR) >> _OWNER
         speeds = {rank: int(table[rank, _SPEED]) for rank in ranks.tolist()}
         merged = msgspec.structs.replace(
-            self, version=int(newest[_VERSION]), cursors=cursors.tolist(), owners=owners.tolist(), plan=None
+            self, version=int(newest_row[_VERSION]), cursors=cursors.tolist(), owners=owners.tolist(), plan=None
         )
 
         # Only the owner's own kept flag counts.
@@ -376,18 +379,18 @@ class _Dealer:
 
         A rank has enough once its supply lasts for `rounds` rounds.
         """
-        length = self._typical_supply
+        shard_samples = self._typical_supply
         supply = self._supply
         speeds = self._speeds
 
         # Order the ranks by the rounds that they would need with one more typical shard.
-        heap = sorted(((supply[rank] + length) / speeds[rank], rank) for rank in ranks)
+        heap = sorted(((supply[rank] + shard_samples) / speeds[rank], rank) for rank in ranks)
 
         while self._free and heap:
             _, rank = heap[0]
             if self._rounds(rank) < rounds and self._may_take(rank):
                 self._give(self._free.popleft(), rank)
-                heapq.heapreplace(heap, ((supply[rank] + length) / speeds[rank], rank))
+                heapq.heapreplace(heap, ((supply[rank] + shard_samples) / speeds[rank], rank))
             else:
                 heapq.heappop(heap)
 

@@ -197,8 +197,8 @@ class LedgerPiggyback(Piggyback):
                 steps.
         """
         kv = self._kv
-        ends = {"epochs": planner.epochs, "steps": planner.steps}
-        kv.group.check_settings("share_data", ends | {"divide_accumulation": by_data and planner.epochs is None})
+        target = {"epochs": planner.epochs, "steps": planner.steps}
+        kv.group.check_settings("share_data", target | {"divide_accumulation": by_data and planner.epochs is None})
 
         # The first plan needs the throughput of every worker that begins the job.
         self._throughput = throughput
@@ -219,9 +219,9 @@ class LedgerPiggyback(Piggyback):
             return
 
         if kv.checkpoints.resuming:
-            saved = self.reader.ledger
-            planner.check_not_passed(saved, self.step)
-            self.repeats_goal = saved.plan is not None and planner.has_same_goal(saved.plan, saved)
+            saved_ledger = self.reader.ledger
+            planner.check_not_passed(saved_ledger, self.step)
+            self.repeats_goal = saved_ledger.plan is not None and planner.has_same_goal(saved_ledger.plan, saved_ledger)
         self.plan_start()
 
     def _gather_from_initial_workers(self, own: int, topic: str) -> dict[int, int]:
@@ -406,8 +406,8 @@ class LedgerPiggyback(Piggyback):
 
         # Choose the shards to keep, for the samples that this worker trains on until the result arrives.
         report = self._report()
-        in_flight = math.ceil(len(self._steps_in_flight(report)) * self._divided_throughput / self._planner.period)
-        report = report._replace(until_new_shards=report.prefetched + in_flight)
+        delay_samples = math.ceil(len(self._steps_in_flight(report)) * self._divided_throughput / self._planner.period)
+        report = report._replace(until_new_shards=report.prefetched + delay_samples)
 
         # A throughput of 0 means standby.
         if not report.throughput:
@@ -416,7 +416,7 @@ class LedgerPiggyback(Piggyback):
             cells = reader.row(max(self.schedule.max_delay, report.straggler_delay) / self._last_length())
         else:
             fair_share = math.ceil(len(ledger.shards) * report.throughput / ledger.plan.throughput)
-            cells = reader.row_for_goal(in_flight, fair_share)
+            cells = reader.row_for_goal(delay_samples, fair_share)
             report = report._replace(until_complete=reader.until_complete())
             if self._planner.delays_the_end(ledger, report):
                 cells = reader.releasing_row()
@@ -438,16 +438,16 @@ class LedgerPiggyback(Piggyback):
         """
         super().after_round()
         if reports := self._reports_in(self.table):
-            trained_before = max(one.trained_before for one in reports)
-            self._trained = trained_before + sum(one.trained for one in reports)
+            trained_before = max(report.trained_before for report in reports)
+            self._trained = trained_before + sum(report.trained for report in reports)
             self._is_alone = len(reports) == 1
             if self._in_flight:
                 self._meter.note_round(trained_before)
                 self._kv.participation.throughput = self._meter.read()
 
             # A round in which no worker has trained or will train was completed by workers on standby alone.
-            step = max(one.step for one in reports)
-            if self._last_round is not None and not any(one.trained or one.throughput for one in reports):
+            step = max(report.step for report in reports)
+            if self._last_round is not None and not any(report.trained or report.throughput for report in reports):
                 self._idle_steps += step - self._last_round
             self._last_round = step
 
@@ -503,7 +503,7 @@ class LedgerPiggyback(Piggyback):
         dealt again if the number of workers has changed. A saved reader is used only by its own rank.
         """
         kv = self._kv
-        own = self.reader.ledger
+        current = self.reader.ledger
         self._trained = self._unsent = self._in_flight = self._idle_steps = 0
         self._last_round = None
         self._meter = ThroughputMeter()
@@ -514,13 +514,13 @@ class LedgerPiggyback(Piggyback):
             log.warning(
                 "the checkpoint counts samples, and this job batches: its current epoch may repeat or omit some"
             )
-            saved = _saved((saved.arrived or saved.ledger).resized(own.size))
-        if saved is None or _data_of(saved.ledger) != _data_of(own):
-            data = f"{own.size} samples and seed {own.seed}"
-            if isinstance(own, StreamLedger):
-                data = f"a stream of {own.size} shards with these file names and seeds"
+            saved = _saved((saved.arrived or saved.ledger).resized(current.size))
+        if saved is None or _data_of(saved.ledger) != _data_of(current):
+            data = f"{current.size} samples and seed {current.seed}"
+            if isinstance(current, StreamLedger):
+                data = f"a stream of {current.size} shards with these file names and seeds"
             log.warning("the data and its epochs start from the beginning: the checkpoint has no state for %s", data)
-            saved = _saved(own.new(own.size, own.seed, kv.num_workers))
+            saved = _saved(current.new(current.size, current.seed, kv.num_workers))
         if saved.ledger.workers != kv.num_workers:
             saved = _saved((saved.arrived or saved.ledger).dealt_evenly(kv.num_workers))
 
@@ -554,7 +554,8 @@ class LedgerPiggyback(Piggyback):
     def _reports_in(self, table: NDArray) -> list[ThroughputReport]:
         """Return the `ThroughputReport` of each row of `table` that has arrived completely."""
         # No cell of the ledger that was sent is 0.
-        return [plan.report_in(row) for row in table[table[:, : self._ledger_columns].all(axis=1)].tolist()]
+        is_complete = table[:, : self._ledger_columns].all(axis=1)
+        return [plan.report_in(row) for row in table[is_complete].tolist()]
 
     @property
     def _divided_throughput(self) -> int:
@@ -574,13 +575,13 @@ class LedgerPiggyback(Piggyback):
             return self._report_at(self.step, throughput, prefetched)
 
         # A straggler takes only its own steps of the round's `length`.
-        own = schedule.own_steps
+        own_steps = schedule.own_steps
         length = schedule.length
-        report = self._report_at(schedule.steps, math.ceil(throughput * own / length), prefetched)
+        report = self._report_at(schedule.steps, math.ceil(throughput * own_steps / length), prefetched)
         result_at = max(self._steps_in_flight(report), default=report.step)
         return report._replace(
             straggler_delay=result_at - report.step,
-            rounded_up_by=report.throughput * length - throughput * own,
+            rounded_up_by=report.throughput * length - throughput * own_steps,
             denominator=length,
         )
 

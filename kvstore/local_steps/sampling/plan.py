@@ -100,10 +100,11 @@ class Planner:
         The dataset has `size` samples, and the machine has this `throughput`.
         """
         assert self.steps is not None
-        epochs, rest = divmod(self.steps, self._steps_for(size, throughput))
+        epochs, extra_steps = divmod(self.steps, self._steps_for(size, throughput))
 
         # Subtract half a sample, so that no rounding error adds a step.
-        return Planner(epochs + (rest and (rest * throughput / self.period - 0.5) / size), None, self.period)
+        partial_epoch = extra_steps and (extra_steps * throughput / self.period - 0.5) / size
+        return Planner(epochs + partial_epoch, None, self.period)
 
     def with_steps_alone(self, size: int, throughput: int) -> Planner:
         """Return a copy whose `steps_alone` is the steps that one machine of this throughput needs for `epochs`."""
@@ -166,9 +167,8 @@ class Planner:
             free = ledger.shards
         elif ledger.goal is not None:  # A present rank may have read further than the ledger says.
             free = [shard for shard, owner in enumerate(ledger.owners) if owner not in reports]
-        dealt, loads = self._deal(
-            MergedRound(ledger, free, {rank: reports[rank].throughput for rank in reports}), reports
-        )
+        speeds = {rank: reports[rank].throughput for rank in reports}
+        dealt, loads = self._deal(MergedRound(ledger, free, speeds), reports)
 
         # With the same target, keep the saved plan if it still holds. Otherwise plan again from the progress that it
         # had reached.
@@ -239,12 +239,14 @@ class Planner:
         plan = ledger.plan
 
         # Estimate the job's remaining steps from the plan and from the cursors, and take the smaller number.
-        steps = min(plan.end - report.step, self._steps_for(plan.end_samples - sum(ledger.cursors), plan.throughput))
-        if plan.end <= report.step + report.delay or steps > LAST_ROUNDS * (report.next_plan_at - report.step):
+        steps_left = min(
+            plan.end - report.step, self._steps_for(plan.end_samples - sum(ledger.cursors), plan.throughput)
+        )
+        if plan.end <= report.step + report.delay or steps_left > LAST_ROUNDS * (report.next_plan_at - report.step):
             return False
 
         # Giving the shards up helps only if this worker is later than the time that new shards take to be used.
-        late_by = self._steps_for(report.until_complete, report.exact_throughput) - steps
+        late_by = self._steps_for(report.until_complete, report.exact_throughput) - steps_left
         return late_by > self._steps_for(report.until_new_shards, plan.throughput)
 
     def _deal(self, merged: MergedRound, reports: Mapping[int, ThroughputReport]) -> tuple[Ledger, dict[int, int]]:
@@ -258,9 +260,11 @@ class Planner:
             return ledger.dealt_by(speeds, free), {}
 
         # Compute the speeds from the reports, since the next round may be much longer than the last one.
-        steps = max(report.next_plan_at for report in reports.values()) - min(one.step for one in reports.values())
+        round_steps = max(report.next_plan_at for report in reports.values()) - min(
+            one.step for one in reports.values()
+        )
         speeds = {
-            rank: math.ceil(report.exact_throughput * steps / self.period) + report.prefetched // SUPPLY_ROUNDS
+            rank: math.ceil(report.exact_throughput * round_steps / self.period) + report.prefetched // SUPPLY_ROUNDS
             for rank, report in reports.items()
         }
 
@@ -372,7 +376,8 @@ def _deal_last_samples(
     loads = {rank: max(kept[rank], report.until_complete) for rank, report in reports.items()}
 
     # A rank can begin a new shard only after `until_new_shards` samples. Choose the rank that would finish it first.
-    for shard in sorted(filter(missing.__getitem__, free), key=lambda shard: -missing[shard]):
+    longest_first = sorted(filter(missing.__getitem__, free), key=lambda shard: -missing[shard])
+    for shard in longest_first:
         with_shard = {rank: max(loads[rank], reports[rank].until_new_shards) + missing[shard] for rank in reports}
         _, owner = min((load / throughputs[rank], rank) for rank, load in with_shard.items())
         owners[shard] = owner

@@ -34,7 +34,8 @@ class ProgressPlan(msgspec.Struct, frozen=True, omit_defaults=True):
         position = self.initial_steps
         if step < self.end:
             position = min(round(self.initial_steps * self.samples_at(step) / self.end_samples), position - 1)
-        return position // math.ceil(share * self.initial_steps)
+        interval_steps = math.ceil(share * self.initial_steps)
+        return position // interval_steps
 
     def samples_at(self, step: int) -> float:
         """Return the samples trained at `step`, by linear interpolation.
