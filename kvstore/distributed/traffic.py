@@ -70,7 +70,7 @@ class PushPullFrontend:
         check_open: Callable[[], None],
         before_push: Callable[[Sequence[DistKey], str], None],
     ) -> None:
-        """Connect the layer to the store's other parts.
+        """Keep the store's other parts, and create the plan cache, the prefetcher and the gradient checks.
 
         Args:
             name: The store's type.
@@ -95,8 +95,9 @@ class PushPullFrontend:
     def exclusive_call(self) -> Iterator[None]:
         """Hold both of the store's locks, so that a call other than a push or a pull runs alone.
 
-        An earlier push is first completed or aborted. Prefetched values are dropped, because the call may change
-        values.
+        Raise if the store is closed. An earlier push is first completed or aborted. Prefetched values are dropped,
+        because the call may change values. After the block, pulled values that have arrived are written to their
+        devices.
         """
         # Check before taking the lock, since a fork may have copied a held lock.
         self._check_open()
@@ -135,6 +136,8 @@ class PushPullFrontend:
         priority = check_priority(priority)
         key = self._only_key(names)
         self._advice.note_wait(key)
+
+        # Only the pull of a single synchronous key takes part in prefetching.
         if key is None or not key.sync:
             return self._calls.wait(self.pull(names, out, priority))
 
@@ -149,6 +152,7 @@ class PushPullFrontend:
 
         # Use the prefetched value if it arrives.
         if prefetched and prefetched.wait(self._calls):
+            # A prefetched key is small, so it has exactly one part. Nothing is sent: the part only provides the target.
             (pull,) = pull_parts(outputs.destinations, priority)
             pull.target[:] = prefetched.target
             return outputs.finish()
@@ -235,6 +239,8 @@ class PushPullFrontend:
             self._before_push(plan.keys, what)
             self._prefetcher.note_push(plan.keys)
             self._advice.note_push(plan.keys)
+
+            # From here on, a gradient with NaN or Inf aborts the round on all ranks.
             try:
                 pushes = self._prepare(plan.keys, views, gradients, outputs)
             except NonFiniteError as error:
@@ -248,8 +254,12 @@ class PushPullFrontend:
                     raise
                 raise self._rounds.skip(plan.keys, f"failed to encode its update ({error!r})") from error
 
+            # The background thread must not write to a device, so `deliveries` finishes such a call on a caller's
+            # thread.
             destinations = outputs.destinations if outputs else ()
             finish = outputs.finish if outputs and not outputs.on_device else nothing
+
+            # A snapshot is a copy of the weights, which another thread can encode while training continues.
             is_snapshot = is_local_steps and any(type(one) is PseudoGradient and one.is_snapshot for one in values)
             handle = self._rounds.push(
                 keys=plan.keys,
@@ -320,6 +330,7 @@ class PushPullFrontend:
             own += [pair for bucket, flats in views.items() for pair in zip(bucket.keys, flats, strict=True)]
             self.first_pushes.observe((key.key, key.round + 1, flat) for key, flat in own)
 
+        # A pulled value must not overwrite a gradient that has yet to be encoded.
         if outputs and outputs.single:
             avoid_overlap(outputs.single, {push.key: push.flat for push in general + single})
         return general + single + concatenated

@@ -29,6 +29,7 @@ class UpdateCounts:
     def __init__(
         self, calls: OperationRunner, rounds: RoundSubmitter, keys: Mapping[Key, DistKey], workers: int, timeout: float
     ) -> None:
+        """Start with `largest` at 0 and no counts known. The servers are not asked yet."""
         self.largest = 0
         self._calls = calls
         self._rounds = rounds
@@ -38,10 +39,13 @@ class UpdateCounts:
         self._offsets: dict[Key, int] = {}
         """The update count minus the round, for each key that the store's optimizer updates."""
         self._outdated: set[Key] = set()
+        """The keys whose offsets `refresh` must read from the servers."""
         self._read_at: dict[Key, int] = {}
         """Each key's round when its offset was read."""
         self._largest_read = 0
+        """The value of `largest` just after the last read from the servers."""
         self._aborts = 0
+        """The value of `RoundSubmitter.aborts` at the last `refresh`."""
         self._is_provisional = False
         """Whether the counts must be read once more after the next round.
 
@@ -69,12 +73,15 @@ class UpdateCounts:
         answers = self._calls.run_in_waves(f"the update count of {listed(keys)}", map(self._request, keys))
         for key, (state, _) in zip(keys, answers, strict=True):
             self._read_at[key.key] = key.round
+
+            # Only keys that the store's optimizer updates have an offset. `state.optimizer` is set for a key with its
+            # own.
             if key.trainable and is_float(key.dtype) and state.optimizer is None:
                 self._offsets[key.key] = state.step - (state.round if key.entered else key.round)
             else:
                 self._offsets.pop(key.key, None)
 
-        # Entering the rounds renumbers a replacement's rounds.
+        # Entering the rounds renumbers a replacement's rounds, so its keys stay outdated until then.
         self._outdated = {key.key for key in keys if not key.entered}
         self.largest = self._largest_read = max((self._count(self._keys[name]) for name in self._offsets), default=0)
 
@@ -84,12 +91,15 @@ class UpdateCounts:
         The counts are first read from the servers again if they may have changed.
         """
         self.refresh()
+
+        # A key has stepped if this worker has pushed it since its offset was read.
         has_stepped = any(key.round > self._read_at[key.key] for key in keys)
         if (has_stepped and self._is_provisional) or self._lacks_other_workers(keys, has_stepped):
             self._outdated.update(self._keys)
             self.refresh()
             self._is_provisional = False
 
+        # A key that this push leaves behind `largest` is returned, so that its push carries the largest count.
         counts = {key: self._count(key) + 1 for key in keys if key.key in self._offsets}
         self.largest = max([self.largest, *counts.values()])
         return {key for key, count in counts.items() if count < self.largest}

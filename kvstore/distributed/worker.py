@@ -54,6 +54,10 @@ class WorkerStateMachine(MemberStateMachine):
     """
 
     def __init__(self, config: Config, member: Member, timer: Timer | None = None, run: RunTasks = in_order) -> None:
+        """Keep the membership and the settings. The session is created later, when the job starts.
+
+        `timer` and `run` are passed on to the session.
+        """
         self.member = member
         self._run = run
         self._timer = timer
@@ -107,6 +111,8 @@ class WorkerStateMachine(MemberStateMachine):
         if sender == SCHEDULER and self.member.concerns(message):
             return [*self.member.receive(message, now), *self._handle_member_events()]
 
+        # These notices concern neither the membership nor the session. Of the announced checkpoint rounds, the last
+        # four are kept.
         if isinstance(message, AnnounceSnapshot):
             if message.round not in self.snapshot_rounds:  # Each server forwards the announcement.
                 self.snapshot_rounds = (*self.snapshot_rounds[-3:], message.round)
@@ -118,6 +124,7 @@ class WorkerStateMachine(MemberStateMachine):
             self.on_other_stops(message)
             return []
 
+        # All other messages go to the session. Two kinds first update the membership.
         if sender == SCHEDULER and isinstance(message, Progress):
             self.member.peer_wait.receive(message, self.member.name, now)
         if isinstance(message, Failed):
@@ -189,6 +196,10 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
     """The background thread that runs a worker's state machine. Any thread may call its methods."""
 
     def __init__(self, config: Config) -> None:
+        """Create the worker's membership and state machine, and a trace if `config` asks for one.
+
+        The thread does not run until `start` is called.
+        """
         member = Member(
             config,
             Role.WORKER,
@@ -198,7 +209,9 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
             scheduler=scheduler_endpoint(config),
         )
         self._far_servers: set[str] = set()
+        """The servers with a long round trip. The transport reads this set, and `check_links` updates it."""
         self._single_connection: set[str] = set()
+        """The peers about whose unreachable gateway a warning has been logged."""
         self._hurry = self.hurry  # Bound once for all handles.
         self.trace = Trace(config.trace) if config.trace else None
         super().__init__(
@@ -235,6 +248,7 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
 
         Once its handle is done, nothing writes to the caller's arrays any more.
         """
+        # The second callback runs instead of the first if the thread has ended.
         self.post(lambda now: self.state_machine.give_up(operation, error), lambda _: operation.fail(error))
 
     def open(self) -> Transport:
@@ -267,6 +281,7 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
                 else:
                     self._far_servers.discard(name)
 
+            # `note_link` returns True only for a new outage. A connected link with a problem cannot reach its gateway.
             if session.note_link(name, "" if link.connected else link.problem):
                 log.warning("%s cannot reach %s at %s; retrying", member.name, name, link.problem)
             elif link.connected and link.problem and name not in self._single_connection:

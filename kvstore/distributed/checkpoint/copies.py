@@ -46,8 +46,10 @@ class CheckpointCopy:
     servers_part: Checkpoint | None = None
     previous: CheckpointCopy | None = None
     _settings: dict[str, WithSettings] = field(default_factory=dict)
+    """For each optimizer whose state this copy has given up, a function that adds its settings to newer moments."""
     _was_large: bool = False
     _changing: threading.Lock = field(default_factory=threading.Lock)
+    """Held while `own` lacks its optimizer state, during `update_own`."""
 
     @property
     def is_large(self) -> bool:
@@ -109,6 +111,8 @@ class CheckpointCopy:
     def _prepare_to_give(self, optimizers: Mapping[str, KeepSettings]) -> None:
         """Save the optimizers' settings and drop the unsent progress, before the next copy takes this one's memory."""
         own = self.own or {}
+
+        # Each optimizer's settings are saved only once.
         for name in own.keys() & optimizers.keys() - self._settings.keys():
             self._settings[name] = optimizers[name](own[name])
         self._forget([name for name in own if name.startswith(UNSENT_PROGRESS)])

@@ -32,6 +32,8 @@ class CheckpointFailureCounter:
         count, last, _ = self._in_a_row.pop(stage, (0, -1, ""))
         if cause is not None:
             text = str(cause)[:_MAX_CAUSE_CHARS].encode(errors="replace").decode()  # A path need not be valid UTF-8.
+
+            # A second failure in the same round does not add to the count.
             self._in_a_row[stage] = count + (number != last), number, text
 
     def watching(self, stage: Stage, number: int, action: Callable[[], T]) -> Callable[[], T]:
@@ -51,5 +53,6 @@ class CheckpointFailureCounter:
 
     def worst(self) -> tuple[int, str]:
         """Return the longest current run of failures of any stage, and its last cause, or (0, "") if there is none."""
+        # The dict is copied because another thread may change it.
         count, _, cause = max(self._in_a_row.copy().values(), default=(0, 0, ""))
         return count, cause

@@ -44,6 +44,7 @@ class FinalUpload:
     """
 
     def __init__(self, calls: OperationRunner, rank: int, num_servers: int, current_round: Callable[[], int]) -> None:
+        """Start with no blocks known on the servers. `current_round` returns the store's round. Nothing is sent."""
         self._calls = calls
         self._rank = rank
         self._num_servers = num_servers
@@ -85,8 +86,11 @@ class FinalUpload:
             self._calls.run("writing the final weights", [of_manifest, *of_values], WRITE_TIMEOUT)
             self._stored = stored
         else:
+            # The manifest completes the model, so it is sent only after all servers have written their values.
             self._calls.run("writing the final weights", of_values, WRITE_TIMEOUT)
             self._calls.run("completing the final model", [of_manifest], WRITE_TIMEOUT)
+
+            # Remember only the blocks of the packs that the new manifest uses.
             kept = manifest.packs()
             self._stored = {digest: block for digest, block in stored.items() if block.pack in kept}
 
@@ -104,6 +108,7 @@ class FinalUpload:
         """Send the blocks of each pack to server 0, followed by a request that completes the pack."""
         what = "sending the model's files"
         with self._calls.reporting_progress(what, sum(len(block) for blocks in packs.values() for block in blocks)):
+            # A pack is a file of blocks on the server. Its name is a number in hexadecimal.
             for name, blocks in packs.items():
                 requests = (
                     self._request("block", read_span(block).tobytes(), name=int(name, 16), number=number)
@@ -132,7 +137,10 @@ class _Packer:
     """
 
     def __init__(self, values: Mapping[Key, NDArray], stored: dict[bytes, Block]) -> None:
-        """`stored` has the blocks that the servers hold, by their SHA-256. New blocks are added to it."""
+        """Start with no packs, and index the servers' `values` by their bytes.
+
+        `stored` has the blocks that the servers hold, by their SHA-256. New blocks are added to it.
+        """
         self.packs: dict[str, list[Span]] = defaultdict(list)
         self.inline = bytearray()
         self._index = _SliceIndex(values)
@@ -175,10 +183,12 @@ class _Packer:
         if digest in self._stored:
             return self._stored[digest]
 
+        # An empty pack name means that the block is in the manifest.
         if len(self.inline) + len(data) <= _MAX_INLINE_BYTES:
             self.inline += data.data
             return Block("", len(self.inline) - len(data), len(self.inline))
 
+        # Begin a new pack if the block does not fit into the current one. `_last` is the latest block of that pack.
         if self._last.stop + len(data) > PACK_BYTES:
             self._last = Block(f"{secrets.randbits(62):x}", 0, 0)
         self._last = Block(self._last.pack, self._last.stop, self._last.stop + len(data))
@@ -194,13 +204,17 @@ class _SliceIndex:
     """
 
     def __init__(self, values: Mapping[Key, NDArray]) -> None:
+        """Keep a byte view of each value. The index for a size is built when `find` first needs it."""
         self._bytes = {key: value.reshape(-1).view(np.uint8) for key, value in values.items()}
         self._by_size: dict[int, dict[bytes, list[Slice]]] = {0: {}}
+        """The slices of each size, by their first bytes. Size 0 has none, so an empty span is never found."""
 
     def find(self, span: NDArray) -> Slice | None:
         """Return a slice of a value whose bytes equal `span`, or None. Only the equal parts of a value are searched."""
         if len(span) not in self._by_size:
             self._by_size[len(span)] = self._slices_by_head(len(span))
+
+        # The first bytes select the candidates, which are then compared in full.
         for candidate in self._by_size[len(span)].get(span[:_HEAD_BYTES].tobytes(), ()):
             if np.array_equal(self._bytes[candidate.key][candidate.start : candidate.stop], span):
                 return candidate

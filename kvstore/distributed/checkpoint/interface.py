@@ -63,8 +63,9 @@ class DistCheckpoints(Checkpoints):
     ) -> None:
         """Open the checkpoint that the job resumes from, if any, and set up periodic checkpoints.
 
-        `locked` returns a context that holds the store's lock. Without `sync`, there are no common rounds, and so no
-        periodic checkpoints.
+        With periodic checkpoints, this also starts watching for SIGTERM. A replacement worker fetches the user state
+        from server 0. `locked` returns a context that holds the store's lock. Without `sync`, there are no common
+        rounds, and so no periodic checkpoints.
         """
         super().__init__()
         self._config = config
@@ -78,6 +79,8 @@ class DistCheckpoints(Checkpoints):
         self.round_offset = 0
         """The number of rounds that the training had before this job."""
         self.resumption: Resumption | None = None
+
+        # The incarnation counts the processes that held this rank before.
         replacement = self._member.incarnation > 0
         self.elastic = bool(config.max_workers)
         self.lacks_own_checkpoint = replacement
@@ -95,6 +98,9 @@ class DistCheckpoints(Checkpoints):
                         "last checkpoint to the script's last step. For a new training, choose an empty directory",
                         checkpoint.folder,
                     )
+
+                # Find this worker's own file in the checkpoint, and prepare to restore the state as the script defines
+                # it.
                 own_file = self._own_files.match_resumed(self._group)
                 self.resuming = True
                 self.resumption = Resumption(self._worker(), source_of(checkpoint), own_file)
@@ -114,6 +120,7 @@ class DistCheckpoints(Checkpoints):
         self.failures = self._writer.failures
         self.on_stop = StopCheckpoint(self._writer, calls, self._member)
 
+        # On SIGTERM, `on_stop` saves a last checkpoint.
         self._watch: SigtermWatch | None = None
         if self._writer.enabled:
             self._watch = SigtermWatch(self.on_stop.save)
@@ -123,10 +130,12 @@ class DistCheckpoints(Checkpoints):
 
     @property
     def periodic_due(self) -> bool:
+        """Whether a periodic checkpoint is due, according to the `PeriodicWriter`."""
         return self._writer.due
 
     @property
     def workers_replaceable(self) -> bool:
+        """Whether the job continues when workers are lost, as it does if it has a `min_workers`."""
         return self._member.min_workers > 0
 
     def placement(self) -> MachinePlacement:
@@ -146,6 +155,8 @@ class DistCheckpoints(Checkpoints):
 
         if not self._writer.enabled:
             return MachinePlacement(workers, near / len(servers))
+
+        # Without access to the job's checkpoint folder, this worker writes to its machine's own disk.
         folder = Path(config.snapshot_dir)
         if config.gateway or not os.path.isdir(folder):  # noqa: PTH112  # `Path.is_dir` may raise
             keeps_copy = self._writer.local_copy is not None
@@ -169,6 +180,7 @@ class DistCheckpoints(Checkpoints):
         if entry.serialize_periodic is not None:
             self._writer.include(entry)
 
+        # An entry that can be restored should have had a state in this worker's own file.
         is_missed = state is None and entry.restore is not None and not (entry.replicated or self.lacks_own_checkpoint)
         if self.resumption is not None and is_missed:
             self.resumption.restorer.warn_of_own_file()
@@ -193,6 +205,7 @@ class DistCheckpoints(Checkpoints):
             return Saver(self._worker()).save_servers(path, writes=is_lowest)
 
     def latest_worker_state(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
+        """Return a description and the content of the latest periodic file of one of `ranks`, or None."""
         return self._own_files.latest(ranks)
 
     def before_push(self, pushed: Sequence[DistKey]) -> None:
@@ -274,6 +287,7 @@ class DistCheckpoints(Checkpoints):
                 rank=self._member.rank,
             )
 
+        # A lost server or scheduler makes the checkpoint impossible, so say what the user can still save.
         for process in self._member.roster.gone():
             if process.lost and process.role != Role.WORKER:
                 name = f"server {process.rank}" if process.role == Role.SERVER else "the scheduler"

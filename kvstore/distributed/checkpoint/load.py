@@ -31,11 +31,13 @@ class CheckpointLoader:
     """One rank's part in one collective `load`. Without `values`, only the optimizer's state is loaded."""
 
     def __init__(self, worker: WorkerState, path: str | os.PathLike[str], values: bool) -> None:
+        """Keep the arguments, with an empty header and no state. No file is read until `load`."""
         self._worker = worker
         self._path = path
         self._values = values
         self._header = Checkpoint()
         self._encoders: dict[Key, KeyEncoder] = {}
+        """The new encoders with the restored codec state. `load` installs them once all ranks have succeeded."""
         self._servers = Checkpoint()
         """The servers' state, on the leader."""
         self._optimizer: OptimizerSpec | None = None
@@ -79,6 +81,9 @@ class CheckpointLoader:
             worker.keys[key].encoder = encoder
         if self._values and worker.leads:
             self._restorer.warn_of_absent_ranks()
+
+        # The leader, which is the lowest live rank, may have installed other optimizers, so all ranks refresh what they
+        # know.
         worker.settings.learn_optimizer()
         worker.settings.with_own_optimizer.update(filter(self._header.has_own_optimizer, self._header.tables))
         return self._header
@@ -88,6 +93,8 @@ class CheckpointLoader:
         source = self._restorer.source
         if self._worker.leads:
             self._read_servers()
+
+        # Without `values`, a saved file is one of optimizer state, whose header is read directly.
         optimizer_file = isinstance(source, SavedFile) and not self._values
         self._header = header = read_header(os.fspath(self._path)) if optimizer_file else source.header()
         if self._values:
@@ -108,12 +115,15 @@ class CheckpointLoader:
         """
         keys = self._worker.keys.values()
         source = self._restorer.source
+
+        # The saved state is checked against the installed optimizers: the store's, and those of single row-sparse keys.
         spec = self._worker.settings.optimizer()
         installed = None if spec is None else create_optimizer(spec)
         specs = {key.key: own_optimizer(self._worker.calls, key) for key in keys if isinstance(key, RowKey)}
         tables = {key: None if own is None else create_optimizer(own) for key, own in specs.items()}
         self._servers, optimizer = load_state(source, extents(keys), installed, values=self._values, tables=tables)
 
+        # The checkpoint's optimizer is installed later, if it has one and that suits the placement of the keys.
         if self._servers.optimizer is None or optimizer is None:
             return
         sharded = [key.key for key in keys if not key.on_one_server and len(key.chunks) > 1]
@@ -142,6 +152,7 @@ class CheckpointLoader:
             text = f"{file}: it has state for key {unknown[0]!r}, which is not in this store: call init first"
             raise CheckpointError(text, path=file, key=unknown[0])
 
+        # Build each key's new encoder. `earlier` is the number of rounds that the key had before this job's own.
         rounds = self._header.rounds | restorer.own.rounds
         for key in worker.keys.values():
             if has_increments(self._header.arrays.get(key.key, ())):
@@ -179,6 +190,8 @@ class CheckpointLoader:
             return
         saved = self._servers
         keys = self._worker.keys.values()
+
+        # Install the store's optimizer, and then those of single row-sparse keys.
         if self._optimizer is not None:
             self._worker.settings.restore_optimizer(self._optimizer)
         for table, own in own_optimizers(os.fspath(self._path), saved).items():
@@ -189,4 +202,5 @@ class CheckpointLoader:
             round_offset = self._encoders.get(key.key, key.encoder).earlier
             return KeyState(key, saved.arrays.get(key.key, {}), saved.steps.get(key.key, 0), round_offset)
 
+        # A full load skips keys without saved arrays. A load of the optimizer's state sends all keys.
         self._restorer.write_keys(keys, (found for found in map(state, keys) if found.arrays or not self._values))

@@ -39,6 +39,10 @@ class LocalCopy:
     """
 
     def __init__(self, settings: JobSettings, job: str, resume: str, disk: LocalDisk) -> None:
+        """Derive the hashes of this job and of the earlier jobs that a copy will name. No weights are copied yet.
+
+        `resume` is the path that this job resumed from, if any.
+        """
         self._settings = settings
         self._job = job_hash(job)
         self._disk = disk
@@ -80,6 +84,7 @@ class LocalCopy:
                 file = _TemporaryFile(self._disk.ensure_folder())
                 return {key: file.add(array) for key, array in arrays.items()}
 
+        # Small copies, and large ones that could not be written to a file, use memory that is reused for each key.
         self._memory = {key: self._memory.get(key) or ReusedMemory() for key in arrays}
         copies = {key: self._memory[key].take(array.nbytes).view(array.dtype) for key, array in arrays.items()}
         for key, array in arrays.items():
@@ -94,6 +99,7 @@ class _TemporaryFile:
     """
 
     def __init__(self, folder: Path) -> None:
+        """Create an empty unnamed file in `folder`, which is closed when this object is garbage-collected."""
         with tempfile.TemporaryFile(dir=folder) as file:
             self._handle = os.dup(file.fileno())
         weakref.finalize(self, os.close, self._handle).atexit = False  # A checkpoint may be written at exit.

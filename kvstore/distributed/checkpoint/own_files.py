@@ -41,6 +41,7 @@ class OwnFiles:
     """
 
     def __init__(self, config: Config, member: Member) -> None:
+        """Open the checkpoint that the job resumes from, if any, and locate the local disk's folder."""
         self._config = config
         self._member = member
         self._rank = member.rank or 0
@@ -51,6 +52,7 @@ class OwnFiles:
         self._unconfirmed: list[Path] = []
         """The files that this worker has written to the directory without seeing any file of the servers there."""
         self._is_local = False
+        """Whether the directory was found not to be shared, so that files go to the local disk."""
 
     def write(
         self,
@@ -78,6 +80,7 @@ class OwnFiles:
         if content is None:
             return
 
+        # The directory is shared, so the files that were written to it on trial can stay.
         if self._is_confirmed_as_shared():
             self._unconfirmed = []
             self._is_local = False
@@ -118,6 +121,7 @@ class OwnFiles:
         if self._resumed is None or not self._resumed.parts:  # The user distributes the files of `save`.
             return None
 
+        # Collect the files that this machine can read, by the rank that wrote them.
         visible = self.local_disk.resumed_files()
         is_shared = all(_exists(self._resumed.part(number)) for number in range(self._resumed.parts))
         for file in worker_files_in(self._resumed.folder):
@@ -126,6 +130,7 @@ class OwnFiles:
             if is_candidate and (file.round, file.job) == (self._resumed.round, self._resumed.job):
                 visible[file.rank] = file
 
+        # The result maps each worker's present rank to the rank of the file that it takes.
         matched = match_files(group.all_gather(sorted(visible), "the workers' checkpoint files", list[int]))
         if self._rank not in matched:
             return None
@@ -146,6 +151,7 @@ class OwnFiles:
 
         This worker's own rank is preferred, and a file that it has inherited counts as its own.
         """
+        # Go through the checkpoints, and within each try this worker's own rank first: False sorts before True.
         for _, of_checkpoint in groupby(self.local_disk.files(), key=lambda file: (file.job, file.round)):
             for file in sorted(of_checkpoint, key=lambda file: file.rank != self._rank):
                 if file.rank in ranks or (self._rank in ranks and self._is_inherited(file)):
@@ -157,6 +163,8 @@ class OwnFiles:
         """Return whether this joiner inherits `file` from a departed worker of this machine that had another rank."""
         if not self._member.incarnation:
             return False  # An original worker got its file in `match_resumed`.
+
+        # A file of an earlier job is always inherited. One of this job is if its writer no longer holds that rank.
         if file.job != self._job:
             return True
         slot = self._member.roster.worker(file.rank)

@@ -79,6 +79,7 @@ def interval_for(size: int) -> float:
     The interval grows with the size. A failure costs the rounds since the last checkpoint. A small model is cheap to
     write, while a large one would keep the disk busy all the time.
     """
+    # A checkpoint gets a second for each MB, up to the usual interval. For a large one, the rate per GB takes over.
     seconds = max(MIN_INTERVAL_SECONDS, min(size / 1e6, USUAL_INTERVAL_SECONDS), size / 1e9 * SECONDS_PER_GB)
     return min(seconds, MAX_INTERVAL_SECONDS)
 
@@ -101,7 +102,11 @@ class PeriodicWriter:
         round_offset: int,
         enabled: bool,
     ) -> None:
-        """`round_offset` is the number of rounds that the training had before this job."""
+        """Start the interval to the first checkpoint, and register for the state machine's notices of stopping workers.
+
+        A remote worker with `local_checkpoints` also gets a `LocalCopy`. Nothing is written yet. `round_offset` is the
+        number of rounds that the training had before this job.
+        """
         self.enabled = enabled
         self.follows_pushes = True
         """Whether `before_push` finds the moment of a checkpoint. It is False under `LocalSteps`."""
@@ -119,6 +124,7 @@ class PeriodicWriter:
         self._num_servers = config.num_servers
         self._earlier_jobs = jobs_resumed(config.resume)
         self._every = config.snapshot_every
+        """The number of rounds between two checkpoints, if the user has set one."""
         self._upload_rate = upload_rate(config)
         self._uploading_workers = 1 if config.gateway else config.num_workers - config.remote_workers
 
@@ -144,7 +150,9 @@ class PeriodicWriter:
         """The bytes that this worker itself had to write for the last checkpoint."""
         self._writes_own_file = False
         self._writing: Handle | None = None
+        """The handle of this worker's last request that the servers write a checkpoint."""
         self._writers: list[CheckpointWriteTask] = []
+        """The tasks that may still be writing this worker's files."""
         self.latest: CheckpointWriteTask | None = None
         self._latest_copy: Callable[[], CheckpointCopy | None] = lambda: None
         """A weak reference to the content of `latest`, which lives until it is written."""
@@ -169,7 +177,7 @@ class PeriodicWriter:
 
     @property
     def due(self) -> bool:
-        """Whether a checkpoint follows the current step."""
+        """Whether a checkpoint follows the current step. It is always False under `LocalSteps`."""
         return self.follows_pushes and self._round + 1 in (*self._announced, *self._state_machine.snapshot_rounds)
 
     def before_push(self, pushed: Sequence[DistKey], user_state: UserState) -> None:
@@ -177,6 +185,7 @@ class PeriodicWriter:
         if not (self.enabled and self.follows_pushes and pushed):
             return
 
+        # A new step begins only when a key is pushed that has already completed the current step's round.
         ahead = max(pushed, key=lambda key: key.round)
         if ahead.round <= self._round:
             self._warn_of_endless_step(ahead.key)
@@ -188,6 +197,7 @@ class PeriodicWriter:
         self._pushed_in_step = set()
         number = ahead.rounds_in_all
 
+        # Take the checkpoint if one was announced for a moment (a round of this job) that has just ended.
         copy = self.copy_if_announced(ended, number, user_state)
         if copy is not None:
             self.is_urgent = False
@@ -216,6 +226,7 @@ class PeriodicWriter:
         if not any(writer.is_being_written for writer in self._writers):
             return
 
+        # The flag is shared by the whole process, so it is cleared only if this call has set it.
         was_in_a_hurry = in_a_hurry.is_set()
         in_a_hurry.set()
         try:
@@ -234,6 +245,7 @@ class PeriodicWriter:
             self.is_urgent = self.follows_pushes
             return
 
+        # Remember the round, because this worker may not have copied it yet.
         if request is not None and request.round is not None and request.round not in self._wanted_rounds:
             self._wanted_rounds.append(request.round)
         latest = self.latest
@@ -259,6 +271,7 @@ class PeriodicWriter:
         if busy and not (has_just_led or self._every or is_late):
             return  # The writer pauses on purpose, so it is not late yet.
 
+        # All ranks restart the interval, even if the leader then skips the checkpoint.
         self._last_round = number
         self._last_time = now
         self._has_been_due = True
@@ -303,6 +316,8 @@ class PeriodicWriter:
         Return None if none was, if this worker is too far behind with its files, or if copying fails.
         """
         busy = self._is_busy()
+
+        # This worker leads if it has announced one of these moments itself, and follows if another worker has.
         leads = any(moment in moments for moment in self._announced) and not busy
         self._announced = {moment for moment in self._announced if moment > max(moments)}
         # The leader does not know how far the others are with their files, so they may be one behind.
@@ -385,6 +400,7 @@ class PeriodicWriter:
         if copy.leads:
             self._tell_servers(copy, [key for key in keys.values() if key.round], in_reserve)
 
+        # Collect the codec state, without the residuals of aborted rounds, and measure the size of the copy.
         for key in keys.values():
             if key.has_aborted_residual:
                 key.encoder.forget_unsent()  # The key's next push would do the same.
@@ -395,6 +411,8 @@ class PeriodicWriter:
         # Once a worker has written a file, it writes even an empty one, because a missing file counts as lost.
         self._writes_own_file |= bool(arrays or copy.own)
         has_own_file = self._writes_own_file and copy.own is not None
+
+        # The checkpoint has one part for each server, and one more for the replicated model.
         checkpoint = PeriodicCheckpoint(
             self._folder, number, job_hash(self._state_machine.member.job), self._num_servers + 1
         )
@@ -429,6 +447,7 @@ class PeriodicWriter:
                     upload_rate=self._upload_rate,
                 )
 
+        # A worker with nothing to write gets a task without an action.
         watched = self.failures.watching("own files", number, write)
         self.latest = taken = CheckpointWriteTask(
             number, watched if has_own_file or model or copy.servers_part else None
@@ -486,6 +505,7 @@ class PeriodicWriter:
         if self._upload_rate and self._has_been_due and now - self._last_time < self._upload_seconds():
             return False
         if self._every:
+            # A checkpoint is due if a multiple of `_every` has been passed since the last one.
             return rounds // self._every > self._last_round // self._every
         seconds = now - self._last_time
         return seconds >= MIN_INTERVAL_SECONDS and seconds >= self._interval(busy)
@@ -500,6 +520,7 @@ class PeriodicWriter:
 
         The servers are assumed to write three float32 arrays for each key, as with Adam.
         """
+        # Three float32 arrays take 12 bytes for each element.
         on_servers = 12 * sum(key.elements for key in self._worker.keys.values())
         return upload_seconds(on_servers + self._uploading_workers * self._copied_bytes, self._upload_rate)
 

@@ -29,6 +29,7 @@ class Restorer:
     """Reads one checkpoint on one rank, and restores its encoders and keys. Its methods raise CheckpointError."""
 
     def __init__(self, worker: WorkerState, source: Source) -> None:
+        """Keep the checkpoint's `source`. Nothing is read yet, so `own` starts empty."""
         self.source = source
         self.own = Checkpoint()
         """The content of this rank's file, after `read_own`. `restore_encoder` removes each key that it restores."""

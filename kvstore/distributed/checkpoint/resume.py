@@ -91,6 +91,7 @@ class Resumption:
         Raises:
             ArrayError: A key has another shape or dtype in the checkpoint.
         """
+        # Convert the saved values that the script now defines in another form, such as a table that has become dense.
         saved = self._saved.arrays
         for key in keys:
             if key.key in self._saved.tables and not key.template.row_sparse:
@@ -112,6 +113,7 @@ class Resumption:
         Raises:
             CheckpointError: The saved state belongs to another optimizer.
         """
+        # A key with its own optimizer waits in `_tables` for that one. Other saved keys wait for the store's optimizer.
         for key, value in values.items():
             self.restorer.restore_encoder(key.encoder, increments=False)
             if self._saved.has_own_optimizer(key.key) and key.key in self._saved.arrays:
@@ -123,6 +125,7 @@ class Resumption:
                 if not key.template.row_sparse:
                     self._saved.arrays[key.key].setdefault(VALUE, host_view(value, key.key))
 
+        # If the checkpoint has an optimizer, `set_optimizer` calls this method again to send the waiting keys.
         if self._optimizer is None and self._saved.optimizer is not None:
             return
         keys = list(self._waiting.values())
@@ -165,6 +168,7 @@ class Resumption:
         if table is not None or self._saved.optimizer is None:
             return
 
+        # The script has set an optimizer before. Until the first push, one with the same rule gets the state again.
         if self._optimizer is not None:
             if self._has_pushed or spec.name != self._saved.optimizer_name:
                 return  # A later optimizer begins with fresh state, as in any job.
@@ -172,6 +176,7 @@ class Resumption:
             if spec.params["learning_rate"] != self._optimizer.spec.params["learning_rate"]:
                 return  # The script has changed the learning rate since, and its choice wins.
 
+        # With the optimizer known, `restore` sends the state of the keys that were waiting for it.
         self._optimizer = create_optimizer(spec)
         try:
             self.restore({})
@@ -182,12 +187,14 @@ class Resumption:
 
     def _set_own_optimizer(self, spec: OptimizerSpec, key: Key) -> None:
         """Give the saved state and learning rate of one row-sparse key to its own new optimizer, `spec`."""
+        # This key no longer takes state from the store's optimizer.
         self._restored = [(waiting, state) for waiting, state in self._restored if waiting.key != key]
         if (waiting := self._waiting.pop(key, None)) is not None:  # It was saved with the store's optimizer.
             saved = msgspec.convert(self._saved.optimizer, OptimizerSpec)
             self._tables[key] = _Table(waiting, saved, share_of(self._saved, [key]))
             del self._saved.arrays[key]
 
+        # Once the table's state is set, a further optimizer gets it again only if it has the same rule.
         table = self._tables.get(key)
         if table is not None and (not table.is_set or spec.name == table.optimizer.name):
             self._write_table(table, spec)
@@ -243,6 +250,7 @@ class Resumption:
                 self._settings.restore_optimizer(table.optimizer, name)
                 self._write_table(table, table.optimizer)
 
+        # From here on, a new optimizer begins with fresh state, so the saved state can be freed.
         self._has_pushed = True
         self._restored = []
         self._tables = {}
