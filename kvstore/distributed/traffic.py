@@ -225,13 +225,17 @@ class PushPullFrontend:
             plan = self.plans.get(names_of(names), self._settings.compression, what)
             values = values_of(names, plan.names, value, what)
             is_local_steps = not _PSEUDO_GRADIENTS.isdisjoint(map(type, values))
-            views, others = plan.divide(None if is_local_steps else values)
+            bucket_views, other_positions = plan.divide(None if is_local_steps else values)
 
             # Nothing changes until all arrays are validated.
-            given = {plan.names[at]: per_device(plan.names[at], values[at], what) for at in others} if others else {}
-            gradients = self._keys.with_gradients([*given.items()], what) if given else []
+            arrays_by_key = (
+                {plan.names[index]: per_device(plan.names[index], values[index], what) for index in other_positions}
+                if other_positions
+                else {}
+            )
+            gradients = self._keys.with_gradients([*arrays_by_key.items()], what) if arrays_by_key else []
             outputs = (
-                outputs_of_pull(table=self._keys, plan=plan, names=names, out=out, what=what, pushed=given)
+                outputs_of_pull(table=self._keys, plan=plan, names=names, out=out, what=what, pushed=arrays_by_key)
                 if pull
                 else None
             )
@@ -242,7 +246,7 @@ class PushPullFrontend:
 
             # From here on, a gradient with NaN or Inf aborts the round on all ranks.
             try:
-                pushes = self._prepare(plan.keys, views, gradients, outputs)
+                pushes = self._prepare(plan.keys, bucket_views, gradients, outputs)
             except NonFiniteError as error:
                 raise self._rounds.refuse(plan.keys, priority, error) from None
             except Exception as error:
@@ -260,7 +264,9 @@ class PushPullFrontend:
             finish = outputs.finish if outputs and not outputs.on_device else nothing
 
             # A snapshot is a copy of the weights, which another thread can encode while training continues.
-            is_snapshot = is_local_steps and any(type(one) is PseudoGradient and one.is_snapshot for one in values)
+            is_snapshot = is_local_steps and any(
+                type(gradient) is PseudoGradient and gradient.is_snapshot for gradient in values
+            )
             handle = self._rounds.push(
                 keys=plan.keys,
                 pushes=pushes,
@@ -293,47 +299,47 @@ class PushPullFrontend:
             outputs: The destinations of a `pushpull`, or None.
         """
         policy = self._settings.compression
-        single: list[KeyPush] = []
-        concatenated: list[KeyPush] = []
+        key_pushes: list[KeyPush] = []
+        bucket_pushes: list[KeyPush] = []
         watched: list[PreparedGradient] = []
 
         # A bucket is encoded in one pass if possible, and otherwise key by key.
         try:
             for bucket, flats in views.items():
                 if push := BucketPush.of(bucket, flats):
-                    concatenated.append(push)
+                    bucket_pushes.append(push)
                     watched += push.prepared.watched()
                     continue
                 for key, flat in zip(bucket.keys, flats, strict=True):
                     watched.append(key.encoder.prepare(flat, bucket.params, key.round + 1))
-                    single.append(DensePush(key, watched[-1]))
+                    key_pushes.append(DensePush(key, watched[-1]))
         except NonFiniteError:
             # Buckets have their own order. Check again in the call's order, so that the error names its first such key.
-            given = dict(gradients) | {
+            arrays_by_key = dict(gradients) | {
                 key: [flat] for bucket, flats in views.items() for key, flat in zip(bucket.keys, flats, strict=True)
             }
-            self._preparer.prepare_round([(key, given[key]) for key in keys], policy)
+            self._preparer.prepare_round([(key, arrays_by_key[key]) for key in keys], policy)
             raise
 
         # This may encode on a GPU, so it comes after all checks that can refuse the call.
-        general = self._preparer.prepare_round(gradients, policy) if gradients else []
+        unbucketed_pushes = self._preparer.prepare_round(gradients, policy) if gradients else []
         if policy is not None:
             policy.watch.check(watched)  # This warns of ill-suited settings.
 
         # Feed the check for identical batches. For a `MachineSum`, `DistStore.fingerprint_gradients` does that.
         if self.first_pushes.is_active:
-            own = [
+            own_gradients = [
                 (key, push.flat)
-                for push, (key, arrays) in zip(general, gradients, strict=True)
+                for push, (key, arrays) in zip(unbucketed_pushes, gradients, strict=True)
                 if not key.template.row_sparse and not isinstance(arrays[0], MachineSum)
             ]
-            own += [pair for bucket, flats in views.items() for pair in zip(bucket.keys, flats, strict=True)]
-            self.first_pushes.observe((key.key, key.round + 1, flat) for key, flat in own)
+            own_gradients += [pair for bucket, flats in views.items() for pair in zip(bucket.keys, flats, strict=True)]
+            self.first_pushes.observe((key.key, key.round + 1, flat) for key, flat in own_gradients)
 
         # A pulled value must not overwrite a gradient that has yet to be encoded.
         if outputs and outputs.single:
-            avoid_overlap(outputs.single, {push.key: push.flat for push in general + single})
-        return general + single + concatenated
+            avoid_overlap(outputs.single, {push.key: push.flat for push in unbucketed_pushes + key_pushes})
+        return unbucketed_pushes + key_pushes + bucket_pushes
 
     def wait_for_pushpull(self, names: Keys, handle: Handle) -> Any:
         """Wait for a blocking `pushpull`, and return its result. The wait counts for `RoundTripWarning`."""

@@ -78,8 +78,8 @@ class WorkerStateMachine(MemberStateMachine):
             return None
         if (announced := self.announced) is None:
             return self.session.transfer()
-        transfer, before, size = announced
-        return transfer._replace(share=(self.session.answered_bytes - before) / max(size, 1))
+        transfer, bytes_before, size = announced
+        return transfer._replace(share=(self.session.answered_bytes - bytes_before) / max(size, 1))
 
     def submit(self, operation: Operation, parts: Sequence[Part], now: float, lingers: bool = False) -> list[Action]:
         """Queue an operation's parts in the session, and return the messages to send now.
@@ -88,8 +88,8 @@ class WorkerStateMachine(MemberStateMachine):
         as training.
         """
         assert self.session is not None  # A store exists only after `Start`.
-        begins = not self.member.trains and any(isinstance(part, PushPart) for part in parts)
-        actions = (self.member.begin_training() if begins else []) + self.session.queue(operation, parts, now)
+        is_first_push = not self.member.trains and any(isinstance(part, PushPart) for part in parts)
+        actions = (self.member.begin_training() if is_first_push else []) + self.session.queue(operation, parts, now)
         return actions if lingers else actions + self.session.send_queued(now)
 
     def give_up(self, operation: Operation, error: KVStoreError) -> list[Action]:
@@ -167,7 +167,9 @@ class WorkerStateMachine(MemberStateMachine):
             match event:
                 case Start(rank=rank, servers=servers):
                     self.session = Session(self._config, rank, len(servers), self._timer, self._run)
-                    actions += [Connect(server_address(number), server) for number, server in enumerate(servers)]
+                    actions += [
+                        Connect(server_address(server_rank), server) for server_rank, server in enumerate(servers)
+                    ]
                 case Gone(role=Role.SERVER) as gone:
                     if self.session:
                         self.session.fail_server(gone.rank, _server_lost(gone))

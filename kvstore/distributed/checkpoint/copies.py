@@ -74,9 +74,9 @@ class CheckpointCopy:
             previous._prepare_to_give(optimizers)
 
         # The locks keep a writing thread from reading a copy while it lacks its optimizer.
-        givers = [copy for copy in (previous, self) if copy is not None and optimizers and copy.is_large]
+        large_copies = [copy for copy in (previous, self) if copy is not None and optimizers and copy.is_large]
         with ExitStack() as stack:
-            for copy in givers:
+            for copy in large_copies:
                 stack.enter_context(copy._changing)
                 copy._forget(optimizers)
             try:
@@ -122,8 +122,10 @@ class CheckpointCopy:
 
         `own` becomes None if `states` is None, or does not fit those settings.
         """
-        found = {name: combine(states[name]) for name, combine in self._settings.items() if states and name in states}
-        self._add(None if states is None or any(state is None for state in found.values()) else found)
+        combined = {
+            name: combine(states[name]) for name, combine in self._settings.items() if states and name in states
+        }
+        self._add(None if states is None or any(state is None for state in combined.values()) else combined)
 
     def _forget(self, names: Collection[str]) -> None:
         """Remove the states with these names from `own`."""

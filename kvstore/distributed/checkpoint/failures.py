@@ -29,12 +29,12 @@ class CheckpointFailureCounter:
         A `cause` counts as a failure, at most once for each round. Without one, the stage has succeeded and its count
         is reset.
         """
-        count, last, _ = self._in_a_row.pop(stage, (0, -1, ""))
+        count, last_round, _ = self._in_a_row.pop(stage, (0, -1, ""))
         if cause is not None:
             text = str(cause)[:_MAX_CAUSE_CHARS].encode(errors="replace").decode()  # A path need not be valid UTF-8.
 
             # A second failure in the same round does not add to the count.
-            self._in_a_row[stage] = count + (number != last), number, text
+            self._in_a_row[stage] = count + (number != last_round), number, text
 
     def watching(self, stage: Stage, number: int, action: Callable[[], T]) -> Callable[[], T]:
         """Wrap `action` so that its success or its KVStoreError is recorded for `stage` and round `number`."""

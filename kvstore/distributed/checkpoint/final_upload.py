@@ -76,23 +76,23 @@ class FinalUpload:
         checksum = 0
         for value in values.values():
             checksum = zlib.crc32(value.reshape(-1).view(np.uint8).data, checksum)
-        model = {"round": self._current_round(), "name": checksum}
-        of_values = to_all_servers(self._num_servers, self._message("values", keys=list(values), **model))
-        of_manifest = self._request("manifest", manifest.encode(), **model)
+        model_id = {"round": self._current_round(), "name": checksum}
+        value_requests = to_all_servers(self._num_servers, self._message("values", keys=list(values), **model_id))
+        manifest_request = self._request("manifest", manifest.encode(), **model_id)
 
         if manifest.is_floor:
             # Send both in one batch, so that the servers complete the floor even if this worker is lost while they
             # write.
-            self._calls.run("writing the final weights", [of_manifest, *of_values], WRITE_TIMEOUT)
+            self._calls.run("writing the final weights", [manifest_request, *value_requests], WRITE_TIMEOUT)
             self._stored = stored
         else:
             # The manifest completes the model, so it is sent only after all servers have written their values.
-            self._calls.run("writing the final weights", of_values, WRITE_TIMEOUT)
-            self._calls.run("completing the final model", [of_manifest], WRITE_TIMEOUT)
+            self._calls.run("writing the final weights", value_requests, WRITE_TIMEOUT)
+            self._calls.run("completing the final model", [manifest_request], WRITE_TIMEOUT)
 
             # Remember only the blocks of the packs that the new manifest uses.
-            kept = manifest.packs()
-            self._stored = {digest: block for digest, block in stored.items() if block.pack in kept}
+            kept_packs = manifest.packs()
+            self._stored = {digest: block for digest, block in stored.items() if block.pack in kept_packs}
 
     def report_problem(self, problem: str) -> None:
         """Send server 0 the reason why the stored model is not the script's, for `gradkv export` to show."""
@@ -158,17 +158,17 @@ class _Packer:
         for span in spans:
             data = read_span(span)
             digest.update(data.data)
-            if found := self._index.find(data):
-                pieces.append(found)
+            if value_slice := self._index.find(data):
+                pieces.append(value_slice)
                 continue
 
             for start in range(0, len(data), PIECE_BYTES):
-                part = slice(start, start + PIECE_BYTES)
-                block = self._add_block(span[part], data[part])
+                byte_range = slice(start, start + PIECE_BYTES)
+                block = self._add_block(span[byte_range], data[byte_range])
                 # Joining neighbors keeps the manifest small, whatever the model's size.
-                last = pieces[-1] if pieces else None
-                if isinstance(last, Block) and (last.pack, last.stop) == (block.pack, block.start):
-                    pieces[-1] = Block(block.pack, last.start, block.stop)
+                previous = pieces[-1] if pieces else None
+                if isinstance(previous, Block) and (previous.pack, previous.stop) == (block.pack, block.start):
+                    pieces[-1] = Block(block.pack, previous.start, block.stop)
                 else:
                     pieces.append(block)
         return File(path, digest.hexdigest(), pieces)
@@ -229,7 +229,6 @@ class _SliceIndex:
         for key, data in self._bytes.items():
             if len(data) % size == 0 and len(data) <= _MAX_SLICES * size:
                 for start in range(0, len(data), size):
-                    slices[data[start : start + min(size, _HEAD_BYTES)].tobytes()].append(
-                        Slice(key, start, start + size)
-                    )
+                    head = data[start : start + min(size, _HEAD_BYTES)].tobytes()
+                    slices[head].append(Slice(key, start, start + size))
         return slices

@@ -81,16 +81,16 @@ class DistCheckpoints(Checkpoints):
         self.resumption: Resumption | None = None
 
         # The incarnation counts the processes that held this rank before.
-        replacement = self._member.incarnation > 0
+        is_replacement = self._member.incarnation > 0
         self.elastic = bool(config.max_workers)
-        self.lacks_own_checkpoint = replacement
+        self.lacks_own_checkpoint = is_replacement
         self._own_files = OwnFiles(config, self._member)
 
         # A replacement restores nothing from the checkpoint, and gets the current user state from the servers.
         if config.resume:
             checkpoint, self.user_state = resumed(config.resume)
             self.round_offset = checkpoint.round
-            if not replacement:
+            if not is_replacement:
                 self.was_finished = self._member.rank == 0 and has_finished(checkpoint)
                 if self.was_finished:
                     log.warning(
@@ -106,7 +106,7 @@ class DistCheckpoints(Checkpoints):
                 self.resumption = Resumption(self._worker(), source_of(checkpoint), own_file)
                 self.resumes_without_file = bool(self.resumption.restorer.own_file_problem)
                 self.lacks_own_checkpoint = self.elastic and self.resumes_without_file
-        if replacement:
+        if is_replacement:
             self.user_state = settings.status(server_address(0)).user_state
 
         self._writer = PeriodicWriter(
@@ -145,23 +145,25 @@ class DistCheckpoints(Checkpoints):
         """
         config = self._config
         servers = self._member.servers
-        workers = 1
-        near = 0
+        local_workers = 1
+        local_servers = 0
 
         # A late worker finds the others' memory already in use.
         if not self._member.incarnation:
-            workers = (config.local_rank or 0) + 1
-            near = sum(not is_on_another_host(server, config) for server in servers)
+            local_workers = (config.local_rank or 0) + 1
+            local_servers = sum(not is_on_another_host(server, config) for server in servers)
 
         if not self._writer.enabled:
-            return MachinePlacement(workers, near / len(servers))
+            return MachinePlacement(local_workers, local_servers / len(servers))
 
         # Without access to the job's checkpoint folder, this worker writes to its machine's own disk.
         folder = Path(config.snapshot_dir)
         if config.gateway or not os.path.isdir(folder):  # noqa: PTH112  # `Path.is_dir` may raise
             keeps_copy = self._writer.local_copy is not None
-            return MachinePlacement(workers, near / len(servers), self._own_files.local_disk.folder, True, keeps_copy)
-        return MachinePlacement(workers, near / len(servers), folder)
+            return MachinePlacement(
+                local_workers, local_servers / len(servers), self._own_files.local_disk.folder, True, keeps_copy
+            )
+        return MachinePlacement(local_workers, local_servers / len(servers), folder)
 
     def register(self, name: str, entry: Entry) -> NDArray | None:
         """Include an object in checkpoints, and return the state that was already read for `name`, or None.
@@ -257,17 +259,17 @@ class DistCheckpoints(Checkpoints):
     def _worker(self) -> WorkerState:
         """Return a `WorkerState` of this worker, with the ranks whose original processes are still in the rounds."""
         member = self._member
-        count = self._config.num_workers
-        slots = {rank: member.roster.worker(rank) for rank in range(count)}
-        live = tuple(rank for rank, slot in slots.items() if slot.in_rounds and slot.incarnation == 0)
+        num_workers = self._config.num_workers
+        slots = {rank: member.roster.worker(rank) for rank in range(num_workers)}
+        live_ranks = tuple(rank for rank, slot in slots.items() if slot.in_rounds and slot.incarnation == 0)
         return WorkerState(
             calls=self._calls,
             settings=self._settings,
             keys=self._keys,
             registry=self.registry,
             rank=member.rank or 0,
-            num_workers=count,
-            live=live,
+            num_workers=num_workers,
+            live=live_ranks,
         )
 
     def _barrier(self) -> None:

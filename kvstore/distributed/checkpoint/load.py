@@ -59,23 +59,23 @@ class CheckpointLoader:
         """
         worker = self._worker
         name = os.fspath(self._path)
-        unchanged = f"{name} was not loaded, and nothing was changed"
-        partial = f"{name}: the servers may now hold a partially loaded state; call load or broadcast again"
+        unchanged_note = f"{name} was not loaded, and nothing was changed"
+        partial_note = f"{name}: the servers may now hold a partially loaded state; call load or broadcast again"
         group = worker.settings.group
 
         # All ranks read and validate, and check that they have the same checkpoint.
-        group.run_on_all_ranks(self._read, "load", unchanged)
+        group.run_on_all_ranks(self._read, "load", unchanged_note)
         try:
             group.check_equal(self._identity(), "load")
         except MismatchError as error:
-            raise CheckpointError(f"{unchanged}: {error}") from error
+            raise CheckpointError(f"{unchanged_note}: {error}") from error
 
         # Restore the registered objects, then the servers, and last this worker's encoders.
         if self._values:
             with ExitStack() as stack:
                 restoring = worker.registry.restoring(self._header, str(self._restorer.source))
-                group.run_on_all_ranks(lambda: stack.enter_context(restoring), "state loaded", unchanged)
-        group.run_on_all_ranks(self._write_servers, "loaded", partial)
+                group.run_on_all_ranks(lambda: stack.enter_context(restoring), "state loaded", unchanged_note)
+        group.run_on_all_ranks(self._write_servers, "loaded", partial_note)
 
         for key, encoder in self._encoders.items():
             worker.keys[key].encoder = encoder
@@ -95,8 +95,8 @@ class CheckpointLoader:
             self._read_servers()
 
         # Without `values`, a saved file is one of optimizer state, whose header is read directly.
-        optimizer_file = isinstance(source, SavedFile) and not self._values
-        self._header = header = read_header(os.fspath(self._path)) if optimizer_file else source.header()
+        is_optimizer_file = isinstance(source, SavedFile) and not self._values
+        self._header = header = read_header(os.fspath(self._path)) if is_optimizer_file else source.header()
         if self._values:
             check_user_state(header.extra.get(USER_STATE, {}))
             self._read_own()
@@ -119,9 +119,13 @@ class CheckpointLoader:
         # The saved state is checked against the installed optimizers: the store's, and those of single row-sparse keys.
         spec = self._worker.settings.optimizer()
         installed = None if spec is None else create_optimizer(spec)
-        specs = {key.key: own_optimizer(self._worker.calls, key) for key in keys if isinstance(key, RowKey)}
-        tables = {key: None if own is None else create_optimizer(own) for key, own in specs.items()}
-        self._servers, optimizer = load_state(source, extents(keys), installed, values=self._values, tables=tables)
+        table_specs = {key.key: own_optimizer(self._worker.calls, key) for key in keys if isinstance(key, RowKey)}
+        table_optimizers = {
+            key: None if table_spec is None else create_optimizer(table_spec) for key, table_spec in table_specs.items()
+        }
+        self._servers, optimizer = load_state(
+            source, extents(keys), installed, values=self._values, tables=table_optimizers
+        )
 
         # The checkpoint's optimizer is installed later, if it has one and that suits the placement of the keys.
         if self._servers.optimizer is None or optimizer is None:
@@ -147,19 +151,19 @@ class CheckpointLoader:
         restorer.read_own(required=isinstance(source, SavedFile))
         if source.ranks():  # Otherwise no worker had state of its own.
             restorer.warn_of_own_file()
-        if unknown := [name for name in restorer.own.arrays if name not in worker.keys]:
+        if unknown_keys := [name for name in restorer.own.arrays if name not in worker.keys]:
             file = str(source.worker_file(worker.rank))
-            text = f"{file}: it has state for key {unknown[0]!r}, which is not in this store: call init first"
-            raise CheckpointError(text, path=file, key=unknown[0])
+            text = f"{file}: it has state for key {unknown_keys[0]!r}, which is not in this store: call init first"
+            raise CheckpointError(text, path=file, key=unknown_keys[0])
 
         # Build each key's new encoder. `earlier` is the number of rounds that the key had before this job's own.
-        rounds = self._header.rounds | restorer.own.rounds
+        saved_rounds = self._header.rounds | restorer.own.rounds
         for key in worker.keys.values():
             if has_increments(self._header.arrays.get(key.key, ())):
                 self._check_increments(key.key)
             encoder = self._encoders[key.key] = restorer.restore_encoder(key.new_encoder(), increments=True)
             # The round offset must be equal on all ranks, so it changes only if they all load.
-            encoder.earlier = rounds.get(key.key, 0) - key.round if worker.all_live else key.encoder.earlier
+            encoder.earlier = saved_rounds.get(key.key, 0) - key.round if worker.all_live else key.encoder.earlier
         self._header.registered |= restorer.own.registered
 
     def _check_increments(self, key: Key) -> None:
@@ -194,8 +198,8 @@ class CheckpointLoader:
         # Install the store's optimizer, and then those of single row-sparse keys.
         if self._optimizer is not None:
             self._worker.settings.restore_optimizer(self._optimizer)
-        for table, own in own_optimizers(os.fspath(self._path), saved).items():
-            self._worker.settings.restore_optimizer(own.spec, table)
+        for table, table_optimizer in own_optimizers(os.fspath(self._path), saved).items():
+            self._worker.settings.restore_optimizer(table_optimizer.spec, table)
 
         def state(key: DistKey) -> KeyState:
             """Return the saved arrays, update count and round offset of `key`."""
@@ -203,4 +207,6 @@ class CheckpointLoader:
             return KeyState(key, saved.arrays.get(key.key, {}), saved.steps.get(key.key, 0), round_offset)
 
         # A full load skips keys without saved arrays. A load of the optimizer's state sends all keys.
-        self._restorer.write_keys(keys, (found for found in map(state, keys) if found.arrays or not self._values))
+        self._restorer.write_keys(
+            keys, (key_state for key_state in map(state, keys) if key_state.arrays or not self._values)
+        )

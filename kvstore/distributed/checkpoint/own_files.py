@@ -95,13 +95,13 @@ class OwnFiles:
                 return
 
         # The directory is not shared. Use the local disk, and take the earlier files out of the directory.
-        strays = self._unconfirmed
+        stray_files = self._unconfirmed
         self._unconfirmed = []
         self._is_local = True
         if copy is None:
-            self.local_disk.write(checkpoint.round, self._rank, content, strays, pauses=pauses)
+            self.local_disk.write(checkpoint.round, self._rank, content, stray_files, pauses=pauses)
         else:
-            discard(strays)
+            discard(stray_files)
 
     def conclude(self) -> None:
         """Remove the local disk's files, and mark the training as finished in a shared checkpoint directory.
@@ -122,21 +122,21 @@ class OwnFiles:
             return None
 
         # Collect the files that this machine can read, by the rank that wrote them.
-        visible = self.local_disk.resumed_files()
+        files_by_rank = self.local_disk.resumed_files()
         is_shared = all(_exists(self._resumed.part(number)) for number in range(self._resumed.parts))
         for file in worker_files_in(self._resumed.folder):
             # In a shared directory, another rank's file belongs to another machine.
             is_candidate = file.rank == self._rank or not is_shared
             if is_candidate and (file.round, file.job) == (self._resumed.round, self._resumed.job):
-                visible[file.rank] = file
+                files_by_rank[file.rank] = file
 
         # The result maps each worker's present rank to the rank of the file that it takes.
-        matched = match_files(group.all_gather(sorted(visible), "the workers' checkpoint files", list[int]))
-        if self._rank not in matched:
+        file_rank_of = match_files(group.all_gather(sorted(files_by_rank), "the workers' checkpoint files", list[int]))
+        if self._rank not in file_rank_of:
             return None
-        if matched[self._rank] != self._rank:
-            inform("this machine was worker %d, and continues as worker %d", matched[self._rank], self._rank)
-        return visible[matched[self._rank]]
+        if file_rank_of[self._rank] != self._rank:
+            inform("this machine was worker %d, and continues as worker %d", file_rank_of[self._rank], self._rank)
+        return files_by_rank[file_rank_of[self._rank]]
 
     def latest(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
         """Return a description and the content of the latest periodic file of one of `ranks`, or None.
@@ -152,8 +152,8 @@ class OwnFiles:
         This worker's own rank is preferred, and a file that it has inherited counts as its own.
         """
         # Go through the checkpoints, and within each try this worker's own rank first: False sorts before True.
-        for _, of_checkpoint in groupby(self.local_disk.files(), key=lambda file: (file.job, file.round)):
-            for file in sorted(of_checkpoint, key=lambda file: file.rank != self._rank):
+        for _, checkpoint_files in groupby(self.local_disk.files(), key=lambda file: (file.job, file.round)):
+            for file in sorted(checkpoint_files, key=lambda file: file.rank != self._rank):
                 if file.rank in ranks or (self._rank in ranks and self._is_inherited(file)):
                     with suppress(CheckpointError):  # The file may have been removed just now.
                         return str(file), file.read()

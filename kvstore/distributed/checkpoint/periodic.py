@@ -80,7 +80,8 @@ def interval_for(size: int) -> float:
     write, while a large one would keep the disk busy all the time.
     """
     # A checkpoint gets a second for each MB, up to the usual interval. For a large one, the rate per GB takes over.
-    seconds = max(MIN_INTERVAL_SECONDS, min(size / 1e6, USUAL_INTERVAL_SECONDS), size / 1e9 * SECONDS_PER_GB)
+    small_model_seconds = min(size / 1e6, USUAL_INTERVAL_SECONDS)
+    seconds = max(MIN_INTERVAL_SECONDS, small_model_seconds, size / 1e9 * SECONDS_PER_GB)
     return min(seconds, MAX_INTERVAL_SECONDS)
 
 
@@ -186,28 +187,30 @@ class PeriodicWriter:
             return
 
         # A new step begins only when a key is pushed that has already completed the current step's round.
-        ahead = max(pushed, key=lambda key: key.round)
-        if ahead.round <= self._round:
-            self._warn_of_endless_step(ahead.key)
+        furthest_key = max(pushed, key=lambda key: key.round)
+        if furthest_key.round <= self._round:
+            self._warn_of_endless_step(furthest_key.key)
             return
 
-        ended = range(self._round + 1, ahead.round + 1)  # Several, if rounds were aborted without a push.
-        self._round = ahead.round
+        ended_moments = range(
+            self._round + 1, furthest_key.round + 1
+        )  # Several, if rounds were aborted without a push.
+        self._round = furthest_key.round
         self._step_began = time.monotonic()
         self._pushed_in_step = set()
-        number = ahead.rounds_in_all
+        round_number = furthest_key.rounds_in_all
 
         # Take the checkpoint if one was announced for a moment (a round of this job) that has just ended.
-        copy = self.copy_if_announced(ended, number, user_state)
+        copy = self.copy_if_announced(ended_moments, round_number, user_state)
         if copy is not None:
             self.is_urgent = False
             self.write(copy)
             self.stop_if_ending()
-        elif self._rank == 0 and 1 in ended:
+        elif self._rank == 0 and 1 in ended_moments:
             # The optimizer has its state now. A trial run reports at once what cannot be serialized, and allocates the
             # memory for later copies during warm-up: fresh pages cost more than the copying does.
-            _logging_failure(number, partial(self._worker.registry.states, replicated=True, periodic=True))
-        self.announce_if_due(number + 1, self._round + 1, has_just_led=copy is not None and copy.leads)
+            _logging_failure(round_number, partial(self._worker.registry.states, replicated=True, periodic=True))
+        self.announce_if_due(round_number + 1, self._round + 1, has_just_led=copy is not None and copy.leads)
 
     def stop_if_ending(self) -> None:
         """Block forever if a fatal SIGTERM has arrived. Call this where a push would take the job beyond `latest`."""
@@ -218,8 +221,8 @@ class PeriodicWriter:
     def join(self, timeout: float) -> None:
         """Wait up to `timeout` seconds in total for the files that this worker is writing."""
         deadline = time.monotonic() + timeout
-        for taken in self._writers:
-            taken.join(max(deadline - time.monotonic(), 0.0))
+        for writer in self._writers:
+            writer.join(max(deadline - time.monotonic(), 0.0))
 
     def finish(self, timeout: float) -> None:
         """Wait for this worker's files like `join`, but make the writers skip their pauses, since training is over."""
@@ -367,8 +370,10 @@ class PeriodicWriter:
         """Serialize this worker's own registered entries into `copy`: all of them, or those in `names`."""
         if copy.own is not None:
             serialize = partial(self._worker.registry.states, replicated=False, periodic=True, names=names)
-            known = self._worker.registry.optimizers()
-            optimizers = {name: keep for name, keep in known.items() if names is None or name in names}
+            all_optimizers = self._worker.registry.optimizers()
+            optimizers = {
+                name: keep_settings for name, keep_settings in all_optimizers.items() if names is None or name in names
+            }
             copy.update_own(partial(self._serialized, "own copy", copy, serialize), optimizers)
 
     def _serialized(self, stage: Stage, copy: CheckpointCopy, serialize: Callable[[], T]) -> T | None:
@@ -404,12 +409,12 @@ class PeriodicWriter:
         for key in keys.values():
             if key.has_aborted_residual:
                 key.encoder.forget_unsent()  # The key's next push would do the same.
-        arrays = self._worker.codec_states(increments=False)
-        copied = (model, copy.own or {}, *arrays.values())
-        self._copied_bytes = sum(array.nbytes for named in copied for array in named.values())
+        codec_arrays = self._worker.codec_states(increments=False)
+        copied_states = (model, copy.own or {}, *codec_arrays.values())
+        self._copied_bytes = sum(array.nbytes for states in copied_states for array in states.values())
 
         # Once a worker has written a file, it writes even an empty one, because a missing file counts as lost.
-        self._writes_own_file |= bool(arrays or copy.own)
+        self._writes_own_file |= bool(codec_arrays or copy.own)
         has_own_file = self._writes_own_file and copy.own is not None
 
         # The checkpoint has one part for each server, and one more for the replicated model.
@@ -431,7 +436,7 @@ class PeriodicWriter:
                 if copy.has_newer_moments:
                     text = "worker %d saves round %d with its optimizer's moments of the next round, which has begun"
                     inform(text, self._rank, number)
-                content = Checkpoint(arrays | {name: {VALUE: state} for name, state in own.items()})
+                content = Checkpoint(codec_arrays | {name: {VALUE: state} for name, state in own.items()})
 
             self.own_files.write(checkpoint, content, copy.servers_part, pauses)
             if model:
@@ -449,15 +454,15 @@ class PeriodicWriter:
 
         # A worker with nothing to write gets a task without an action.
         watched = self.failures.watching("own files", number, write)
-        self.latest = taken = CheckpointWriteTask(
+        self.latest = task = CheckpointWriteTask(
             number, watched if has_own_file or model or copy.servers_part else None
         )
         self._latest_copy = weakref.ref(copy)
         copy.previous = None
 
         if not in_reserve or number in self._wanted_rounds:
-            taken.start()
-        self._writers = [*(writer for writer in self._writers if writer.is_being_written), taken]
+            task.start()
+        self._writers = [*(writer for writer in self._writers if writer.is_being_written), task]
 
     def _tell_servers(self, copy: CheckpointCopy, pushed: list[DistKey], in_reserve: bool) -> None:
         """Send each server a `TakeSnapshot` with the rounds of its `pushed` keys, without waiting for the answers.
@@ -476,13 +481,13 @@ class PeriodicWriter:
 
         requests = []
         for server in range(self._num_servers):
-            there = [key for key in pushed if server in key.servers]
+            server_keys = [key for key in pushed if server in key.servers]
             message = TakeSnapshot(
                 sequence=0,
                 rank=self._rank,
                 round=number,
-                keys=[key.key for key in there],
-                rounds=[key.round for key in there],
+                keys=[key.key for key in server_keys],
+                rounds=[key.round for key in server_keys],
                 user_state=copy.user_state,
                 with_model=bool(copy.model),
                 in_reserve=in_reserve,
@@ -521,8 +526,8 @@ class PeriodicWriter:
         The servers are assumed to write three float32 arrays for each key, as with Adam.
         """
         # Three float32 arrays take 12 bytes for each element.
-        on_servers = 12 * sum(key.elements for key in self._worker.keys.values())
-        return upload_seconds(on_servers + self._uploading_workers * self._copied_bytes, self._upload_rate)
+        server_bytes = 12 * sum(key.elements for key in self._worker.keys.values())
+        return upload_seconds(server_bytes + self._uploading_workers * self._copied_bytes, self._upload_rate)
 
 
 def _logging_failure(number: int, action: Callable[[], T], quietly: bool = False) -> T | None:

@@ -98,11 +98,11 @@ class Resumption:
                 make_dense(self._name, self._saved, key.key)
         convert_global_weights(self._saved, extents(keys))
 
-        found = {key: saved[key.key][VALUE] for key in keys if VALUE in saved.get(key.key, ())}
-        for key, value in found.items():
-            extent = np.broadcast_to(np.zeros((), value.dtype), value.shape)  # This stand-in avoids reading a table.
-            check_match(key.template, extent, key.key, f"the value in {self._name}")
-        return found
+        saved_values = {key: saved[key.key][VALUE] for key in keys if VALUE in saved.get(key.key, ())}
+        for key, value in saved_values.items():
+            stand_in = np.broadcast_to(np.zeros((), value.dtype), value.shape)  # This stand-in avoids reading a table.
+            check_match(key.template, stand_in, key.key, f"the value in {self._name}")
+        return saved_values
 
     def restore(self, values: Mapping[DistKey, Any]) -> None:
         """Restore the residuals of new keys, and send their saved state to the servers.
@@ -149,8 +149,8 @@ class Resumption:
     def _write(self, keys: Sequence[DistKey], arrays: Iterable[Arrays]) -> None:
         """Send each key's `arrays` to the servers, with its saved update count and its round offset."""
         states = (
-            KeyState(key, own, self._saved.steps[key.key], key.encoder.earlier)
-            for key, own in zip(keys, arrays, strict=True)
+            KeyState(key, key_arrays, self._saved.steps[key.key], key.encoder.earlier)
+            for key, key_arrays in zip(keys, arrays, strict=True)
         )
         self.restorer.write_keys(keys, states)
 
@@ -204,7 +204,8 @@ class Resumption:
         """Check a table's saved optimizer state against `spec`, send it to the servers, and mark the table as set."""
         key = table.key
         self.restorer.check_optimizer_state(table.saved, [key], create_optimizer(spec))
-        self._write([key], [{name: array for name, array in table.saved.arrays[key.key].items() if name != VALUE}])
+        state = {name: array for name, array in table.saved.arrays[key.key].items() if name != VALUE}
+        self._write([key], [state])
         table.is_set = True
 
     def _restore_rate(self, spec: OptimizerSpec, saved: OptimizerSpec, key: Key | None = None) -> None:
@@ -262,6 +263,10 @@ class Resumption:
 
         # Keys that an earlier training run has emptied need no warning.
         emptied = {key for key, arrays in self._saved.arrays.items() if VALUE in arrays and not arrays[VALUE].size}
-        if left := (self._saved.arrays.keys() | self.restorer.own.arrays.keys()) - self._waiting.keys() - emptied:
+        if (
+            uninitialized := (self._saved.arrays.keys() | self.restorer.own.arrays.keys())
+            - self._waiting.keys()
+            - emptied
+        ):
             text = "%s has %d keys that the script has not initialized: %s. Were they renamed?"
-            log.warning(text, self._name, len(left), ", ".join(sorted(map(repr, left))[:5]))
+            log.warning(text, self._name, len(uninitialized), ", ".join(sorted(map(repr, uninitialized))[:5]))
