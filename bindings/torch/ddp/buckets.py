@@ -23,7 +23,8 @@ Factory = TypeVar("Factory", bound=Callable[..., Any])
 def hook_factory(factory: Factory) -> Factory:
     """Make `register_comm_hook` raise a clear error if it is given `factory` itself instead of its result.
 
-    DDP looks up the parameter 'bucket' in a hook's signature before it ever calls the hook, and would raise KeyError.
+    This replaces the `__signature__` of `factory`, and returns the same function. DDP looks up the parameter 'bucket'
+    in a hook's signature before it ever calls the hook, and would raise KeyError.
     """
     name = factory.__name__
 
@@ -31,6 +32,7 @@ def hook_factory(factory: Factory) -> Factory:
         """A signature's parameters, which raise an explanatory error when DDP looks up 'bucket'."""
 
         def __missing__(self, key: str) -> NoReturn:
+            """Raise `ParameterError`, which says to call the factory, for 'bucket', and `KeyError` for other names."""
             if key == "bucket":
                 raise refused("hook", f"the function {name}", f"its result: register_comm_hook(None, {name}(...))")
             raise KeyError(key)
@@ -40,6 +42,7 @@ def hook_factory(factory: Factory) -> Factory:
 
         @property
         def parameters(self) -> Mapping[str, inspect.Parameter]:  # type: ignore[override]
+            """The signature's parameters, in a dict that raises an explanatory error if 'bucket' is looked up."""
             return Parameters(super().parameters)
 
     factory.__signature__ = Signature.from_callable(factory)  # type: ignore[attr-defined]
@@ -63,6 +66,7 @@ class ParameterNames:
             given = model if model is None else type(model).__name__
             raise refused("model", given, "the module that is trained, whose parameter names `exempt` refers to")
 
+        # A tied parameter has several names. Patterns may match any of them, but the first one identifies it.
         if isinstance(model, nn.parallel.DistributedDataParallel):
             model = model.module
         named = {} if model is None else dict(model.named_parameters(remove_duplicate=False))
@@ -132,6 +136,7 @@ def _shape_in_memory(parameter: Tensor) -> tuple[int, ...]:
     A permuted but dense parameter, such as a channels-last one, has its dimensions in memory order. A complex
     parameter's last dimension is doubled.
     """
+    # Sorting the dimensions by decreasing stride gives their order in memory.
     order = sorted(range(parameter.dim()), key=parameter.stride, reverse=True)
     permuted = parameter.detach().permute(order)
     shape = tuple(permuted.shape if permuted.is_contiguous() and not parameter.is_contiguous() else parameter.shape)

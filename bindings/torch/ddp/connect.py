@@ -50,8 +50,8 @@ garbage collector would close it at a different time on each rank."""
 def connect(group: Any, device: torch.device) -> tuple[BaseChannel, Machine | None]:
     """Open a channel among all ranks of `group`. Return it with this rank's `Machine`, or None for a flat layout.
 
-    Every rank must call this at a point where it may issue collectives on `group`. `device` holds the gradients. Raises
-    the errors of `fastest`.
+    In a flat layout, nothing is summed within machines first. Every rank must call this at a point where it may issue
+    collectives on `group`. `device` holds the gradients. Raises the errors of `fastest_channel`.
     """
     with translating_errors(group.rank()):
         return _Connector(group, sending_device(group, device)).connect()
@@ -115,6 +115,10 @@ class _Connector:
     """
 
     def __init__(self, group: Any, device: torch.device) -> None:
+        """Find the machines of `group`, and broadcast a random prefix for the store's keys.
+
+        All its ranks must call this.
+        """
         self._group = group
         self._device = device
         self._timeout = group_timeout(group)
@@ -134,6 +138,8 @@ class _Connector:
         if layout.is_flat:
             return fastest_channel(everyone, self._timeout), None
 
+        # A rail joins the ranks that have the same local rank on all machines. A local rank beyond the last rail has
+        # none.
         machine, local_rank = layout.place(self._group.rank())
         local = layout.machines[machine]
         rail = None
@@ -215,6 +221,7 @@ def _abort_at_exit(channel: CollectiveChannel, failed: bool) -> None:
     them.
     """
     if channel.backend is not None and not failed:
+        # Poll an event instead of synchronizing, so that the wait can time out.
         done = torch.cuda.current_stream(channel.device).record_event()
         deadline = time.monotonic() + _EXIT_SECONDS
         while not done.query() and time.monotonic() < deadline:

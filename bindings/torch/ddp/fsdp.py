@@ -111,12 +111,14 @@ def average_shards(
     process_group = _same_shard_group(sharded, process_group)
     check_averaging(model)
 
+    # Connect the ranks that hold the same shard, and give them the first machine's weights.
     channel, machine = connect(process_group, sharded[0].device)
     reducer = Reducer(policy, channel.rank, channel.size, machine, names.exempt)
     reducer.connect_by(lambda: channel)
     equalize(channel, shards, "average_shards")
     channel.bytes_sent = 0  # Count only the traffic of training.
 
+    # The compressed all-reduce takes the place of HSDP's own.
     for group in sharded:
         group.stop_replicating()
         group.module.set_all_reduce_hook(_ShardHook(group, names, reducer))
@@ -143,6 +145,7 @@ def _same_shard_group(sharded: Sequence[ParameterGroup], given: Any) -> Any:
         if replicas != ranks:
             raise refused("process_group", shown, f"the ranks {replicas}, over which the model's mesh replicates")
 
+    # Two ranks of one replica hold different shards, so the group may contain only one rank of this replica.
     for each in sharded:
         if each.shards is None:
             raise refused("model", "a module that is only replicated", "one that fully_shard has sharded")
@@ -164,13 +167,16 @@ class _ShardHook:
     """
 
     def __init__(self, group: ParameterGroup, names: ParameterNames, reducer: Reducer) -> None:
+        """Look up the names of the group's parameters. The hook is not registered yet."""
         self._name = group.name
         self._group = group
         self._names = names
         self._own_names = [names.name(parameter) for parameter in group.parameters()]
         self._reducer = reducer
         self._job: futures.Future[None] | None = None
+        """The future of this module's last all-reduce that was not waited for at once."""
         self._accumulated: Tensor | None = None
+        """The sum of the shards from passes with `set_requires_all_reduce(False)`, or None."""
 
     def __call__(self, shards: Tensor) -> None:
         """Average the flat `shards`, including any that were accumulated earlier.
@@ -207,6 +213,7 @@ class _ShardHook:
             # FSDP2's divisor is meant for the sum over HSDP's replicas, not for their mean.
             shards *= group.replicas.size()
 
+        # List the trained parameters and their padded shapes, in the order of the flat tensor.
         trained = []
         shapes = {}
         members = list(zip(self._own_names, group.parameters(), group.padded_shapes(), strict=True))
@@ -215,7 +222,8 @@ class _ShardHook:
                 trained.append(parameter)
                 shapes[name] = shape
         if sum(map(math.prod, shapes.values())) != shards.numel():
-            # FSDP2 has left out parameters that got no gradient, and does not say which.
+            # FSDP2 has left out parameters that got no gradient, and does not say which. So treat the flat tensor as
+            # one gradient.
             whole = self._names.gradient(f"{self._name}/{shards.numel()}", shards.shape, shards)
             exempt = not self._names.exempt.isdisjoint(shapes)
             self._reducer.wait(self._reducer.submit(shards, [whole._replace(exempt=exempt)]))
@@ -226,6 +234,7 @@ class _ShardHook:
             self._reducer.wait(self._reducer.submit(shards, gradients))
             return
 
+        # Average a copy in the background, so that backward continues.
         mean = shards.clone()
         shards.fill_(-0.0)  # Adding to -0.0 changes no bit, whereas 0.0 + -0.0 is 0.0.
         self._job = self._reducer.submit(mean, gradients)

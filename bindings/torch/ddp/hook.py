@@ -100,6 +100,7 @@ def codec_hook(
         print(hook.bytes_sent)
         torch.distributed.destroy_process_group()
     """
+    # The first two arguments may come in either order.
     if isinstance(process_group, Mapping | str) and not isinstance(compression_params, Mapping | str):
         compression_params, process_group = process_group, compression_params
     if process_group is None and isinstance(model, DistributedDataParallel):
@@ -136,6 +137,7 @@ class CodecHook:
         """Validate the arguments of `codec_hook`, without communicating.
 
         `model` is the trained module or its DDP wrapper. It is kept by weak reference, to recognize the wrapper later.
+        Under `gradkv launch` with other workers, this also registers a global forward pre-hook.
         """
         self._policy = parse_policy(compression_params)
         if process_group is not None and not isinstance(process_group, dist.ProcessGroup):
@@ -151,6 +153,8 @@ class CodecHook:
         self._names = names
         self._loaded = SavedReducerState(self._policy.default.type)
 
+        # The reducer, which runs the compressed all-reduces, is created with the first bucket. `_jobs` has their
+        # futures.
         self._reducer: Reducer | None = None
         self._jobs: list[futures.Future[None]] = []
         self._wait_seconds = 0.0
@@ -178,6 +182,7 @@ class CodecHook:
         if self._job_average is not None:
             return self._defer_to_end_of_backward(bucket)
 
+        # A sparse gradient has a bucket of its own.
         if flat.is_sparse:
             name = self._names.name(*bucket.parameters())
             job: futures.Future[Any] = self._connected(state, flat).submit_rows(name, flat.detach())
@@ -243,6 +248,7 @@ class CodecHook:
         return CodecHook, (self._compression_params, self._given_group, self._names), self.state_dict()
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
+        """Load the pickled `state_dict` into the hook that `__reduce__` has recreated."""
         self.load_state_dict(state)
 
     def _start_without_ddp(self, model: nn.Module) -> None:
@@ -256,6 +262,7 @@ class CodecHook:
 
     def _before_forward(self, ddp: DistributedDataParallel) -> None:
         """If `ddp` is the wrapper that has this hook, join the job's other machines, if any, and stop watching."""
+        # The script may have registered its own function that calls this hook. The wrapper is then known by its model.
         model = None if self._model is None else self._model()
         is_registered = any(hook is self for hook in comm_hooks(ddp))
         is_wrapped_by_script = bool(comm_hooks(ddp)) and any(part is model for part in ddp.modules())
@@ -281,6 +288,7 @@ class CodecHook:
         self._stop_watching()
 
     def _stop_watching(self) -> None:
+        """Remove the global forward pre-hook, if there is one, and drop the watcher."""
         if self._watcher is not None:
             self._watcher.stop()
         self._watcher = None
@@ -384,10 +392,12 @@ class _ForwardWatcher:
     """
 
     def __init__(self, hook: CodecHook) -> None:
+        """Register the global forward pre-hook, which holds `hook` weakly, and create `stop` to remove it."""
         reference = weakref.ref(hook)
 
         @torch.compiler.disable  # type: ignore[untyped-decorator]
         def before_forward(module: nn.Module, _: Any) -> None:
+            """Pass `module` to the hook, if it is a DDP wrapper, gradients are enabled, and the hook is still alive."""
             alive = reference()
             if alive is not None and isinstance(module, DistributedDataParallel) and torch.is_grad_enabled():
                 alive._before_forward(module)
@@ -402,6 +412,7 @@ def _job_around(group: Any) -> MachineInJob | None:
     Every rank of the group calls it. Raises NotSupportedError if `group` is only a part of a machine's own process
     group.
     """
+    # A smaller group is an error if the default group is only this machine. Otherwise the hook keeps to that group.
     if group.size() < dist.get_world_size():
         if os.environ.get("LOCAL_WORLD_SIZE") == str(dist.get_world_size()):
             raise NotSupportedError(
@@ -421,6 +432,7 @@ def _torch_future(job: futures.Future[Any], buffer: Tensor) -> Any:
     ended: Any = Future()
 
     def finish(_: object) -> Tensor:
+        """Return the job's result, or `buffer` if that is None. An error of the job is raised."""
         mean = job.result()  # A dense bucket is averaged in place.
         return buffer if mean is None else mean
 

@@ -92,6 +92,7 @@ def comm_hook(
 
     def hook(state: Any, bucket: Any) -> Any:
         """Start exchanging a DDP bucket through the store, and return a future of its mean."""
+        # The store returns sums, unless it was created to average.
         divisor = 1 if store.average else store.num_workers
         buffer = bucket.buffer()
         if buffer.is_sparse:
@@ -101,6 +102,7 @@ def comm_hook(
             handles = exchange(bucket)
             mean = partial(buffer.div_, divisor)
 
+        # Push any sums within the machine that have completed since the previous bucket.
         keys[False].advance()
         return buckets.future(handles, mean, buffer.device, bucket.is_last())
 
@@ -125,6 +127,8 @@ def comm_hook(
         handles = []
         for is_exempt, binding in keys.items():
             chosen = {gradient.name: view for gradient, view in views.items() if gradient.exempt == is_exempt}
+
+            # Broadcasting zeros creates the keys of the gradients that are seen for the first time.
             if chosen:
                 new = {name: torch.zeros_like(view) for name, view in chosen.items() if name not in in_store}
                 binding.broadcast(new)
@@ -153,6 +157,7 @@ class _PendingBuckets:
 
     def __init__(self) -> None:
         self._pending: deque[tuple[list[Handle], Callable[[], Tensor], Any]] = deque()
+        """For each bucket, oldest first: its handles, the function that returns its mean, and its future."""
 
     def future(self, handles: list[Handle], mean: Callable[[], Tensor], device: torch.device, last: bool) -> Any:
         """Return a future that gets the result of `mean()` once the `handles` of a bucket are done.

@@ -152,6 +152,7 @@ def _check_same_model(channel: BaseChannel, tensors: Mapping[str, Tensor]) -> No
 
     This replaces DDP's check of the shapes, which `init_sync=False` turns off too.
     """
+    # Usually the models match, and one checksum from each rank shows that.
     forms = [_form(tensor) for tensor in tensors.values()]
     if len(set(channel.all_gather(zlib.crc32(repr(forms).encode()), _TOPIC, int).values())) == 1:
         return
@@ -206,6 +207,7 @@ class _StartChannel(_TransferChannel):
     """
 
     def __init__(self, group: Any, device: torch.device) -> None:
+        """Set up the channel over `group`, with its timeout. The machines are found at the first transfer."""
         super().__init__(group, sending_device(group, device), group_timeout(group))
         self.ranks = dist.get_process_group_ranks(group)
         self._machines: list[list[int]] = []
@@ -231,6 +233,7 @@ class _StartChannel(_TransferChannel):
         ((source, size),) = sizes.items()
         self._machines = self._machines or self.find_hosts(node_name())
 
+        # The source sends directly to its own machine, and to one receiver of each other machine, which is the relay.
         direct: list[int] = []
         relayed: dict[int, list[int]] = {}
         for machine in self._machines:
@@ -241,6 +244,7 @@ class _StartChannel(_TransferChannel):
                 direct.append(lacking[0])
                 relayed[lacking[0]] = lacking[1:]
 
+        # Every rank takes part in every transfer, but only the relay has data for its own.
         received = super().transfer(data, sizes, direct, topic)
         for relay, others in relayed.items():
             passed_on = super().transfer(received[source] if self.rank == relay else None, {relay: size}, others, topic)

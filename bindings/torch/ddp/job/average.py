@@ -79,6 +79,7 @@ class JobAverage:
         buffers = [buffer for name, buffer in model.named_buffers() if name not in ignored]
         self._buffers = {f"buffer {number}": buffer for number, buffer in enumerate(buffers)}
 
+        # The rail is the channel between the machines' leaders, through the store. A follower has None.
         rail = job.new_leader_channel()
         self._everyone = JobChannel(job, rail)
         self._device = next(iter(self._parameters.values())).device
@@ -112,6 +113,9 @@ class JobAverage:
         everyone.check_settings("the gradient hook", {"trainable parameters": trained})
 
         tensors: dict[str, Tensor] = dict(self._parameters)
+
+        # Resumed machines must already have the same weights, up to rounding, or the copy would hide a wrong
+        # checkpoint.
         if resumed_at:
             first, *others = everyone.all_gather(self._sample(), "a sample of the weights", list[float]).values()
             if any(math.dist(first, other) > _SAME_CHECKPOINT * math.hypot(*first) for other in others):
@@ -119,6 +123,7 @@ class JobAverage:
         else:
             tensors |= self._buffers  # Later in training, each machine has its own statistics.
 
+        # The leaders agree first, and each then passes the weights on within its machine.
         self._job.local.run_on_all_ranks(partial(self._equalize_leaders, tensors))
         equalize(self._job.local, tensors, "the initial weights")
         self._initial_sample = self._sample()
@@ -138,11 +143,13 @@ class JobAverage:
         self._steps += 1
         self._warn_of_drift()
 
+        # Gather a bit for each parameter, which says whether a process has a gradient for it.
         parameters = {name: p for name, p in self._parameters.items() if p.requires_grad}
         has_gradient = np.packbits([p.grad is not None for p in parameters.values()])
         flags = self._everyone.all_gather_tensor(torch.from_numpy(has_gradient))
         next(flags)  # Start the exchange of the flags, so that they are in flight together with the gradients.
 
+        # A missing gradient counts as zeros, since other processes may have one. Sparse gradients are averaged at once.
         dense = {}
         missing = set()
         for name, parameter in parameters.items():
@@ -162,7 +169,7 @@ class JobAverage:
             flags.close()
             raise
 
-        # Restore None for the gradients that no process had.
+        # A parameter is used if any process has set its bit. Restore None for the others.
         is_used = np.unpackbits(np.bitwise_or.reduce(torch.stack(finish(flags)).numpy()))
         for (name, parameter), used in zip(parameters.items(), is_used, strict=False):
             if name in missing and not used:
@@ -193,6 +200,7 @@ class JobAverage:
         if not is_due or self._initial_sample is None:
             return
 
+        # The limit is a fraction of how far rank 0's weights have moved since the start.
         samples = self._everyone.all_gather(self._sample(), "a sample of the weights", list[float])
         limit = _DRIFT * math.dist(samples[0], self._initial_sample)
         apart = [rank for rank, sample in samples.items() if math.dist(samples[0], sample) > limit]
@@ -212,6 +220,8 @@ class JobAverage:
     def _sample(self) -> list[float]:
         """Return a fixed, evenly spaced sample of the weights. NaN and Inf are replaced, as JSON requires."""
         chosen = [p.detach() for p in self._parameters.values() if p.numel() and p.is_floating_point()]
+
+        # Each parameter contributes about the same number of weights.
         sample = []
         for weights in chosen:
             count = math.ceil(_SAMPLED_WEIGHTS / len(chosen))

@@ -60,6 +60,7 @@ def shard_loader(job: MachineInJob, loader: Any, seed: int, shuffle: bool = Fals
     if not is_stream:
         compare_in(everyone, Subject.DATA, Part(samples=summarize_samples(loader), accepts=accepts_mismatch()))
 
+    # All processes use rank 0's seed, so that their shards come from the same order.
     seed = everyone.all_gather(seed, "the seed of the data", int)[0]
     options = {name: getattr(loader, name) for name in (*LOADER_OPTIONS, "batch_size", "drop_last")}
     if is_stream:
@@ -74,6 +75,8 @@ def _shuffles(loader: Any) -> bool:
     """
     sampler = loader.sampler
     batch_sampler = loader.batch_sampler
+
+    # A custom batch sampler cannot be divided, and is the one that the error names.
     if batch_sampler is not None and (type(batch_sampler) is not BatchSampler or loader.batch_size is None):
         sampler = batch_sampler
     elif isinstance(sampler, SequentialSampler):
@@ -101,10 +104,14 @@ class _StreamShard(IterableDataset):  # type: ignore[misc]  # torch is not read 
         self._size = size
 
     def set_epoch(self, epoch: int) -> None:
+        """Pass `epoch` on to the underlying dataset, if that has `set_epoch`."""
         if hasattr(self._stream, "set_epoch"):
             self._stream.set_epoch(epoch)
 
     def __iter__(self) -> Iterator[Any]:
+        """Read the whole stream, and yield sample number `rank` of each complete group of `size` samples."""
         samples = iter(self._stream)
+
+        # Zipping one iterator with itself yields its items in consecutive groups.
         for group in zip(*[samples] * self._size, strict=False):
             yield group[self._rank]

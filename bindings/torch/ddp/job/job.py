@@ -162,12 +162,14 @@ class MachineInJob:
     rank: int
 
     def __init__(self, local: CollectiveChannel) -> None:
+        """Keep the channel among this machine's processes. The job is not joined until `join` is called."""
         self.local = local
         self.store: KVStore | None = None
         self._has_joined = False
 
     @property
     def is_leader(self) -> bool:
+        """Whether this is the machine's first process, which is the worker of the job's store."""
         return self.local.rank == 0
 
     def join(self) -> None:
@@ -178,6 +180,7 @@ class MachineInJob:
         if self._has_joined:
             return
 
+        # Only the leader's result counts. The job numbers its processes machine after machine.
         machine, sizes = self.local.run_on_all_ranks(self._join_as_leader)[0]
         ends = list(itertools.accumulate(sizes))
         machines = tuple(tuple(range(end - size, end)) for end, size in zip(ends, sizes, strict=True))
@@ -230,6 +233,7 @@ class JobChannel(BaseChannel):
     ordered = True
 
     def __init__(self, job: MachineInJob, rail: StoreChannel | None) -> None:
+        """Create the channel of a job that was joined. `rail` is the leaders' channel, and None in a follower."""
         super().__init__(job.rank, job.layout.world_size)
         self._local = job.local
         self._rail = rail
@@ -246,6 +250,8 @@ class JobChannel(BaseChannel):
         # The leaders exchange their machines' messages through the store.
         total = length * self.size
         gathered = nothing
+
+        # A follower has nothing to send, but pauses once, as its leader does.
         if self._rail is None:
             yield None
         else:
@@ -267,9 +273,11 @@ class JobChannel(BaseChannel):
         return [sent.view(self.size, -1)[self.rank] for sent in everything]
 
     def _all_gather_tensor(self, message: Tensor) -> list[Tensor]:
+        """Run `all_gather_tensor` to its end, blocking, and return each process's message."""
         return finish(self.all_gather_tensor(message))
 
     def segment_elements(self) -> float:
+        """Return 0, because this channel carries only small messages and no segments of gradients."""
         return 0
 
     def close(self) -> None:

@@ -33,6 +33,7 @@ ROUND_BYTES = 2**22
 
 _ROW_BYTES = 512
 _WIDTH = _ROW_BYTES // 8
+"""The number of int64 elements in a row."""
 _ROW_ID_BYTES = 4
 _SEGMENT_ELEMENTS = 2**22
 """The segment size, which is one megabyte at two bits per element.
@@ -49,6 +50,7 @@ class _ByteTable:
     """A row-sparse key that carries bytes. Each worker has its own range of rows, with `capacity` bytes."""
 
     def __init__(self, key: str, workers: int, least_bytes: int) -> None:
+        """Compute the key's shape, with `least_bytes` rounded up to whole rows for each worker. No key is created."""
         self.key = key
         self._rows = math.ceil(least_bytes / _ROW_BYTES)
         self.capacity = self._rows * _ROW_BYTES
@@ -64,6 +66,7 @@ class _ByteTable:
 
     def bytes_of(self, sender: int, pulled: RowSparse) -> NDArray:
         """Return the bytes that `sender` has pushed, padded to whole rows, from the `pulled` rows of a round."""
+        # The pulled indices are sorted, so the sender's rows are adjacent.
         start, stop = np.searchsorted(pulled.indices, [sender * self._rows, (sender + 1) * self._rows])
         found: NDArray = pulled.values[start:stop].reshape(-1).view(np.uint8)
         return found
@@ -78,12 +81,14 @@ class StoreChannel(BaseChannel):
     ordered = True
 
     def __init__(self, store: KVStore, ranks: Sequence[int] | None = None) -> None:
+        """Create the channel, which shares its lanes with the store's other channels. No key is created yet."""
         super().__init__(store.rank, store.num_workers, ranks)
         self._store = store
         self._busy = _BUSY_LANES.setdefault(store, [])
         self._peers = [rank for rank in range(self.size) if rank != self.rank]
 
     def segment_elements(self) -> float:
+        """Return the constant `_SEGMENT_ELEMENTS`, the number of gradient elements in one segment."""
         return _SEGMENT_ELEMENTS
 
     def close(self) -> None:
@@ -97,6 +102,8 @@ class StoreChannel(BaseChannel):
         This yields once, after starting the first round. `tag` and `sizes` are unused, because headers carry the
         lengths.
         """
+        # A lane is a set of keys for one exchange: a common key that all workers read, and a personal key for each
+        # receiver.
         own = messages[self.rank]
         lane = self._take_lane()
         common, personal = self._tables(lane)
@@ -108,6 +115,8 @@ class StoreChannel(BaseChannel):
         # A header holds whether the message is the same for all receivers, and then its length for each receiver.
         header_bytes = 8 * (1 + self.size)
         headers = [common.bytes_of(rank, pulled[0][common])[:header_bytes].view("<i8") for rank in range(self.size)]
+
+        # All workers see all headers, so they agree on the number of rounds that the longest message needs.
         rounds = 1
         for sender, (is_common, *lengths) in enumerate(header.tolist() for header in headers):
             if sender != self.rank and lengths[self.rank] > most:
@@ -158,6 +167,8 @@ class StoreChannel(BaseChannel):
         """
         rows = {table: table.rows_of(self.rank, data, turn) for table, data in outgoing.items()}
         self.bytes_sent += sum(len(part.indices) for part in rows.values()) * (_ROW_BYTES + _ROW_ID_BYTES)
+
+        # Push to all keys, but pull only the common key and this worker's personal one, if there is one.
         read = [common, *personal[self.rank : self.rank + 1]]
         unread: dict[Key, RowSparse] = {table.key: part for table, part in rows.items() if table not in read}
 
