@@ -79,8 +79,10 @@ class ParameterNames:
         for pattern in patterns:
             matches = [name for name in named if isinstance(pattern, str) and fnmatchcase(name, pattern)]
             if not matches:
-                near = ", ".join(map(repr, nearest_first(str(pattern), list(named))[:3]))
-                raise refused("exempt", repr(pattern), f"a pattern that matches a parameter's name, such as {near}")
+                suggestions = ", ".join(map(repr, nearest_first(str(pattern), list(named))[:3]))
+                raise refused(
+                    "exempt", repr(pattern), f"a pattern that matches a parameter's name, such as {suggestions}"
+                )
             self.exempt.update(self._names[named[name]] for name in matches)
 
     def name(self, parameter: Tensor) -> str:
@@ -139,7 +141,8 @@ def _shape_in_memory(parameter: Tensor) -> tuple[int, ...]:
     # Sorting the dimensions by decreasing stride gives their order in memory.
     order = sorted(range(parameter.dim()), key=parameter.stride, reverse=True)
     permuted = parameter.detach().permute(order)
-    shape = tuple(permuted.shape if permuted.is_contiguous() and not parameter.is_contiguous() else parameter.shape)
+    is_permuted = permuted.is_contiguous() and not parameter.is_contiguous()
+    shape = tuple(permuted.shape if is_permuted else parameter.shape)
     if parameter.is_complex():
         return (*shape[:-1], 2 * shape[-1]) if shape else (2,)
     return shape

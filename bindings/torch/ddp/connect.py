@@ -141,11 +141,12 @@ class _Connector:
         # A rail joins the ranks that have the same local rank on all machines. A local rank beyond the last rail has
         # none.
         machine, local_rank = layout.place(self._group.rank())
-        local = layout.machines[machine]
+        machine_ranks = layout.machines[machine]
         rail = None
-        sums, messages = self.connect_within(local, self._timeout)
+        sums, messages = self.connect_within(machine_ranks, self._timeout)
         if local_rank < layout.rails:
-            rail = fastest_channel(self._gloo("rail", [ranks[local_rank] for ranks in layout.machines]), self._timeout)
+            rail_ranks = [ranks[local_rank] for ranks in layout.machines]
+            rail = fastest_channel(self._gloo("rail", rail_ranks), self._timeout)
         return everyone, Machine(layout, sums, messages, rail)
 
     def connect_within(
@@ -205,9 +206,11 @@ def nccl_channel(
 ) -> CollectiveChannel:
     """Return a channel over a new NCCL communicator, which lasts until exit. `rank` is an index into `ranks`."""
     # The backend of PyTorch 2.16 is bound to one GPU, which it would otherwise guess from the rank.
-    bound = {"device_id": device} if issubclass(dist.ProcessGroupNCCL, getattr(dist, "ProcessGroupNCCL2", ())) else {}
+    device_argument = (
+        {"device_id": device} if issubclass(dist.ProcessGroupNCCL, getattr(dist, "ProcessGroupNCCL2", ())) else {}
+    )
     channel = CollectiveChannel(
-        dist.ProcessGroupNCCL(store, rank, len(ranks), nccl_options(timeout), **bound), device, ranks
+        dist.ProcessGroupNCCL(store, rank, len(ranks), nccl_options(timeout), **device_argument), device, ranks
     )
     AtExit(partial(_abort_at_exit, channel))
     return channel

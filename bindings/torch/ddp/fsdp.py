@@ -131,31 +131,31 @@ def _same_shard_group(sharded: Sequence[ParameterGroup], given: Any) -> Any:
     That is `given`, or else the group over which HSDP replicates, or else the default group. Raises ParameterError if
     it contradicts the model's mesh or contains ranks with different shards, or if a module is not sharded.
     """
-    native = [each.replicas for each in sharded if each.replicas is not None]
+    hsdp_groups = [parameter_group.replicas for parameter_group in sharded if parameter_group.replicas is not None]
     group = given
     if given is None:
-        group = next(iter(native), dist.group.WORLD)
+        group = next(iter(hsdp_groups), dist.group.WORLD)
 
     ranks = dist.get_process_group_ranks(group)
-    shown = "None"
+    given_text = "None"
     if given is not None:
-        shown = f"the ranks {ranks}"
+        given_text = f"the ranks {ranks}"
 
-    for replicas in map(dist.get_process_group_ranks, native):
+    for replicas in map(dist.get_process_group_ranks, hsdp_groups):
         if replicas != ranks:
-            raise refused("process_group", shown, f"the ranks {replicas}, over which the model's mesh replicates")
+            raise refused("process_group", given_text, f"the ranks {replicas}, over which the model's mesh replicates")
 
     # Two ranks of one replica hold different shards, so the group may contain only one rank of this replica.
-    for each in sharded:
-        if each.shards is None:
+    for parameter_group in sharded:
+        if parameter_group.shards is None:
             raise refused("model", "a module that is only replicated", "one that fully_shard has sharded")
-        same_replica = sorted({*ranks} & {*dist.get_process_group_ranks(each.shards)})
+        same_replica = sorted({*ranks} & {*dist.get_process_group_ranks(parameter_group.shards)})
         if len(same_replica) > 1:
             expected = (
                 f"ranks with the same shard, but {same_replica} have different ones. Shard within each machine, on a "
                 "mesh of machines x devices"
             )
-            raise refused("process_group", shown, expected)
+            raise refused("process_group", given_text, expected)
 
     return group
 
@@ -239,8 +239,8 @@ class _ShardHook:
         shards.fill_(-0.0)  # Adding to -0.0 changes no bit, whereas 0.0 + -0.0 is 0.0.
         self._job = self._reducer.submit(mean, gradients)
         means = mean.split([gradient.n for gradient in gradients])
-        add = partial(_add_to_gradients, partial(self._reducer.wait, self._job), means, trained)
-        at_end_of_pass(add)
+        add_means = partial(_add_to_gradients, partial(self._reducer.wait, self._job), means, trained)
+        at_end_of_pass(add_means)
 
     def _can_add_later(self, shards: Tensor) -> bool:
         """Return whether the means may be added to the gradients at the end of backward.

@@ -297,8 +297,8 @@ class CodecHook:
         """Begin averaging over the machines of `job`, which first gives `model` the first machine's weights."""
         names = ParameterNames(model) if self._names.is_numbered else self._names
         average = JobAverage(job, model, self._policy, names)
-        rounds = max((parameter.round for parameter in self._loaded.parameters.values()), default=0)
-        average.start(rounds)
+        loaded_rounds = max((parameter.round for parameter in self._loaded.parameters.values()), default=0)
+        average.start(loaded_rounds)
         self._adopt_reducer(average.reducer, job.rank)
         self._job_average = average
 
@@ -398,9 +398,9 @@ class _ForwardWatcher:
         @torch.compiler.disable  # type: ignore[untyped-decorator]
         def before_forward(module: nn.Module, _: Any) -> None:
             """Pass `module` to the hook, if it is a DDP wrapper, gradients are enabled, and the hook is still alive."""
-            alive = reference()
-            if alive is not None and isinstance(module, DistributedDataParallel) and torch.is_grad_enabled():
-                alive._before_forward(module)
+            live_hook = reference()
+            if live_hook is not None and isinstance(module, DistributedDataParallel) and torch.is_grad_enabled():
+                live_hook._before_forward(module)
 
         handle = nn.modules.module.register_module_forward_pre_hook(before_forward)
         self.stop = weakref.finalize(hook, handle.remove)

@@ -87,7 +87,7 @@ def comm_hook(
     # `keys[True]` holds the exempt parameters, and `keys[False]` the compressed ones.
     keys = {True: BindingKeys(store, hierarchical=True)} if names.exempt else {}
     keys[False] = BindingKeys(store, propagating(compression_params), hierarchical=True)
-    in_store: set[str] = set()
+    defined_names: set[str] = set()
     buckets = _PendingBuckets()
 
     def hook(state: Any, bucket: Any) -> Any:
@@ -110,9 +110,9 @@ def comm_hook(
         """Start summing the sparse gradient of `bucket`, and return the handle. Its key is created on first use."""
         name = names.name(*bucket.parameters())
         gradient = bucket.buffer()
-        if name not in in_store:
+        if name not in defined_names:
             keys[False].define_rows({name: gradient})
-            in_store.add(name)
+            defined_names.add(name)
         return keys[False].exchange_rows_async({name: gradient}, [name], priority=bucket.index())
 
     def exchange(bucket: Any) -> list[Handle]:
@@ -126,15 +126,17 @@ def comm_hook(
 
         handles = []
         for is_exempt, binding in keys.items():
-            chosen = {gradient.name: view for gradient, view in views.items() if gradient.exempt == is_exempt}
+            selected = {gradient.name: view for gradient, view in views.items() if gradient.exempt == is_exempt}
 
             # Broadcasting zeros creates the keys of the gradients that are seen for the first time.
-            if chosen:
-                new = {name: torch.zeros_like(view) for name, view in chosen.items() if name not in in_store}
-                binding.broadcast(new)
-                in_store.update(new)
+            if selected:
+                undefined = {
+                    name: torch.zeros_like(view) for name, view in selected.items() if name not in defined_names
+                }
+                binding.broadcast(undefined)
+                defined_names.update(undefined)
                 # Later buckets are those of the front layers, which the next forward pass needs first.
-                handles.append(binding.exchange_async(chosen, priority=bucket.index()))
+                handles.append(binding.exchange_async(selected, priority=bucket.index()))
         return handles
 
     # DDP compares the annotations with its own types, and fails if they are strings.

@@ -113,14 +113,14 @@ def synchronize_unwrapped(module: nn.Module, device: torch.device, own: Collecti
 
 
 def _shared_tensors(
-    module: nn.Module, ignored: Collection[str], own: Collection[int], with_buffers: bool
+    module: nn.Module, ignored: Collection[str], per_rank_ids: Collection[int], with_buffers: bool
 ) -> dict[str, Tensor]:
     """Return the parameters, and optionally the buffers, that all ranks must share, by name.
 
-    It leaves out the names in `ignored`, the tensors whose `id` is in `own`, and tensors without elements.
+    It leaves out the names in `ignored`, the tensors whose `id` is in `per_rank_ids`, and tensors without elements.
     """
     named = [*module.named_parameters(), *(module.named_buffers() if with_buffers else ())]
-    return {name: t for name, t in named if name not in ignored and id(t) not in own and has_elements(t)}
+    return {name: t for name, t in named if name not in ignored and id(t) not in per_rank_ids and has_elements(t)}
 
 
 def _synchronize(tensors: Mapping[str, Tensor], group: Any, device: torch.device, with_untrained: bool) -> None:
@@ -154,7 +154,8 @@ def _check_same_model(channel: BaseChannel, tensors: Mapping[str, Tensor]) -> No
     """
     # Usually the models match, and one checksum from each rank shows that.
     forms = [_form(tensor) for tensor in tensors.values()]
-    if len(set(channel.all_gather(zlib.crc32(repr(forms).encode()), _TOPIC, int).values())) == 1:
+    forms_crc = zlib.crc32(repr(forms).encode())
+    if len(set(channel.all_gather(forms_crc, _TOPIC, int).values())) == 1:
         return
 
     # The checksums differ, so gather the full lists to name the first difference.
@@ -162,10 +163,10 @@ def _check_same_model(channel: BaseChannel, tensors: Mapping[str, Tensor]) -> No
     for rank, model in models.items():
         for (first_name, first_form), (name, form) in zip_longest(models[0], model, fillvalue=("", "")):
             if form != first_form:
-                found = f"{name!r}, {form}" if form else "no further tensor"
-                wanted = f"{first_name!r}, {first_form}" if first_form else "no further tensor"
+                actual = f"{name!r}, {form}" if form else "no further tensor"
+                expected = f"{first_name!r}, {first_form}" if first_form else "no further tensor"
                 raise MismatchError(
-                    f"rank {channel.ranks[rank]} has {found}, where rank {channel.ranks[0]} has {wanted}: create the "
+                    f"rank {channel.ranks[rank]} has {actual}, where rank {channel.ranks[0]} has {expected}: create the "
                     "same model on all ranks",
                     rank=channel.ranks[rank],
                     key=name or first_name,
@@ -187,10 +188,12 @@ def _form(tensor: Tensor) -> str:
 def _warn_if_different(group: Group, tensors: Mapping[str, Tensor]) -> None:
     """Compare the checksums of `tensors` among the ranks, and warn on rank 0 if any differ. It is a collective."""
     # Scripts also turn the broadcast off for quantized subclasses of Tensor, whose bytes cannot be read.
-    own = {name: checksum(tensor) for name, tensor in tensors.items() if type(tensor) in (Tensor, nn.Parameter)}
-    by_rank = group.all_gather(own, _TOPIC, dict[str, int]).values()
+    checksums = {name: checksum(tensor) for name, tensor in tensors.items() if type(tensor) in (Tensor, nn.Parameter)}
+    by_rank = group.all_gather(checksums, _TOPIC, dict[str, int]).values()
 
-    differing = [name for name in own if any(other.get(name, own[name]) != own[name] for other in by_rank)]
+    differing = [
+        name for name in checksums if any(other.get(name, checksums[name]) != checksums[name] for other in by_rank)
+    ]
     if differing and group.rank == 0:
         log.warning(
             "%r differs between the ranks (%d untrained tensors in all), and init_sync=False leaves it so. Unless that "

@@ -179,9 +179,9 @@ class JobAverage:
     def _average_dense(self, gradients: Mapping[str, Tensor]) -> None:
         """Average gradients of one dtype in place, by all-reducing a flat copy of them. This blocks."""
         flat = torch.cat([gradient.reshape(-1) for gradient in gradients.values()])
-        described = [self._names.gradient(name, gradient.shape, flat) for name, gradient in gradients.items()]
-        self.reducer.submit(flat, described).result()
-        for gradient, mean in zip(gradients.values(), flat.split([each.n for each in described]), strict=True):
+        specs = [self._names.gradient(name, gradient.shape, flat) for name, gradient in gradients.items()]
+        self.reducer.submit(flat, specs).result()
+        for gradient, mean in zip(gradients.values(), flat.split([spec.n for spec in specs]), strict=True):
             gradient.copy_(mean.view(gradient.shape))
 
     def _equalize_leaders(self, tensors: Mapping[str, Tensor]) -> None:
@@ -203,8 +203,8 @@ class JobAverage:
         # The limit is a fraction of how far rank 0's weights have moved since the start.
         samples = self._everyone.all_gather(self._sample(), "a sample of the weights", list[float])
         limit = _DRIFT * math.dist(samples[0], self._initial_sample)
-        apart = [rank for rank, sample in samples.items() if math.dist(samples[0], sample) > limit]
-        if not apart:
+        drifted_ranks = [rank for rank, sample in samples.items() if math.dist(samples[0], sample) > limit]
+        if not drifted_ranks:
             return
 
         self._initial_sample = None
@@ -214,17 +214,17 @@ class JobAverage:
                 "equal, so the machines train different models. Give all the same optimizer, learning rate, schedule "
                 "and checkpoint; none of these may depend on the number of processes of one machine",
                 self._steps - 1,
-                apart[0],
+                drifted_ranks[0],
             )
 
     def _sample(self) -> list[float]:
         """Return a fixed, evenly spaced sample of the weights. NaN and Inf are replaced, as JSON requires."""
-        chosen = [p.detach() for p in self._parameters.values() if p.numel() and p.is_floating_point()]
+        parameters = [p.detach() for p in self._parameters.values() if p.numel() and p.is_floating_point()]
 
         # Each parameter contributes about the same number of weights.
         sample = []
-        for weights in chosen:
-            count = math.ceil(_SAMPLED_WEIGHTS / len(chosen))
+        for weights in parameters:
+            count = math.ceil(_SAMPLED_WEIGHTS / len(parameters))
             sample += weights.reshape(-1)[:: math.ceil(weights.numel() / count)].float().nan_to_num().tolist()
         return sample
 
@@ -250,8 +250,8 @@ def check_same_step(everyone: JobChannel, step: int) -> None:
     """Raise CheckpointError in all processes unless they start at the same step. This is a collective."""
     steps = everyone.all_gather(step, "the step of the checkpoint", int)
     if len(set(steps.values())) > 1:
-        found = ", ".join(f"rank {rank} at step {other}" for rank, other in steps.items())
-        raise _different_checkpoints(f"they would continue with {found}")
+        listing = ", ".join(f"rank {rank} at step {other}" for rank, other in steps.items())
+        raise _different_checkpoints(f"they would continue with {listing}")
 
 
 def _check_store(job: MachineInJob) -> None:

@@ -181,11 +181,11 @@ class MachineInJob:
             return
 
         # Only the leader's result counts. The job numbers its processes machine after machine.
-        machine, sizes = self.local.run_on_all_ranks(self._join_as_leader)[0]
+        machine_index, sizes = self.local.run_on_all_ranks(self._join_as_leader)[0]
         ends = list(itertools.accumulate(sizes))
         machines = tuple(tuple(range(end - size, end)) for end, size in zip(ends, sizes, strict=True))
         self.layout = RailLayout(machines, leaders_only=True)
-        self.rank = machines[machine][self.local.rank]
+        self.rank = machines[machine_index][self.local.rank]
         self._has_joined = True
 
     def new_leader_channel(self) -> StoreChannel | None:
@@ -245,7 +245,7 @@ class JobChannel(BaseChannel):
         nothing = message[:0]
 
         # Gather the messages of this machine.
-        own = torch.cat(finish(local.exchange(0, [message] * local.size, [length] * local.size, length)))
+        machine_messages = torch.cat(finish(local.exchange(0, [message] * local.size, [length] * local.size, length)))
 
         # The leaders exchange their machines' messages through the store.
         total = length * self.size
@@ -255,7 +255,7 @@ class JobChannel(BaseChannel):
         if self._rail is None:
             yield None
         else:
-            gathered = torch.cat((yield from self._rail.exchange(0, [own] * self._rail.size, None, total)))
+            gathered = torch.cat((yield from self._rail.exchange(0, [machine_messages] * self._rail.size, None, total)))
 
         # The leader passes all messages on to its followers.
         from_leader = [total] + [0] * (local.size - 1)

@@ -68,8 +68,8 @@ class _ByteTable:
         """Return the bytes that `sender` has pushed, padded to whole rows, from the `pulled` rows of a round."""
         # The pulled indices are sorted, so the sender's rows are adjacent.
         start, stop = np.searchsorted(pulled.indices, [sender * self._rows, (sender + 1) * self._rows])
-        found: NDArray = pulled.values[start:stop].reshape(-1).view(np.uint8)
-        return found
+        data: NDArray = pulled.values[start:stop].reshape(-1).view(np.uint8)
+        return data
 
 
 class StoreChannel(BaseChannel):
@@ -104,7 +104,7 @@ class StoreChannel(BaseChannel):
         """
         # A lane is a set of keys for one exchange: a common key that all workers read, and a personal key for each
         # receiver.
-        own = messages[self.rank]
+        own_message = messages[self.rank]
         lane = self._take_lane()
         common, personal = self._tables(lane)
         outgoing = self._outgoing(messages, common, personal)
@@ -131,13 +131,13 @@ class StoreChannel(BaseChannel):
         self._busy[lane] = False
 
         # Reassemble each sender's message from the rows of all rounds.
-        received = [own] * self.size
+        received = [own_message] * self.size
         for sender in self._peers:
             is_common = headers[sender][0]
             length = headers[sender][1 + self.rank]
             table, start = (common, header_bytes) if is_common else (personal[self.rank], 0)
             data = np.concatenate([table.bytes_of(sender, tables[table]) for tables in pulled])
-            received[sender] = torch.from_numpy(data[start : start + length]).to(own.device)
+            received[sender] = torch.from_numpy(data[start : start + length]).to(own_message.device)
         return received
 
     def _outgoing(
@@ -169,17 +169,19 @@ class StoreChannel(BaseChannel):
         self.bytes_sent += sum(len(part.indices) for part in rows.values()) * (_ROW_BYTES + _ROW_ID_BYTES)
 
         # Push to all keys, but pull only the common key and this worker's personal one, if there is one.
-        read = [common, *personal[self.rank : self.rank + 1]]
-        unread: dict[Key, RowSparse] = {table.key: part for table, part in rows.items() if table not in read}
+        read_tables = [common, *personal[self.rank : self.rank + 1]]
+        unread: dict[Key, RowSparse] = {table.key: part for table, part in rows.items() if table not in read_tables}
 
         if unread:
             self._store.push([*unread], [*unread.values()])
-        handle = self._store.pushpull_async([table.key for table in read], [rows[table] for table in read])
+        handle = self._store.pushpull_async(
+            [table.key for table in read_tables], [rows[table] for table in read_tables]
+        )
 
         def wait() -> dict[_ByteTable, RowSparse]:
             """Wait for the pulled rows, and return them by table. Add advice to the error if a peer has left."""
             try:
-                return dict(zip(read, handle.wait(), strict=True))
+                return dict(zip(read_tables, handle.wait(), strict=True))
             except PeerLeftError as error:
                 raise PeerLeftError(
                     "another machine has ended its training, while this one still averages gradients: all machines "
