@@ -57,6 +57,8 @@ class SampleReader(msgspec.Struct):
         self.draw_until(place + 1)
         ledger = self.ledger
         (shard, cursor) = self.drawn[place]
+
+        # The shards interleave in the epoch's permutation: shard s has the positions s, s + shards, s + 2 * shards, ...
         epoch, offset = divmod(cursor, ledger.length(shard))
         position = offset * len(ledger.shards) + shard
         if ledger.keeps_order and framework_order is not None:
@@ -80,6 +82,8 @@ class SampleReader(msgspec.Struct):
             shard = self.current = min(self.next, key=self._urgency) if self.current is None else self.current
             sample = shard, self.next[shard]
             self.next[shard] += 1
+
+            # After the last sample of a stage, the most urgent shard is chosen again.
             if self.ledger.remaining(*sample) == 1:
                 self.current = None
             if sample not in self.skip:
@@ -87,6 +91,7 @@ class SampleReader(msgspec.Struct):
 
     def train(self, count: int) -> None:
         """Record a step on the first `count` drawn samples: remove them from `drawn`, and advance the cursors."""
+        # A cursor moves only over consecutive samples, so each sample waits in `ahead` until the gap before it closes.
         for shard, cursor in self.drawn[:count]:
             if cursor >= self.cursors[shard]:
                 self.ahead.add((shard, cursor))
@@ -100,6 +105,7 @@ class SampleReader(msgspec.Struct):
         It keeps the shards that it has prefetched from, and enough for the steps before the next `adopt`. Those steps
         are the fraction `share_in_flight` of a round.
         """
+        # A shard is busy while it has samples that are drawn, or that are trained but not yet behind its cursor.
         busy = {shard for shard, _ in (*self.drawn, *self.ahead)} & self.next.keys()
         by_urgency = sorted(self.next, key=self._urgency)
         kept = busy.union(self._needed_in_flight(by_urgency, share_in_flight)) or set(by_urgency[:1])
@@ -120,6 +126,8 @@ class SampleReader(msgspec.Struct):
         ledger = self.ledger
         busy = {shard for shard, _ in (*self.drawn, *self.ahead)}
 
+        # Keep the busy shards first, then the most urgent. `supply` counts the samples of the kept shards that are not
+        # busy, and `until_goal` those that all kept shards lack to the goal.
         kept: set[int] = set()
         supply = until_goal = 0
         for shard in sorted(self.next, key=lambda shard: (shard not in busy, self._urgency(shard))):
@@ -139,6 +147,8 @@ class SampleReader(msgspec.Struct):
         own = {shard for shard in self.next if ledger.owners[shard] == self.rank}
         if undrawn := sum(ledger.missing(shard, self.next[shard]) for shard in own):
             return len(self.drawn) + undrawn
+
+        # All that the goal needs is drawn already, so find the place of the last such sample in `drawn`.
         counts = (count for count, sample in enumerate(self.drawn, 1) if sample[0] in own and ledger.missing(*sample))
         return max(counts, default=0)
 
@@ -167,6 +177,7 @@ class SampleReader(msgspec.Struct):
         Samples that are already drawn are not drawn again. With a goal, a worker that owns no shard borrows from the
         others.
         """
+        # Other workers may have advanced the cursors, which can close gaps before this worker's trained samples.
         self.ledger = ledger
         self.cursors = list(map(max, self.cursors, ledger.cursors))
         self.ahead = {(shard, cursor) for shard, cursor in self.ahead if cursor >= self.cursors[shard]}
@@ -179,8 +190,10 @@ class SampleReader(msgspec.Struct):
             by_urgency = sorted(ledger.shards, key=lambda shard: ledger.urgency(shard, ledger.cursors[shard]))
             shards = by_urgency[len(by_urgency) // 2 :]
 
+        # Continue each shard at its first sample that is neither drawn nor trained.
         self.next = {shard: self.cursors[shard] for shard in shards}
-        self.current, self.skip = None, {*self.drawn, *self.ahead}
+        self.current = None
+        self.skip = {*self.drawn, *self.ahead}
         for shard in self.next:
             while (shard, self.next[shard]) in self.skip:
                 self.next[shard] += 1

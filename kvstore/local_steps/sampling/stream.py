@@ -56,7 +56,10 @@ class StreamLedger(Ledger, frozen=True):
         return epoch + sum(cursor // LENGTH > epoch for cursor in self.cursors) / len(self.cursors)
 
     def even_share(self, epoch: int) -> int:
-        """Return the shards that have not completed `epoch`, per rank that is within a shard, rounded up."""
+        """Return the number of shards that have not completed `epoch`, divided among the reading ranks and rounded up.
+
+        A rank counts as reading if it owns a shard whose cursor is in the middle of an epoch.
+        """
         incomplete = sum(cursor // LENGTH <= epoch for cursor in self.cursors)
         reading = {owner for owner, cursor in zip(self.owners, self.cursors, strict=True) if cursor % LENGTH}
         return math.ceil(incomplete / max(len(reading), 1))
@@ -75,11 +78,16 @@ class _Dealer:
     """
 
     def __init__(self, ledger: StreamLedger, free: Sequence[int], speeds: Mapping[int, int]) -> None:
+        """Count each rank's kept shards, order the `free` ones by urgency, and reserve some for their absent owners.
+
+        No shard is assigned until `deal`, and `ledger` is not changed.
+        """
         self._speeds = speeds
         self._owners = list(ledger.owners)
         self._absent = [rank for rank in range(ledger.workers) if rank not in speeds]
         self._epochs = [cursor // LENGTH for cursor in ledger.cursors]
 
+        # The quota of an absent rank is half of an even share. A rank's supply is its number of shards in this epoch.
         with_samples = {shard for shard in ledger.shards if ledger.cursors[shard] < EMPTY}
         kept = with_samples.difference(free)
         self._quota = len(with_samples) // (2 * ledger.workers)
@@ -88,6 +96,7 @@ class _Dealer:
         self._supply = Counter(ledger.owners[shard] for shard in kept if self._epochs[shard] == epoch)
 
         self._free = sorted(with_samples - kept, key=lambda shard: ledger.urgency(shard, ledger.cursors[shard]))
+
         # An absent rank may be drawing already, so its most urgent shards are the last of their epoch to be taken.
         self._reserved: set[int] = set()
         for rank in self._absent:
@@ -121,6 +130,8 @@ class _Dealer:
         count = self._quota * len(self._absent)
         in_earliest_epoch = sum(self._epochs[shard] == self._epochs[self._free[0]] for shard in self._free)
         for_present = 2 * self._quota * len(self._speeds)
+
+        # Take `count` shards from the end of that range, but leave one for each present rank that has none.
         end = min(max(in_earliest_epoch, for_present + count), len(self._free))
         start = max(end - count, len(self._speeds.keys() - self._has_shard))
         return set(self._free[start:end])
@@ -163,6 +174,7 @@ class StreamReader(SampleReader):
                 self.drawn.append(self._pad(exists))
                 continue
 
+            # `current` is reset when a shard ends or the shards change, and the mix is then chosen again.
             if self.current is None or not self.mixed:
                 self.mixed = self._shards_to_mix(width)
             shard = self.current = self._pick()
@@ -230,6 +242,8 @@ class StreamReader(SampleReader):
         `ConfigError` if all shards are empty.
         """
         shards = len(self.cursors)
+
+        # Continue the last padding shard, and otherwise try each shard in turn from its beginning.
         shard, cursor = self.padding or (self.rank, -LENGTH)
         for _ in range(shards + 1):
             if self.cursors[shard] < EMPTY and exists((shard, cursor)):
@@ -275,6 +289,7 @@ class StreamReader(SampleReader):
         """Return the sort key of `shard`, in which the mixed shards come first within their stage."""
         stage, order, _ = super()._urgency(shard)
         if shard in self.mixed:
+            # No offset reaches `LENGTH`, so this puts the shard before all others of its stage.
             order -= LENGTH
         return stage, order, shard
 

@@ -46,11 +46,13 @@ class Advisor:
     """
 
     def __init__(self, schedule: Schedule, given: Settings) -> None:
+        """Start with no hint given. `given` has the user's settings, from which the hints suggest changes."""
         self.last_step: int | None = None
         self._schedule = schedule
         self._given = given
-        self._choices: deque[tuple[int, int]] = deque(maxlen=STEADY_ROUNDS)
+        self._choices: deque[tuple[int, int]] = deque(maxlen=STEADY_ROUNDS)  # The last lengths and fragment counts.
 
+        # Each hint is given once, so these record which were given, and for which lengths or ranks.
         self._has_reported_pin = self._has_reported_long_exchange = False
         self._hint = BlockingHint()
         self._reported_lengths: set[int] = set()
@@ -61,8 +63,8 @@ class Advisor:
         self._reported_cpus: set[int] = set()
         self._shortfall = Shortfall()
         self._has_reported_shortfall = False
-        self._reported_limits: set[tuple[int, int]] = set()
-        self._rounds_as_one = 0
+        self._reported_limits: set[tuple[int, int]] = set()  # Ranks, with their batches per step.
+        self._rounds_as_one = 0  # The consecutive rounds in which the job has counted as one machine.
 
     def after_round(self, workers: int) -> str | None:
         """Return the one warning that is due after a round of fragment 0, or None.
@@ -74,6 +76,7 @@ class Advisor:
         text = None
         self._note_reach()
 
+        # With a fixed round length, either the delay may be too short, or the lack of one may block training.
         if not schedule.length_adapts:
             if schedule.delay_adapts and schedule.max_delay:
                 text = self._long_exchange(schedule.auto)
@@ -96,6 +99,8 @@ class Advisor:
         if self._has_reported_pin or not (schedule.length_adapts or (schedule.delay_adapts and schedule.max_delay)):
             return None
 
+        # Wait until the job has made the same choice in `STEADY_ROUNDS` rounds. The pivot is the step from which it
+        # applies.
         length = auto.agreement.length_after
         fragments = max(schedule.fragments, auto.fragments_at(auto.agreement.pivot))
         if auto.costs:
@@ -104,6 +109,7 @@ class Advisor:
             return None
         self._has_reported_pin = True
 
+        # Collect the settings that reproduce these choices without measuring anything.
         pins: dict[str, object] = {"sync_every": length, "delay": schedule.delay_at(auto.agreement.pivot + length)}
         if fragments > 1:
             pins["fragments"] = fragments
@@ -149,6 +155,7 @@ class Advisor:
         if auto_scale is None or not accumulations:
             return None
 
+        # The smallest accumulation is no obstacle if all are equal, or if it still allows a part for each machine.
         fewest = min(accumulations.values())
         most = max(accumulations.values())
         if fewest == most or fewest >= max(round(auto_scale.machines), 2):
@@ -189,6 +196,8 @@ class Advisor:
             return None
 
         auto_scale.has_reported_division = False
+
+        # Name all workers but the one that took the most steps.
         ranks.remove(max(ranks, key=lambda rank: int(auto_scale.result[rank, 0])))
         return (
             f"the job cannot divide its accumulation: the steps of worker {listed_ranks(ranks)} add only "
@@ -221,6 +230,7 @@ class Advisor:
         if self._reported_links & auto.costs.keys() or harmful_links(auto.rule, auto.costs):
             return True  # A worker's own link or CPU is the limit.
 
+        # Find the length that the rounds would have if only the transfer of the bytes took time.
         load = JobLoad.of(list(auto.costs.values()))
         load = load._replace(flight=max(cost.transfer for cost in auto.costs.values()))
         length = min(auto.agreement.length_after, auto.rule.length_for(load))
@@ -304,6 +314,8 @@ class Advisor:
         if schedule.auto_scale is not None:
             machines = schedule.auto_scale.machines
             parts = schedule.parts_at(schedule.steps)
+
+            # A job that does not measure the diversity assumes orthogonal updates.
             diversity = machines if auto is None else auto.agreement.diversity
             self._shortfall.note_round(schedule.length, reach(schedule.scaling, machines, parts, diversity))
 
@@ -365,6 +377,7 @@ class Advisor:
         fragments = auto.fragments_at(auto.agreement.pivot)
         split = f" in {fragments} fragments" if fragments > 1 else ""
 
+        # Name the cost that determines the length: the exchange, unless the CPU or a straggler needs longer.
         reason = f"an exchange takes {fastest.flight_seconds:.2f} s"
         if auto.rule.is_cpu_bound(load):
             reason = f"their CPU work takes {load.overhead + load.background:.1f} steps"
@@ -377,7 +390,7 @@ class BlockingHint:
     """Recommends `delay="auto"`, once, to a job without a delay."""
 
     def __init__(self) -> None:
-        self._after_first_round: tuple[float, float] | None = None
+        self._after_first_round: tuple[float, float] | None = None  # The training and blocked seconds at that time.
         self._rounds = 0
         self._is_given = False
 

@@ -91,7 +91,9 @@ class Agreement:
 STORED_INTEGERS = len(fields(Agreement))
 """The length of the list that `Agreement.to_integers` returns."""
 _FRACTIONS = frozenset({"diversity", "parts_before", "parts_after", "max_parts", "gain"})
+"""The fields that are stored in thousandths."""
 _FLAGS = frozenset({"has_shrunk", "has_gained"})
+"""The boolean fields, which are stored as 0 or 1."""
 
 
 def quantize(value: float) -> float:
