@@ -112,7 +112,8 @@ class SampleReader(msgspec.Struct):
 
         # A worker that would keep too many shards gives up half of them.
         if len(kept) == len(self.next) and not self._may_keep_all():
-            kept = set(sorted(by_urgency, key=lambda shard: shard not in busy)[: (len(kept) + 1) // 2])
+            busy_first = sorted(by_urgency, key=lambda shard: shard not in busy)
+            kept = set(busy_first[: (len(kept) + 1) // 2])
             if len(busy) < len(self.next) or not self._has_exhausted_shards():
                 kept |= busy  # The next owner would repeat the samples that this worker has prefetched.
         return self._row_keeping(kept)
@@ -144,13 +145,15 @@ class SampleReader(msgspec.Struct):
     def until_complete(self) -> int:
         """Return how many more samples this worker trains on until the shards that it keeps reach the goal."""
         ledger = self.ledger
-        own = {shard for shard in self.next if ledger.owners[shard] == self.rank}
-        if undrawn := sum(ledger.missing(shard, self.next[shard]) for shard in own):
+        own_shards = {shard for shard in self.next if ledger.owners[shard] == self.rank}
+        if undrawn := sum(ledger.missing(shard, self.next[shard]) for shard in own_shards):
             return len(self.drawn) + undrawn
 
         # All that the goal needs is drawn already, so find the place of the last such sample in `drawn`.
-        counts = (count for count, sample in enumerate(self.drawn, 1) if sample[0] in own and ledger.missing(*sample))
-        return max(counts, default=0)
+        places = (
+            count for count, sample in enumerate(self.drawn, 1) if sample[0] in own_shards and ledger.missing(*sample)
+        )
+        return max(places, default=0)
 
     def _row_keeping(self, kept: set[int]) -> list[int]:
         """Restrict drawing to the `kept` shards, reset `speed`, and return the row with this worker's demand."""

@@ -110,7 +110,7 @@ class _Dealer:
         remaining shard goes to the present rank in most need.
         """
         for_absent = self._for_absent()
-        held = Counter(self._owners[shard] for shard in for_absent & self._reserved)
+        held_by_absent = Counter(self._owners[shard] for shard in for_absent & self._reserved)
 
         for shard in self._free:
             if shard not in for_absent:
@@ -118,8 +118,8 @@ class _Dealer:
                 self._supply[rank] += 1
                 self._has_shard.add(rank)
             elif shard not in self._reserved:
-                rank = self._owners[shard] = min(self._absent, key=held.__getitem__)
-                held[rank] += 1
+                rank = self._owners[shard] = min(self._absent, key=held_by_absent.__getitem__)
+                held_by_absent[rank] += 1
         return self._owners
 
     def _for_absent(self) -> set[int]:

@@ -73,19 +73,19 @@ class Advisor:
         `workers` is the current number of workers.
         """
         schedule = self._schedule
-        text = None
+        warning = None
         self._note_reach()
 
         # With a fixed round length, either the delay may be too short, or the lack of one may block training.
         if not schedule.length_adapts:
             if schedule.delay_adapts and schedule.max_delay:
-                text = self._long_exchange(schedule.auto)
+                warning = self._long_exchange(schedule.auto)
             elif schedule.max_delay == 0 and schedule.length > 1:
-                text = self._hint.after_round(schedule.time)
+                warning = self._hint.after_round(schedule.time)
 
-        if text is None and self.last_step is not None:
-            text = self.too_few_rounds(self.last_step, workers)
-        return text or self._held_by_straggler() or self._early_shortfall()
+        if warning is None and self.last_step is not None:
+            warning = self.too_few_rounds(self.last_step, workers)
+        return warning or self._held_by_straggler() or self._early_shortfall()
 
     def pinning_settings(self, is_last_chance: bool = False) -> str | None:
         """Return, once, a message with the settings that would fix the choices of "auto", to repeat the run exactly.
@@ -135,11 +135,11 @@ class Advisor:
 
         accumulation = None
         if schedule.adaptive is not None:
-            whole = schedule.adaptive.accumulation
+            full_accumulation = schedule.adaptive.accumulation
 
             # A division that ends with this round is not worth reporting.
             parts = schedule.parts_at(schedule.steps) if schedule.auto.agreement.max_parts > 1 else 1
-            accumulation = batches_per_step(whole, parts), whole
+            accumulation = batches_per_step(full_accumulation, parts), full_accumulation
 
         return schedule.auto_scale.take_report(
             schedule.length, schedule.is_at_round, accumulation, schedule.auto.may_raise_gain
@@ -248,19 +248,25 @@ class Advisor:
         if self._schedule.time.training_seconds < HINT_AFTER_SECONDS:
             return None
 
-        slow = harmful_links(auto.rule, auto.costs)
-        if slow is None or slow.length_without >= auto.agreement.length_after:
+        slow_workers = harmful_links(auto.rule, auto.costs)
+        if slow_workers is None or slow_workers.length_without >= auto.agreement.length_after:
             return None
 
         # A worker that was named for its CPU may still be named for its link, but not the other way round.
-        is_link = not self._reported_links.issuperset(slow.link_bound)
-        ranks = slow.link_bound if is_link else sorted(set(slow.ranks) - self._reported_links - self._reported_cpus)
+        is_link = not self._reported_links.issuperset(slow_workers.link_bound)
+        ranks = (
+            slow_workers.link_bound
+            if is_link
+            else sorted(set(slow_workers.ranks) - self._reported_links - self._reported_cpus)
+        )
         (self._reported_links if is_link else self._reported_cpus).update(ranks)
         if not ranks or rank not in (speaker, *ranks):
             return None
 
         machine = "this machine" if rank in ranks else "that machine"
-        harm = f"makes all rounds {auto.agreement.length_after} steps long in place of about {slow.length_without}"
+        harm = (
+            f"makes all rounds {auto.agreement.length_after} steps long in place of about {slow_workers.length_without}"
+        )
         if is_link:
             return (
                 f"the job is better off without worker {listed_ranks(ranks)}: a slow link there {harm}, which costs "
@@ -310,13 +316,13 @@ class Advisor:
     def _note_reach(self) -> None:
         """Record how far this round moves the weights compared with one machine, for the warning of `shortfall`."""
         schedule = self._schedule
-        auto = self._schedule.adaptive
+        adaptive = self._schedule.adaptive
         if schedule.auto_scale is not None:
             machines = schedule.auto_scale.machines
             parts = schedule.parts_at(schedule.steps)
 
             # A job that does not measure the diversity assumes orthogonal updates.
-            diversity = machines if auto is None else auto.agreement.diversity
+            diversity = machines if adaptive is None else adaptive.agreement.diversity
             self._shortfall.note_round(schedule.length, reach(schedule.scaling, machines, parts, diversity))
 
     def shortfall(self, remaining_steps: int = 0) -> str | None:
@@ -342,19 +348,19 @@ class Advisor:
 
     def _long_exchange(self, auto: AgreementPiggyback) -> str | None:
         """Return, once, a warning that exchanges outlast the delay that a fixed `sync_every` allows."""
-        durations = [math.ceil(cost.flight) for cost in auto.costs.values()]
-        longest = self._schedule.max_delay
+        flight_steps = [math.ceil(cost.flight) for cost in auto.costs.values()]
+        max_delay = self._schedule.max_delay
         will_split = auto.agreement.split_at > auto.job_step
 
         # A straggler makes the others' rounds long, but not its own. A slow link makes all of them long.
-        if self._has_reported_long_exchange or will_split or min(durations, default=0) <= longest:
+        if self._has_reported_long_exchange or will_split or min(flight_steps, default=0) <= max_delay:
             return None
 
         self._has_reported_long_exchange = True
         return (
-            f"a round takes as long as {max(durations)} steps, and delay='auto' overlaps at most {longest} of them "
+            f"a round takes as long as {max(flight_steps)} steps, and delay='auto' overlaps at most {max_delay} of them "
             f"with training, a third of sync_every={auto.agreement.length_after}. Training waits for the rest: "
-            f"{setting('sync_every', STALENESS_DIVISOR * max(durations))} or more would hide the rounds"
+            f"{setting('sync_every', STALENESS_DIVISOR * max(flight_steps))} or more would hide the rounds"
         )
 
     def chosen_length(self, workers: int) -> str | None:
