@@ -70,6 +70,7 @@ def all_reduce(
     The generator's first step takes all the tags that it needs. With a `machine`, `channel` is this rank's rail, or
     None if it is on no rail, and the rails' messages are all-gathered within the machine before they are decoded.
     """
+    # The segments whose all-gather within the machine is in flight, oldest first, each with its future.
     gathering: deque[tuple[Pieces, Future[list[list[Tensor]]]]] = deque()
 
     def write_gathered() -> None:
@@ -86,17 +87,20 @@ def all_reduce(
             _write([Received(pieces, messages)], coder)
             return
 
+        # Take the tag before the first yield, so that all ranks of the machine take their tags in the same order.
         tag = machine.tag()
         messages = yield from _exchange(_of_rail(pieces, machine.local_rank), coder, channel)
         gathering.append((pieces, machine.all_gather(tag, messages)))
         write_gathered()
 
+    # An ordered channel uses collectives, so all ranks must advance their segments in the same order.
     steps = [average(pieces) for pieces in segments]
     if channel is None or channel.ordered:
         _run_in_fixed_order(steps)
     else:
         yield from _run_overlapped(steps)
 
+    # Wait for the remaining all-gathers within the machine.
     while gathering:
         yield gathering[0][1]
         write_gathered()
@@ -114,6 +118,7 @@ def _run_in_fixed_order(segments: Sequence[Steps[None]]) -> None:
     for steps in running * 2:
         next(steps, None)
 
+    # A segment yields None while it has steps left, and `next` gives False once it has ended.
     while waiting or running:
         started = [waiting.pop()] if waiting else []
         running = [steps for steps in (*started, *running) if next(steps, False) is None]
@@ -153,17 +158,20 @@ def _write(rails: Sequence[Received], coder: PieceCoder) -> None:
 
 def _two_stages(pieces: Pieces, coder: PieceCoder, channel: BaseChannel) -> Steps[list[Tensor]]:
     """Send each piece to its owner, average the owned pieces, and return every owner's encoded mean."""
+    # Take both tags before the first yield, so that their order does not depend on when messages arrive.
     rank = channel.rank
     ranks = channel.size
     first = channel.tag()
     second = channel.tag()
 
+    # Stage 1: send each owner its pieces. With a fixed size, every rank's message to this one is as long as its own.
     most = _max_message_bytes(pieces)
     groups = by_owner(pieces, ranks)
     messages = coder.encode(groups)
     sizes = [message.numel() for message in messages] if coder.has_fixed_size(pieces) else None
     messages = yield from channel.exchange(first, messages, sizes and [sizes[rank]] * ranks, most)
 
+    # Stage 2: all-gather the encoded means. The received messages are freed before the wait.
     mean = coder.encode_mean(groups[rank], messages)
     del messages
     return (yield from channel.exchange(second, [mean] * ranks, sizes, most))
@@ -177,6 +185,7 @@ def _gather(pieces: Pieces, coder: PieceCoder, channel: BaseChannel) -> Steps[li
 
 
 def _of_rail(pieces: Pieces, rail: int) -> Pieces:
+    """Return the pieces that belong to rail number `rail`, in order."""
     return [piece for piece in pieces if piece.rail == rail]
 
 

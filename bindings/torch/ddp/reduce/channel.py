@@ -71,6 +71,10 @@ class BaseChannel(Group):
     """Whether all ranks have to take the steps of their exchanges in the same order."""
 
     def __init__(self, rank: int, size: int, ranks: Sequence[int] | None = None) -> None:
+        """Set the channel's rank and size, and start its tags and `bytes_sent` at 0.
+
+        `name` is this rank's number in `ranks`, for error messages.
+        """
         self.rank = rank
         self.size = size
         self.ranks = ranks or range(size)
@@ -126,6 +130,7 @@ class BaseChannel(Group):
         lengths = [_LENGTH.unpack_from(message)[0] for message in messages]
         texts = [message[_LENGTH.size :] for message in messages]
 
+        # All ranks know all lengths, so they agree on whether a second all-gather is needed for the rest.
         longest = max(lengths)
         if longest > _MAX_TEXT_BYTES:
             raise too_large(self.ranks[lengths.index(longest)], longest, _MAX_TEXT_BYTES)
@@ -165,6 +170,7 @@ class BaseChannel(Group):
                 for receiver in receivers:
                     messages[receiver] = outgoing
 
+            # Only a receiver expects any bytes. A sender whose data has ended sends an empty piece.
             expected = [0] * self.size
             for sender, buffer in received.items():
                 expected[sender] = len(buffer[piece])
@@ -195,6 +201,7 @@ class CollectiveChannel(BaseChannel):
     ordered = True
 
     def __init__(self, backend: Any, device: torch.device | None = None, ranks: Sequence[int] | None = None) -> None:
+        """Take the rank and size from `backend`, without communicating. The round trip is measured on first use."""
         super().__init__(backend.rank(), backend.size(), ranks)
         self.backend = backend
         self.device = device or torch.device("cpu")
@@ -227,6 +234,10 @@ class CollectiveChannel(BaseChannel):
             )
 
         def wait() -> Tensor:
+            """Block until the all-to-all has ended, and return the received bytes.
+
+            Raises the errors of `translating_errors`.
+            """
             with translating_errors(self.name):
                 work.wait()
             return received
@@ -244,6 +255,7 @@ class CollectiveChannel(BaseChannel):
             self.all_gather_numbers([0])
             best = min(best, time.perf_counter() - start)
 
+        # The time is sent as an int32 of microseconds, so cap it at a minute.
         microseconds = self.all_gather_numbers([int(min(best, 60) * 1e6)])
         self._round_trip = max(own for (own,) in microseconds) / 1e6
         return self._round_trip
@@ -323,6 +335,7 @@ def sending_device(group: Any, device: torch.device) -> torch.device:
 
     A model may be on the CPU even though the group has only NCCL, because it is offloaded or training has ended.
     """
+    # The configuration lists a backend for each device type, as in "cpu:gloo,cuda:nccl".
     device_types = [backend.partition(":")[0] for backend in dist.get_backend_config(group).split(",")]
     if device.type in device_types:
         return device

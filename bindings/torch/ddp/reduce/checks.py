@@ -70,6 +70,7 @@ class FingerprintExchange:
 
     @property
     def is_done(self) -> bool:
+        """Whether the check has ended: its result is clear, its all-gathers are used up, or there is only one rank."""
         return not self._exchanges_left
 
     def wants(self, gradients: Sequence[GradientSpec]) -> bool:
@@ -89,6 +90,7 @@ class FingerprintExchange:
             self._watched = None  # The bucket holds zeros or constants, so try the next one.
             return
 
+        # Record this all-gather under a name of its own, and watch the bucket's largest parameter in the next step.
         bucket = zlib.crc32(repr(gradients).encode())
         for rank, fingerprint in found.items():
             self._fingerprints.setdefault(rank, {})[push_name(bucket, self._exchanges_left)] = fingerprint

@@ -30,6 +30,7 @@ class BatchCache:
 
     def __init__(self) -> None:
         self._batches: dict[object, tuple[Batch, int]] = {}
+        """For each layout of pieces: its batch, and the round in which it was last used."""
         self._round = 0
 
     def get(self, pieces: Pieces, device: torch.device) -> Batch:
@@ -49,7 +50,7 @@ class BatchCache:
 
 
 class DeviceCoder:
-    """The `Coder` of a flat tensor on a device. Only encoded bytes cross between the device and the host."""
+    """The `PieceCoder` of a flat tensor on a device. Only encoded bytes cross between the device and the host."""
 
     def __init__(self, flat: Tensor, memory: PieceMemory, batches: BatchCache, rank: int, world_size: int) -> None:
         self._flat = flat
@@ -58,15 +59,22 @@ class DeviceCoder:
         self._rank = rank
         self._world_size = world_size
         self._mark = 0
+        """0, or one more than the highest rank that is known to have had NaN or Inf. Each message ends with it."""
 
     def has_fixed_size(self, pieces: Pieces) -> bool:
+        """Return whether the codecs of all these pieces have a fixed payload size."""
         return all(make_codec(piece.params).fixed_payload_size for piece in pieces)
 
     def encode(self, groups: Sequence[Pieces]) -> list[Tensor]:
+        """Encode this rank's values of all groups in one batch on the device, and return a host message for each group.
+
+        With error feedback, this updates the residuals. NaN or Inf is encoded as zero, and marks the messages.
+        """
         return self._encode(groups, torch.cat(self._views([*chain(*groups)])), self._rank)
 
     def encode_mean(self, pieces: Pieces, messages: Sequence[Tensor]) -> Tensor:
         """Average the ranks' messages for the owned pieces, and encode the mean. Without pieces, send only the mark."""
+        # Unpacking adopts the other ranks' marks, which this rank must pass on.
         if not pieces:
             self._unpack([pieces] * len(messages), messages)
             return _numbers([self._mark])
@@ -103,6 +111,8 @@ class DeviceCoder:
         pieces = [*chain(*groups)]
         data, sizes = self._encode_to_host(pieces, values, rank)
 
+        # A slot is one piece's encoded bytes. Each message is its group's slots, their sizes if those vary, and the
+        # mark.
         bounds = list(pairwise([0, *accumulate(map(len, groups))]))
         slots = data.split([sum(sizes[first:end]) for first, end in bounds])
         return [
@@ -122,11 +132,13 @@ class DeviceCoder:
         keys = [piece.key if rank == self._rank else mean_key(piece) for piece in pieces]
         residual = self._residual(pieces, keys) if batch.feedback else None
 
+        # Encode optimistically, and copy the slots to the host together with the checks of the assumptions.
         with assuming_live_rows() as assumptions:
             data, sizes = batch.encode(values, contexts, residual)
         is_finite, data, *row_codes = to_host([all_finite(values), data, *(codes for _, codes in assumptions)])
         mistaken = [coder for (coder, _), codes in zip(assumptions, row_codes, strict=True) if not codes.all()]
 
+        # Remember which coders met rows of zeros, or mark the tensor as not finite. Then encode again if necessary.
         if is_finite:
             for coder in mistaken:
                 coder.expects_zero_rows = True
@@ -153,6 +165,7 @@ class DeviceCoder:
 
         This also adopts the largest mark among the messages.
         """
+        # Split each message into its slots, its list of sizes, which is empty if they are fixed, and its mark.
         counts = [0 if self.has_fixed_size(group) else len(group) for group in groups]
         parts = [
             message.split([len(message) - _NUMBER_BYTES * (count + 1), _NUMBER_BYTES * count, _NUMBER_BYTES])
@@ -163,6 +176,7 @@ class DeviceCoder:
         self._mark = max(self._mark, *torch.cat(marks).view(torch.int32).tolist())
         data = torch.cat(slots)
 
+        # Some groups list their sizes. The pieces of the other groups are uncompressed.
         if not any(counts):
             return data, None
         numbers = iter(torch.cat(listed).view(torch.int32).tolist())
@@ -186,6 +200,8 @@ class DeviceCoder:
         """Decode all ranks' messages, and return the mean of the rails' pieces as one tensor, rail after rail."""
         pieces = [piece for rail in rails for piece in rail.pieces]
         ranks = len(rails[0].messages)
+
+        # Order the messages by rank, and within a rank by rail, to match `senders`.
         messages = [rail.messages[rank] for rank in range(ranks) for rail in rails]
         data, sizes = self._unpack([rail.pieces for rail in rails] * ranks, messages)
 
@@ -207,6 +223,8 @@ class DeviceCoder:
         Usually there is only one run.
         """
         parts = dict(zip((piece.start for piece in pieces), values.split([piece.n for piece in pieces]), strict=True))
+
+        # A run takes its parts out of `parts`, so a start within an earlier run finds nothing.
         for start in sorted(parts):
             run = []
             end = start
@@ -252,4 +270,5 @@ def _numbers(numbers: Sequence[int]) -> Tensor:
 
 
 def _uncompressed_size(piece: TensorPiece) -> int:
+    """Return the size of the piece in bytes, in its gradient's dtype."""
     return piece.n * piece.gradient.dtype.itemsize

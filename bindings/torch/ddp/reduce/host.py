@@ -50,11 +50,12 @@ class _Label(msgspec.Struct, array_like=True):
 
 
 _Part: TypeAlias = tuple[_Label, Array]
+"""One encoded piece: its label, and the bytes of its payload."""
 _HEADER = msgspec.msgpack.Decoder(list[_Label])
 
 
 class HostCoder:
-    """The `Coder` of a flat tensor in host memory."""
+    """The `PieceCoder` of a flat tensor in host memory."""
 
     def __init__(self, flat: Tensor, memory: PieceMemory, watch: SentWatch, rank: int, world_size: int) -> None:
         self._flat = flat
@@ -67,6 +68,7 @@ class HostCoder:
         self._nonfinite: set[int] = set()
 
     def has_fixed_size(self, pieces: Pieces) -> bool:
+        """Return whether the codecs of all these pieces have a fixed payload size."""
         return _has_fixed_size(pieces)
 
     def encode(self, groups: Sequence[Pieces]) -> list[Tensor]:
@@ -81,6 +83,7 @@ class HostCoder:
         return [_pack(pieces, [next(parts) for _ in pieces]) for pieces in groups]
 
     def encode_mean(self, pieces: Pieces, messages: Sequence[Tensor]) -> Tensor:
+        """Average the ranks' messages for each piece in parallel threads, and return the encoded means as one message."""
         return _pack(pieces, in_parallel([partial(self._encode_mean, *pair) for pair in _by_piece(pieces, messages)]))
 
     def _encode_mean(self, piece: TensorPiece, received: Sequence[_Part]) -> _Part:
@@ -123,11 +126,14 @@ class HostCoder:
         chunk = encoder.encode_single(prepared)
         data = chunk.payload.data
 
+        # A piece with NaN or Inf gets a payload of zeros, which keeps the size that the other ranks expect.
         nonfinite = self._rank if prepared.nonfinite else -1
         if prepared.nonfinite:
             codec = make_codec(piece.params)
             usual = codec.max_bytes(piece.n, encoder.dtype) if codec.fixed_payload_size else 0
             data = np.zeros(min(usual, chunk.nbytes), np.uint8)
+
+        # An uncompressed piece is checked here, if the settings refuse NaN and Inf.
         elif prepared.codec is None and piece.params.on_nonfinite == "refuse" and not np.isfinite(values).all():
             nonfinite = self._rank
         elif chunk.codec != "none" and not is_built_in(piece.params):
@@ -141,6 +147,8 @@ class HostCoder:
         If a part is labelled as NaN or Inf, the piece becomes NaN, and the rank is recorded for `finish`.
         """
         span = slice(piece.start, piece.start + piece.n)
+
+        # Sum directly into the flat tensor if its dtype allows, and otherwise convert from a scratch array.
         mean = _scratch(piece) if self._in_place is None else self._in_place[span]
         if (nonfinite := _average(piece, parts, mean, first_rank)) >= 0:
             self._nonfinite.add(nonfinite)
@@ -216,6 +224,7 @@ def _average(piece: TensorPiece, parts: Sequence[_Part], out: Array, first_rank:
         codec = make_codec(piece.params) if label.compressed else codec_named("none")
         opened.append((codec, codec.open(Payload(data, label.meta), piece.context(rank))))
 
+    # A linear codec can sum all payloads in one call. Otherwise, write the first and add the others in rank order.
     first = opened[0][0]
     if first.linear and all(codec is first for codec, _ in opened):
         first.write_all([payload for _, payload in opened], out)
@@ -255,6 +264,7 @@ def _pack(pieces: Pieces, parts: Sequence[_Part]) -> Tensor:
     room = _LABEL_BYTES * len(pieces) if _has_fixed_size(pieces) else _aligned(len(header))
     assert len(header) <= room
 
+    # The first 4 bytes hold the header's length.
     message = np.zeros(4 + room + sum(_aligned(label.nbytes) for label, _ in parts), np.uint8)
     message[: 4 + len(header)] = np.frombuffer(len(header).to_bytes(4, "little") + header, np.uint8)
     start = 4 + room
@@ -276,6 +286,7 @@ def _unpack(message: Tensor, count: int, rank: int) -> list[_Part]:
     except msgspec.DecodeError as error:
         raise PayloadError(f"the message of rank {rank} cannot be read: {error}", rank=rank) from error
 
+    # The header may be padded, so find the start of the payloads from the end of the message.
     start = data.size - sum(_aligned(label.nbytes) for label in labels)
     if len(labels) != count or start < 4 + length:
         text = f"the message of rank {rank} does not hold the {count} pieces expected: all ranks need the same model"

@@ -28,10 +28,12 @@ class RailLayout(NamedTuple):
 
     @property
     def world_size(self) -> int:
+        """The number of ranks on all machines together."""
         return sum(map(len, self.machines))
 
     @property
     def is_flat(self) -> bool:
+        """Whether every machine has exactly one rank, so that nothing is summed within a machine."""
         return len(self.machines) == self.world_size
 
     @property

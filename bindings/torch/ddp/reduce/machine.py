@@ -40,6 +40,7 @@ class Machine:
     def __init__(
         self, layout: RailLayout, sums: CollectiveChannel, messages: CollectiveChannel, rail: BaseChannel | None
     ) -> None:
+        """Keep the channels, and create the single-thread executor that runs the all-gathers in the background."""
         self.layout = layout
         self.local_rank = sums.rank
         self.rail = rail
@@ -47,6 +48,7 @@ class Machine:
         self._messages = messages
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="gradkv-all-gather")
         self._early: dict[int, tuple[Sequence[Tensor], Future[_Gathered]]] = {}
+        """The all-gathers that wait for an earlier tag to be queued, by tag, each with its messages and its future."""
         self._tags = itertools.count()
         self._next_tag = 0
 
@@ -60,6 +62,7 @@ class Machine:
             flat.mul_(self.layout.weight)
             return
 
+        # Work in slabs, which are pieces of a bounded total size. Local rank r receives every rank's share of rail r.
         ranks = range(self._sums.size)
         for slab in segments(pieces, 1, batch.SLAB):
             shares = [[flat[p.start : p.start + p.n] for p in slab if p.rail == rank] for rank in ranks]
@@ -68,6 +71,7 @@ class Machine:
             sent = torch.cat([*itertools.chain(*shares)]).view(torch.uint8)
             received = self._sums.all_to_all(sent, sizes, [sizes[self.local_rank]] * len(ranks))()
 
+            # A rank that is on no rail has no share. The others sum in at least float32.
             if own:
                 first, *others = received.to(flat.device).view(flat.dtype).view(len(ranks), -1).unbind()
                 total = first.to(torch.promote_types(flat.dtype, torch.float32))
@@ -95,6 +99,7 @@ class Machine:
             mean = yield from mean_of_rows(name, total, self.rail)
             parts = [part.cpu().reshape(-1).view(torch.uint8) for part in (mean.indices(), mean.values())]
 
+        # Only local rank 0 has parts, so the first list of the result is the mean.
         yield (arrival := self.all_gather(tag, parts))
         (ids, rows), *_ = arrival.result()
 
@@ -144,6 +149,8 @@ class Machine:
         """All-gather the number and sizes of the messages, then their bytes. Return each rank's list of messages."""
         channel = self._messages
         count = len(self.layout.machines)
+
+        # A header is the number of messages and their sizes, padded with zeros to the same length on all ranks.
         headers = channel.all_gather_numbers([len(messages), *map(len, messages), *[0] * (count - len(messages))])
         sizes = [header[1 : 1 + header[0]] for header in headers]
 

@@ -29,6 +29,7 @@ class PairChannel(CollectiveChannel):
     """
 
     def segment_elements(self) -> float:
+        """Return the segment size of a `CollectiveChannel`, but at least `_MIN_PAIR_SEGMENT_ELEMENTS`."""
         return max(super().segment_elements(), _MIN_PAIR_SEGMENT_ELEMENTS)
 
     def _start(self, messages: Sequence[Tensor], sizes: Sequence[int]) -> Callable[[], list[Tensor]]:
@@ -47,6 +48,7 @@ class PairChannel(CollectiveChannel):
             sending = self.backend.send([sent], peer, _TAG)
 
         def wait() -> list[Tensor]:
+            """Wait for the receive and the send, and return both ranks' messages in rank order."""
             with translating_errors(self.name):
                 receiving.wait()
                 sending.wait()
