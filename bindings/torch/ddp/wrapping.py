@@ -164,9 +164,9 @@ def _check_same_model(channel: BaseChannel, tensors: Mapping[str, Tensor]) -> No
         for (first_name, first_form), (name, form) in zip_longest(models[0], model, fillvalue=("", "")):
             if form != first_form:
                 actual = f"{name!r}, {form}" if form else "no further tensor"
-                expected = f"{first_name!r}, {first_form}" if first_form else "no further tensor"
+                wanted = f"{first_name!r}, {first_form}" if first_form else "no further tensor"
                 raise MismatchError(
-                    f"rank {channel.ranks[rank]} has {actual}, where rank {channel.ranks[0]} has {expected}: create the "
+                    f"rank {channel.ranks[rank]} has {actual}, where rank {channel.ranks[0]} has {wanted}: create the "
                     "same model on all ranks",
                     rank=channel.ranks[rank],
                     key=name or first_name,

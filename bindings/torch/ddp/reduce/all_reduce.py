@@ -94,11 +94,11 @@ def all_reduce(
         write_gathered()
 
     # An ordered channel uses collectives, so all ranks must advance their segments in the same order.
-    steps = [average(pieces) for pieces in segments]
+    segment_steps = [average(pieces) for pieces in segments]
     if channel is None or channel.ordered:
-        _run_in_fixed_order(steps)
+        _run_in_fixed_order(segment_steps)
     else:
-        yield from _run_overlapped(steps)
+        yield from _run_overlapped(segment_steps)
 
     # Wait for the remaining all-gathers within the machine.
     while gathering:
@@ -141,7 +141,8 @@ def _exchange(pieces: Pieces, coder: PieceCoder, channel: BaseChannel | None) ->
     """
     if not pieces or channel is None:
         return []
-    return (yield from (_gather if pieces[0].owner == EVERY_RANK else _two_stages)(pieces, coder, channel))
+    exchange_pieces = _gather if pieces[0].owner == EVERY_RANK else _two_stages
+    return (yield from exchange_pieces(pieces, coder, channel))
 
 
 def _write(rails: Sequence[Received], coder: PieceCoder) -> None:
@@ -160,21 +161,21 @@ def _two_stages(pieces: Pieces, coder: PieceCoder, channel: BaseChannel) -> Step
     """Send each piece to its owner, average the owned pieces, and return every owner's encoded mean."""
     # Take both tags before the first yield, so that their order does not depend on when messages arrive.
     rank = channel.rank
-    ranks = channel.size
-    first = channel.tag()
-    second = channel.tag()
+    world_size = channel.size
+    first_tag = channel.tag()
+    second_tag = channel.tag()
 
     # Stage 1: send each owner its pieces. With a fixed size, every rank's message to this one is as long as its own.
-    most = _max_message_bytes(pieces)
-    groups = by_owner(pieces, ranks)
+    max_bytes = _max_message_bytes(pieces)
+    groups = by_owner(pieces, world_size)
     messages = coder.encode(groups)
     sizes = [message.numel() for message in messages] if coder.has_fixed_size(pieces) else None
-    messages = yield from channel.exchange(first, messages, sizes and [sizes[rank]] * ranks, most)
+    messages = yield from channel.exchange(first_tag, messages, sizes and [sizes[rank]] * world_size, max_bytes)
 
     # Stage 2: all-gather the encoded means. The received messages are freed before the wait.
     mean = coder.encode_mean(groups[rank], messages)
     del messages
-    return (yield from channel.exchange(second, [mean] * ranks, sizes, most))
+    return (yield from channel.exchange(second_tag, [mean] * world_size, sizes, max_bytes))
 
 
 def _gather(pieces: Pieces, coder: PieceCoder, channel: BaseChannel) -> Steps[list[Tensor]]:

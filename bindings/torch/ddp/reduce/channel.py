@@ -112,8 +112,8 @@ class BaseChannel(Group):
         """
         rows = torch.tensor(numbers, dtype=torch.int32).view(torch.uint8)
         received = yield from self.exchange(self.tag(), rows.unbind(), [rows.shape[1]] * len(rows), rows.shape[1])
-        found: list[list[int]] = torch.stack(received).view(torch.int32).tolist()
-        return found
+        by_rank: list[list[int]] = torch.stack(received).view(torch.int32).tolist()
+        return by_rank
 
     def all_gather_numbers(self, numbers: Sequence[int]) -> list[list[int]]:
         """Return every rank's list of int32 numbers. This blocks, and raises the errors of `exchange`."""
@@ -212,7 +212,7 @@ class CollectiveChannel(BaseChannel):
     ) -> Steps[list[Tensor]]:
         """Exchange the messages in one all-to-all. If `sizes` is None, first exchange and validate the sizes."""
         if sizes is None:
-            sizes = [size for (size,) in (yield from self.exchange_numbers([[len(own)] for own in messages]))]
+            sizes = [size for (size,) in (yield from self.exchange_numbers([[len(message)] for message in messages]))]
             for rank, size in enumerate(sizes):
                 if not 0 <= size <= most:
                     raise too_large(self.ranks[rank], size, most)
@@ -257,7 +257,7 @@ class CollectiveChannel(BaseChannel):
 
         # The time is sent as an int32 of microseconds, so cap it at a minute.
         microseconds = self.all_gather_numbers([int(min(best, 60) * 1e6)])
-        self._round_trip = max(own for (own,) in microseconds) / 1e6
+        self._round_trip = max(rank_time for (rank_time,) in microseconds) / 1e6
         return self._round_trip
 
     def segment_elements(self) -> float:
@@ -273,20 +273,22 @@ class CollectiveChannel(BaseChannel):
 
     def _start(self, messages: Sequence[Tensor], sizes: Sequence[int]) -> Callable[[], list[Tensor]]:
         """Start the all-to-all of `messages`, and return a function that waits for the message from each rank."""
-        own = messages[self.rank]
+        own_message = messages[self.rank]
         if self.size == 1:
-            return lambda: [own]
+            return lambda: [own_message]
 
         # This rank's message to itself is not sent.
         sending = [message.numel() for message in messages]
         receiving = list(sizes)
         sending[self.rank] = receiving[self.rank] = 0
-        arrived = self.all_to_all(torch.cat([*messages[: self.rank], *messages[self.rank + 1 :]]), sending, receiving)
+        wait_for_bytes = self.all_to_all(
+            torch.cat([*messages[: self.rank], *messages[self.rank + 1 :]]), sending, receiving
+        )
 
         def wait() -> list[Tensor]:
             """Wait for the all-to-all, and return its bytes split by sender, with this rank's own message in place."""
-            parts = list(arrived().to(own.device).split(receiving))
-            parts[self.rank] = own
+            parts = list(wait_for_bytes().to(own_message.device).split(receiving))
+            parts[self.rank] = own_message
             return parts
 
         return wait

@@ -37,8 +37,8 @@ def settings_of(
     """
     exempt_names = {*exempt, *(gradient.name for gradient in gradients if gradient.exempt)}
     parameters = {}
-    for place, gradient in enumerate(gradients):
-        parameters[str(place)] = f"{gradient.name!r} ({gradient.dtype.name}, shape {gradient.shape})"
+    for index, gradient in enumerate(gradients):
+        parameters[str(index)] = f"{gradient.name!r} ({gradient.dtype.name}, shape {gradient.shape})"
 
     states = {}
     for name, entry in sorted(entries.items()):
@@ -85,15 +85,15 @@ class FingerprintExchange:
         The check ends once the result is clear. This blocks, and raises the errors of `exchange`.
         """
         self._exchanges_left -= 1
-        found = _all_gather_fingerprints(channel, flat)
-        if len(found) < 2:
+        fingerprints = _all_gather_fingerprints(channel, flat)
+        if len(fingerprints) < 2:
             self._watched = None  # The bucket holds zeros or constants, so try the next one.
             return
 
         # Record this all-gather under a name of its own, and watch the bucket's largest parameter in the next step.
-        bucket = zlib.crc32(repr(gradients).encode())
-        for rank, fingerprint in found.items():
-            self._fingerprints.setdefault(rank, {})[push_name(bucket, self._exchanges_left)] = fingerprint
+        bucket_crc = zlib.crc32(repr(gradients).encode())
+        for rank, fingerprint in fingerprints.items():
+            self._fingerprints.setdefault(rank, {})[push_name(bucket_crc, self._exchanges_left)] = fingerprint
         self._watched = max(gradients, key=lambda gradient: gradient.n).name
 
         warning = identical_batches_warning(self._fingerprints)
@@ -108,14 +108,14 @@ def _all_gather_fingerprints(channel: BaseChannel, flat: Tensor) -> dict[int, li
 
     The floats are sent as their bits, so the size of a message is always the same.
     """
-    own = np.zeros(BLOCKS, np.float32)
+    own_sums = np.zeros(BLOCKS, np.float32)
     if len(flat):
         sums = block_sums(flat, torch).cpu().numpy()
-        own[: len(sums)] = sums
+        own_sums[: len(sums)] = sums
 
-    found = {}
-    for rank, bits in enumerate(channel.all_gather_numbers(own.view(np.int32).tolist())):
+    by_rank = {}
+    for rank, bits in enumerate(channel.all_gather_numbers(own_sums.view(np.int32).tolist())):
         fingerprint = as_fingerprint(np.array(bits, np.int32).view(np.float32))
         if fingerprint is not None:
-            found[rank] = fingerprint
-    return found
+            by_rank[rank] = fingerprint
+    return by_rank

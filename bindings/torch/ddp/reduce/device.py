@@ -40,13 +40,13 @@ class BatchCache:
         """
         key = (device, *((piece.gradient, piece.n, piece.params) for piece in pieces))
         if pieces[0].round > self._round:
-            self._batches = {other: kept for other, kept in self._batches.items() if kept[1] >= self._round - 1}
+            self._batches = {other: cached for other, cached in self._batches.items() if cached[1] >= self._round - 1}
             self._round = pieces[0].round
 
-        if (found := self._batches.get(key)) is None:
-            found = Batch([(piece.params, piece.context(0)) for piece in pieces], device), self._round
-        self._batches[key] = found[0], self._round
-        return found[0]
+        if (entry := self._batches.get(key)) is None:
+            entry = Batch([(piece.params, piece.context(0)) for piece in pieces], device), self._round
+        self._batches[key] = entry[0], self._round
+        return entry[0]
 
 
 class DeviceCoder:
@@ -82,15 +82,15 @@ class DeviceCoder:
 
     def write(self, rails: Sequence[Received]) -> None:
         """Decode the owners' encoded means, one slab of rails at a time, and write them into the flat tensor."""
-        for together in _slabs(rails):
-            groups = [owned for rail in together for owned in by_owner(rail.pieces, len(rail.messages))]
-            messages = [message for rail in together for message in rail.messages]
+        for slab_rails in _slabs(rails):
+            groups = [owned for rail in slab_rails for owned in by_owner(rail.pieces, len(rail.messages))]
+            messages = [message for rail in slab_rails for message in rail.messages]
             self._write([*chain(*groups)], self._decode(groups, messages))
 
     def write_mean(self, rails: Sequence[Received]) -> None:
         """Decode and average all ranks' messages, one slab of rails at a time, into the flat tensor."""
-        for together in _slabs(rails):
-            self._write([piece for rail in together for piece in rail.pieces], self._mean(together))
+        for slab_rails in _slabs(rails):
+            self._write([piece for rail in slab_rails for piece in rail.pieces], self._mean(slab_rails))
 
     def finish(self) -> int | None:
         """If a rank had NaN or Inf, fill the flat tensor with NaN and return that rank. Otherwise, return None."""
@@ -116,8 +116,8 @@ class DeviceCoder:
         bounds = list(pairwise([0, *accumulate(map(len, groups))]))
         slots = data.split([sum(sizes[first:end]) for first, end in bounds])
         return [
-            torch.cat([own, _numbers([*([] if self.has_fixed_size(group) else sizes[first:end]), self._mark])])
-            for group, own, (first, end) in zip(groups, slots, bounds, strict=True)
+            torch.cat([group_slots, _numbers([*([] if self.has_fixed_size(group) else sizes[first:end]), self._mark])])
+            for group, group_slots, (first, end) in zip(groups, slots, bounds, strict=True)
         ]
 
     def _encode_to_host(self, pieces: Pieces, values: Tensor, rank: int) -> EncodedSlots:
@@ -136,16 +136,16 @@ class DeviceCoder:
         with assuming_live_rows() as assumptions:
             data, sizes = batch.encode(values, contexts, residual)
         is_finite, data, *row_codes = to_host([all_finite(values), data, *(codes for _, codes in assumptions)])
-        mistaken = [coder for (coder, _), codes in zip(assumptions, row_codes, strict=True) if not codes.all()]
+        mistaken_coders = [coder for (coder, _), codes in zip(assumptions, row_codes, strict=True) if not codes.all()]
 
         # Remember which coders met rows of zeros, or mark the tensor as not finite. Then encode again if necessary.
         if is_finite:
-            for coder in mistaken:
+            for coder in mistaken_coders:
                 coder.expects_zero_rows = True
         elif rank == self._rank:
             self._mark = max(self._mark, rank + 1)
             values.nan_to_num_(0, 0, 0)  # The residual has to stay finite.
-        if mistaken or not is_finite:
+        if mistaken_coders or not is_finite:
             residual = self._residual(pieces, keys) if batch.feedback else None
             data, sizes = batch.encode(values, contexts, residual)
             (data,) = to_host([data])
@@ -157,8 +157,8 @@ class DeviceCoder:
     def _residual(self, pieces: Pieces, keys: Sequence[str]) -> Tensor:
         """Return a copy of the pieces' residuals in one tensor, with zeros for pieces that have none yet."""
         zeros = self._flat.new_zeros(max(piece.n for piece in pieces), dtype=torch.float32)
-        kept = [self._memory.residual(key, zeros.device) for key in keys]
-        return torch.cat([zeros[: p.n] if part is None else part for p, part in zip(pieces, kept, strict=True)])
+        residuals = [self._memory.residual(key, zeros.device) for key in keys]
+        return torch.cat([zeros[: p.n] if part is None else part for p, part in zip(pieces, residuals, strict=True)])
 
     def _unpack(self, groups: Sequence[Pieces], messages: Sequence[Tensor]) -> tuple[Tensor, list[int] | None]:
         """Return the joined slots of all messages, and the slots' sizes, or None if these are fixed.
@@ -166,23 +166,23 @@ class DeviceCoder:
         This also adopts the largest mark among the messages.
         """
         # Split each message into its slots, its list of sizes, which is empty if they are fixed, and its mark.
-        counts = [0 if self.has_fixed_size(group) else len(group) for group in groups]
+        size_counts = [0 if self.has_fixed_size(group) else len(group) for group in groups]
         parts = [
             message.split([len(message) - _NUMBER_BYTES * (count + 1), _NUMBER_BYTES * count, _NUMBER_BYTES])
-            for message, count in zip(messages, counts, strict=True)
+            for message, count in zip(messages, size_counts, strict=True)
         ]
 
-        slots, listed, marks = zip(*parts, strict=True)
+        slots, size_lists, marks = zip(*parts, strict=True)
         self._mark = max(self._mark, *torch.cat(marks).view(torch.int32).tolist())
         data = torch.cat(slots)
 
         # Some groups list their sizes. The pieces of the other groups are uncompressed.
-        if not any(counts):
+        if not any(size_counts):
             return data, None
-        numbers = iter(torch.cat(listed).view(torch.int32).tolist())
+        numbers = iter(torch.cat(size_lists).view(torch.int32).tolist())
         sizes = [
             next(numbers) if count else _uncompressed_size(piece)
-            for group, count in zip(groups, counts, strict=True)
+            for group, count in zip(groups, size_counts, strict=True)
             for piece in group
         ]
         return data, sizes
@@ -251,17 +251,17 @@ def _slabs(rails: Sequence[Received]) -> Iterator[list[Received]]:
 
     A segment may have a whole slab for each rail, so this bounds the memory.
     """
-    together: list[Received] = []
-    load = 0
+    slab_rails: list[Received] = []
+    slab_elements = 0
     for rail in rails:
         n = sum(piece.n for piece in rail.pieces)
-        if together and load + n > batching.SLAB:
-            yield together
-            together = []
-            load = 0
-        together.append(rail)
-        load += n
-    yield together
+        if slab_rails and slab_elements + n > batching.SLAB:
+            yield slab_rails
+            slab_rails = []
+            slab_elements = 0
+        slab_rails.append(rail)
+        slab_elements += n
+    yield slab_rails
 
 
 def _numbers(numbers: Sequence[int]) -> Tensor:

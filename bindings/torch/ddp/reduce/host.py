@@ -130,8 +130,8 @@ class HostCoder:
         nonfinite = self._rank if prepared.nonfinite else -1
         if prepared.nonfinite:
             codec = make_codec(piece.params)
-            usual = codec.max_bytes(piece.n, encoder.dtype) if codec.fixed_payload_size else 0
-            data = np.zeros(min(usual, chunk.nbytes), np.uint8)
+            fixed_bytes = codec.max_bytes(piece.n, encoder.dtype) if codec.fixed_payload_size else 0
+            data = np.zeros(min(fixed_bytes, chunk.nbytes), np.uint8)
 
         # An uncompressed piece is checked here, if the settings refuse NaN and Inf.
         elif prepared.codec is None and piece.params.on_nonfinite == "refuse" and not np.isfinite(values).all():
@@ -225,11 +225,11 @@ def _average(piece: TensorPiece, parts: Sequence[_Part], out: Array, first_rank:
         opened.append((codec, codec.open(Payload(data, label.meta), piece.context(rank))))
 
     # A linear codec can sum all payloads in one call. Otherwise, write the first and add the others in rank order.
-    first = opened[0][0]
-    if first.linear and all(codec is first for codec, _ in opened):
-        first.write_all([payload for _, payload in opened], out)
+    first_codec = opened[0][0]
+    if first_codec.linear and all(codec is first_codec for codec, _ in opened):
+        first_codec.write_all([payload for _, payload in opened], out)
     else:
-        first.write(opened[0][1], out)
+        first_codec.write(opened[0][1], out)
         for codec, payload in opened[1:]:
             codec.add(payload, out)
 
@@ -261,13 +261,13 @@ def _pack(pieces: Pieces, parts: Sequence[_Part]) -> Tensor:
     if not pieces:
         return torch.empty(0, dtype=torch.uint8)
     header = msgspec.msgpack.encode([label for label, _ in parts])
-    room = _LABEL_BYTES * len(pieces) if _has_fixed_size(pieces) else _aligned(len(header))
-    assert len(header) <= room
+    header_room = _LABEL_BYTES * len(pieces) if _has_fixed_size(pieces) else _aligned(len(header))
+    assert len(header) <= header_room
 
     # The first 4 bytes hold the header's length.
-    message = np.zeros(4 + room + sum(_aligned(label.nbytes) for label, _ in parts), np.uint8)
+    message = np.zeros(4 + header_room + sum(_aligned(label.nbytes) for label, _ in parts), np.uint8)
     message[: 4 + len(header)] = np.frombuffer(len(header).to_bytes(4, "little") + header, np.uint8)
-    start = 4 + room
+    start = 4 + header_room
     for label, data in parts:
         message[start : start + label.nbytes] = data
         start += _aligned(label.nbytes)
@@ -280,15 +280,15 @@ def _unpack(message: Tensor, count: int, rank: int) -> list[_Part]:
         return []
 
     data: Any = message.numpy()
-    length = int.from_bytes(data[:4].tobytes(), "little")
+    header_length = int.from_bytes(data[:4].tobytes(), "little")
     try:
-        labels = _HEADER.decode(data[4 : 4 + length])
+        labels = _HEADER.decode(data[4 : 4 + header_length])
     except msgspec.DecodeError as error:
         raise PayloadError(f"the message of rank {rank} cannot be read: {error}", rank=rank) from error
 
     # The header may be padded, so find the start of the payloads from the end of the message.
     start = data.size - sum(_aligned(label.nbytes) for label in labels)
-    if len(labels) != count or start < 4 + length:
+    if len(labels) != count or start < 4 + header_length:
         text = f"the message of rank {rank} does not hold the {count} pieces expected: all ranks need the same model"
         raise PayloadError(text, rank=rank)
 

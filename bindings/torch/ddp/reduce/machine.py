@@ -65,20 +65,22 @@ class Machine:
         # Work in slabs, which are pieces of a bounded total size. Local rank r receives every rank's share of rail r.
         ranks = range(self._sums.size)
         for slab in segments(pieces, 1, batch.SLAB):
-            shares = [[flat[p.start : p.start + p.n] for p in slab if p.rail == rank] for rank in ranks]
+            shares = [
+                [flat[piece.start : piece.start + piece.n] for piece in slab if piece.rail == rank] for rank in ranks
+            ]
             sizes = [sum(part.nbytes for part in share) for share in shares]
-            own = shares[self.local_rank]
+            own_share = shares[self.local_rank]
             sent = torch.cat([*itertools.chain(*shares)]).view(torch.uint8)
             received = self._sums.all_to_all(sent, sizes, [sizes[self.local_rank]] * len(ranks))()
 
             # A rank that is on no rail has no share. The others sum in at least float32.
-            if own:
+            if own_share:
                 first, *others = received.to(flat.device).view(flat.dtype).view(len(ranks), -1).unbind()
                 total = first.to(torch.promote_types(flat.dtype, torch.float32))
                 for other in others:
                     total += other
                 means = total.mul_(self.layout.weight).to(flat.dtype)
-                for_each("copy_", own, means.split([len(part) for part in own]))
+                for_each("copy_", own_share, means.split([len(part) for part in own_share]))
 
     def sum_rows(self, name: str, gradient: Tensor) -> Tensor:
         """Return the machine's weighted sum of a sparse gradient. Call this in the thread of `reduce_scatter`."""
@@ -148,12 +150,14 @@ class Machine:
     def _gather(self, messages: Sequence[Tensor]) -> _Gathered:
         """All-gather the number and sizes of the messages, then their bytes. Return each rank's list of messages."""
         channel = self._messages
-        count = len(self.layout.machines)
+        max_messages = len(self.layout.machines)
 
         # A header is the number of messages and their sizes, padded with zeros to the same length on all ranks.
-        headers = channel.all_gather_numbers([len(messages), *map(len, messages), *[0] * (count - len(messages))])
+        headers = channel.all_gather_numbers(
+            [len(messages), *map(len, messages), *[0] * (max_messages - len(messages))]
+        )
         sizes = [header[1 : 1 + header[0]] for header in headers]
 
-        own = torch.cat([*messages, torch.empty(0, dtype=torch.uint8)])
-        received = finish(channel.exchange(0, [own] * channel.size, [*map(sum, sizes)], _MAX_ALL_GATHER_BYTES))
+        own_bytes = torch.cat([*messages, torch.empty(0, dtype=torch.uint8)])
+        received = finish(channel.exchange(0, [own_bytes] * channel.size, [*map(sum, sizes)], _MAX_ALL_GATHER_BYTES))
         return [[*data.split(lengths)] if lengths else [] for data, lengths in zip(received, sizes, strict=True)]
