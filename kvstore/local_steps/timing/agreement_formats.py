@@ -26,6 +26,7 @@ NO_REPORT = WorkerReport(accumulation=0, beta1=0.0)
 
 def encode_row(agreement: Agreement, report: WorkerReport = NO_REPORT) -> list[int]:
     """Return one worker's row of the table: its agreement, followed by its report, as integers."""
+    # Costs are rounded up to thousandths. The last field is a flag, which needs no cell of its own.
     *costs, has_faster_link = (math.ceil(cost * FIXED_POINT) for cost in report.costs)
 
     # Two flags share a cell, because the table's width is part of its key in checkpoints.
@@ -37,6 +38,8 @@ def encode_row(agreement: Agreement, report: WorkerReport = NO_REPORT) -> list[i
 def decode_row(cells: Sequence[int]) -> tuple[Agreement, WorkerReport]:
     """Return the agreement and the report in a row that `encode_row` wrote."""
     accumulation, flags, learning_rate, beta1, *costs = cells[STORED_INTEGERS:]
+
+    # Bit 0 of the flags is `has_new_parts`, and bit 1 is `has_faster_link`.
     has_faster_link, has_new_parts = divmod(flags, 2)
     report = WorkerReport(
         accumulation=accumulation,

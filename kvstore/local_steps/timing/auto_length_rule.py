@@ -141,6 +141,7 @@ class LengthRule:
         Rounds grow at once if they are too short. They shrink only if a much shorter length would have sufficed for
         `backoff` rounds in a row. With a pinned length, only the split can change.
         """
+        # A worker on standby has a speed, but has measured no costs.
         speeds = [cost.speed for cost in costs]
         costs = [cost for cost in costs if not cost.stands_by]
         load = JobLoad.of(costs)
@@ -183,6 +184,8 @@ class LengthRule:
         Only fragments can hide such an exchange. The delay must also last at least `MIN_SECONDS_TO_SPLIT`.
         """
         delay = longest_delay(current.length_after)
+
+        # The second comparison converts the delay to seconds, by the ratio of `flight_seconds` to `flight`.
         would_help = delay < fastest.flight <= delay * fastest.flight_seconds / MIN_SECONDS_TO_SPLIT
         return self.may_split and not current.split_at and would_help and current.length_after >= 2 * STALENESS_DIVISOR
 
@@ -200,6 +203,7 @@ class LengthRule:
 
     def _needed(self, load: JobLoad, fragments: int) -> float:
         """Return the shortest round, in steps, that hides the exchange and limits the blocked and lost time."""
+        # A round has one exchange for each fragment, and the delay of each covers up to a third of the round.
         exchanges = fragments * load.flight
         overlapped_share = min(fragments / STALENESS_DIVISOR, 1.0) if self.overlaps else 0.0
 
@@ -209,6 +213,7 @@ class LengthRule:
             allowance = share / (1 - share)
             return max(work / allowance, (work + exchanges) / (allowance + overlapped_share))
 
+        # The first bound lets the delay, a third of the round, cover an exchange except for a tolerated wait.
         return max(
             max(STALENESS_DIVISOR, fragments) * (load.flight - MAX_WAIT_STEPS),
             shortest(load.overhead, BLOCKED_SHARE),

@@ -66,6 +66,11 @@ class Balancer(Piggyback):
     """
 
     def __init__(self, rank: int, workers: int, time: TimeSplit, key: str | None = SPEEDS) -> None:
+        """Start with all workers equally fast, with skipping allowed and standby not allowed.
+
+        `time` supplies this worker's steps and training time. With `key` None, the table gets no key of its own in the
+        store.
+        """
         super().__init__(SPEEDS, (workers,) if key else (workers, 1), key=key)
         self.held = Piggyback("held", (1,), bool)
         self.may_skip = True
@@ -82,19 +87,19 @@ class Balancer(Piggyback):
         self.standby_rounds = 0
 
         self._rank = rank
-        self._speed = 0
-        self._kept_seconds = 0.0
+        self._speed = 0  # In steps per 1e6 seconds, as it is sent.
+        self._kept_seconds = 0.0  # Time from before a catch-up that counts towards the next measurement.
         self._time = time
         self._laps = LapTimer(time)
         self._measured_laps = 0
-        self._step_seconds = 0.0
-        self._recent: deque[float] = deque(maxlen=RECENT_ROUNDS)
+        self._step_seconds = 0.0  # The duration of a step at the measured speed.
+        self._recent: deque[float] = deque(maxlen=RECENT_ROUNDS)  # The recent speeds, in steps per second.
 
         # The first round may include a compilation, so it alone puts no worker on standby.
         self._missing_laps = 2
-        self._idle_steps = 0
+        self._idle_steps = 0  # The steps on standby since this worker last trained.
         self._speeds = Speeds((1.0,) * workers)
-        self._fewest_steps = 1
+        self._fewest_steps = 1  # 0 if this worker may go on standby.
         self._previous = self._speeds, self._fewest_steps
 
     @property
@@ -104,6 +109,7 @@ class Balancer(Piggyback):
 
     @may_skip.setter
     def may_skip(self, value: bool) -> None:
+        """Set this worker's flag in the `held` table to the opposite of `value`."""
         self.held.own[0] = not value
 
     @property
@@ -133,9 +139,13 @@ class Balancer(Piggyback):
         """Return the step count after one more step of this worker. A slow worker skips counts, but no common step."""
         start = grid.last_start(steps)
         length = grid.length(steps)
-        own = self.own_steps(length) or length  # Idle steps count one by one.
+
+        # Spread this worker's steps evenly over the round's counts. Idle steps count one by one.
+        own = self.own_steps(length) or length
         taken = -(-(steps - start) * own // length)  # This worker's steps in this round, rounded up.
         following = start + min(taken + 1, own) * length // own
+
+        # Stop earlier at a common step, if there is one on the way.
         return next(filter(self.is_common_step, range(steps + 1, following)), following)
 
     def is_common_step(self, step: int) -> bool:
@@ -163,6 +173,7 @@ class Balancer(Piggyback):
 
     def before_round(self) -> NDArray:
         """Measure this worker's speed in the round that has just ended, and return the table with its entry."""
+        # A lap is the time since the last round. It has steps but no own steps if this worker was on standby.
         lap = self._laps.take()
         if lap.own_steps:
             self._note_speed(lap.undivided_steps, lap.training_seconds + self._kept_seconds)
@@ -180,6 +191,7 @@ class Balancer(Piggyback):
         """Read all workers' speeds from the table, and set this worker's steps per round with immediate effect."""
         super().after_round()
         speeds = self.result.ravel().tolist()
+
         # This worker's entry is 0 if the round has completed without it.
         speeds[self._rank] = self._speed or speeds[self._rank] or max(*speeds, 1)
 
@@ -194,12 +206,16 @@ class Balancer(Piggyback):
         # Without standby, some fragments are late in any case.
         fragments = self.fragments if self.allows_standby else 1
         self._speeds = Speeds.of(speeds, self.exchange, fragments)
+
+        # A worker may go on standby only once it has enough measurements, and its warm-up is over.
         self._fewest_steps = 0 if self.allows_standby and not (self._missing_laps or self._is_warming_up()) else 1
 
     def _is_warming_up(self) -> bool:
         """Return whether this worker is new enough that its measured speed must not put it on standby yet."""
         if self._measured_laps >= WARM_UP_ROUNDS:
             return False
+
+        # The warm-up also continues while a single step has been much faster than the measured speed.
         affordable_steps = WARM_UP_SHARE * ((self.end or 0) - self.job_step) * self.relative_speed
         has_been_faster = self._step_seconds > SPEED_JUMP * self._time.shortest_step
         return has_been_faster or self._time.own_steps < max(WARM_UP_STEPS, affordable_steps)
@@ -229,6 +245,8 @@ class Balancer(Piggyback):
         # All workers on standby share the time that the job spends on trial steps.
         by_rank = zip(self._speeds.relative, steps_per_round(self._speeds, length), strict=True)
         on_standby = sum(1 for speed, steps in by_rank if speed and not steps)
+
+        # With a measurement missing, the worker takes at least one step in its next round.
         if on_standby and self._idle_steps * self.relative_speed >= STANDBY_STEPS * on_standby:
             self._recent.clear()
             self._missing_laps = 1

@@ -107,10 +107,13 @@ def _with_next_gain(agreement: Agreement, reports: RoundReports, updates: Update
     machines = updates.machines
     diversity = updates.diversity
     parts = agreement.parts_before
+
+    # Use the settings of the worker with the highest learning rate.
     learning_rate, beta1 = max((report.learning_rate, report.beta1) for report in reports.workers.values())
 
     gain = agreement.gain
     if diversity is not None and updates.cosine is not None:
+        # The persistence depends on the beta1 that the round was trained with, after scaling.
         applied = scaling_for(machines, agreement.length_before, diversity, parts, has_gained=agreement.has_gained)
         persists = persistence(updates.cosine, beta1**applied.beta1_power, agreement.length_before)
 

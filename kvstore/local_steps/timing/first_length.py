@@ -35,7 +35,9 @@ def agree_on_first_length(
     rule = replace(auto.rule, parts=schedule.parts_at(schedule.steps))
     length = rule.estimate(parameters, schedule.time.shortest_step, len(kv.workers))
     length = min(length, auto.rule.round_up_length(MAX_ESTIMATED_LENGTH))
-    if last_step is not None:  # The data plan needs a result before the end.
+
+    # The data plan needs a result before the end, so a round takes at most about a quarter of the remaining steps.
+    if last_step is not None:
         length = min(length, auto.rule.round_up_length((last_step - schedule.steps) / 4))
 
     with schedule.time.waiting(clock):

@@ -74,6 +74,10 @@ class AgreementPiggyback(Piggyback):
     """
 
     def __init__(self, rule: LengthRule, rank: int, workers: int, time: TimeSplit) -> None:
+        """Start from the rule's first agreement, with a table of one row for each of the `workers`.
+
+        The other piggybacks are not linked yet; the schedule sets them. `time` supplies this worker's measurements.
+        """
         self.agreement = rule.first()
         super().__init__("length", (workers, len(encode_row(self.agreement))))
 
@@ -92,14 +96,15 @@ class AgreementPiggyback(Piggyback):
         self.keeps_steps = False
         self.split = Split()
 
+        # This worker's measurements, for its next report.
         self._learning_rate = 0.0
         self._beta1 = USUAL_BETA1
         self._rank = rank
         self._laps = LapTimer(time)
-        self._flight = RoundTiming()
+        self._flight = RoundTiming()  # The longest exchange since the last measurement.
         self._recent: deque[RoundCosts] = deque(maxlen=_RECENT_ROUNDS)
-        self._backgrounds: deque[float] = deque(maxlen=_RECENT_ROUNDS)
-        self._has_loaded = False
+        self._backgrounds: deque[float] = deque(maxlen=_RECENT_ROUNDS)  # The recent seconds of background work.
+        self._has_loaded = False  # Whether `load_state` was called since `initial_table`.
         self._loaded_decision: Agreement | None = None
         """The agreement that resulted from the round that was in flight when the loaded state was saved."""
 
@@ -119,6 +124,7 @@ class AgreementPiggyback(Piggyback):
             agreement = self._restore(text)
         self._has_loaded = False
 
+        # The servers sum the tables, so the agreement needs only one row.
         table = np.zeros_like(self.table)
         table[0] = encode_row(agreement)
         return table
@@ -205,9 +211,8 @@ class AgreementPiggyback(Piggyback):
     def note_optimizer(self, rate: float, beta1: float) -> None:
         """Record the script's learning rate and beta1 in this step, for the next report.
 
-        Implausible values are ignored.
-
-        Without a reported rate the gain is never raised, because a warm-up could pass for a low rate.
+        Implausible values are ignored, and so is the rate unless the job may raise its gain. Without a reported rate
+        the gain is never raised, because a warm-up could pass for a low rate.
         """
         if 0 < rate < _MAX_LEARNING_RATE and self.may_raise_gain:
             self._learning_rate = float(rate)
@@ -218,6 +223,8 @@ class AgreementPiggyback(Piggyback):
         """Fit the parts to the workers that begin or resume the job, before their first step."""
         current = self.agreement.division
         agreement = self.agreement.with_division(next_division(current, machines, accumulation))
+
+        # No step has been taken yet, so a new division applies at once, and not only from the pivot.
         if agreement != self.agreement:
             self.agreement = replace(agreement, parts_before=agreement.parts_after)
 
@@ -262,6 +269,8 @@ class AgreementPiggyback(Piggyback):
             length_after=grid.length(pivot),
             parts_before=parts,
         )
+
+        # Until the model is split, propose the seed that would make this worker's fragments even.
         if not agreement.split_at:
             agreement = replace(agreement, fragment_seed=self.split.seed)
 
@@ -334,6 +343,8 @@ class AgreementPiggyback(Piggyback):
     def after_round(self) -> None:
         """Read all workers' rows from the completed round's table, and advance to the next agreement."""
         super().after_round()
+
+        # The row of an absent worker is all zeros.
         rows = {rank: decode_row(cells) for rank, cells in enumerate(self.result.tolist()) if any(cells)}
         if not rows:
             return
@@ -352,6 +363,7 @@ class AgreementPiggyback(Piggyback):
         reports = RoundReports(workers=workers, updates=self._update_statistics())
         self.agreement = next_agreement(current, reports, self.rule)
 
+        # The next round's cosine needs this round's mean update, which only a rule with a gain uses.
         if self.diversity is not None and reports.updates and rule_of_version(current.rule_version).has_gain:
             self.diversity.keep_direction()
         self._adopt_costs(reports)

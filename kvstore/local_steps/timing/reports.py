@@ -35,6 +35,7 @@ class ScheduleReporter:
         advisor = self._advisor
         advisor.last_step = last_step
 
+        # The scheduler gets these figures through `participation`.
         self._count_overhead()
         kv.participation.takes_fewer_steps = schedule.own_steps < schedule.length
         kv.participation.straggler_seconds = schedule.time.straggler_seconds

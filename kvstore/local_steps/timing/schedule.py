@@ -39,6 +39,10 @@ class Schedule:
     """
 
     def __init__(self, settings: Settings, rank: int, workers: int, now: float) -> None:
+        """Start at step 0 with the rounds that `settings` allow, and with a balancer if they ask for `balance`.
+
+        `auto_scale` is off until `scale_by` is called. `now` is the time from which training is measured.
+        """
         self.steps = 0
         self.fragments = settings.fragments or 1
         self.time = TimeSplit(now)
@@ -48,6 +52,8 @@ class Schedule:
         self.diversity: Diversity | None = None
         self._delay = settings.delay
 
+        # A fixed `sync_every` is a rule that is pinned to one length. The table `auto` is needed if times affect a
+        # choice.
         pinned = None if settings.sync_every == "auto" else settings.sync_every
         rule = LengthRule(settings.delay != 0, self.fragments, settings.may_split, pinned=pinned)
         self.auto = AgreementPiggyback(rule, rank, workers, self.time)
@@ -139,6 +145,7 @@ class Schedule:
         if not is_scaled and self.balancer is None:
             return None
 
+        # The step count has already advanced, so the round that is pushed is the one that contains the previous count.
         last = self.steps - 1
         return Work(
             steps=own_steps,
@@ -194,6 +201,8 @@ class Schedule:
         start = grid.last_start(step)
         preceding = grid.length(start - 1)
         length = grid.length(start)
+
+        # The first round begins after exactly one round's length from step 0.
         is_first = start == preceding
         return longest_delay(length if is_first else min(preceding, length))
 
@@ -254,6 +263,7 @@ class Schedule:
             """Return the step count at which the fragment's round begins, within fragment 0's round around `step`."""
             return grid.last_start(step) + fragment * grid.length(step) // self.fragments
 
+        # If the fragment's turn in this round is still to come, its last start was in the previous round.
         start = within_round_of(step)
         return start if start <= step else within_round_of(grid.last_start(step) - 1)
 

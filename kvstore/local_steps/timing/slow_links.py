@@ -30,6 +30,7 @@ def harmful_links(rule: LengthRule, costs: Mapping[int, RoundCosts]) -> SlowLink
     relative = Speeds.of([cost.speed or 1.0 for cost in costs.values()]).relative  # The speeds are 0 without `balance`.
     speeds = dict(zip(costs, relative, strict=True))
 
+    # A job's worth is its estimated speed-up. The job with all its workers is the one to beat.
     shortest = rule.first().length_after
     best_worth = worth_of(sum(relative), rule.length_for(load) / shortest)
     best = None
@@ -46,6 +47,7 @@ def harmful_links(rule: LengthRule, costs: Mapping[int, RoundCosts]) -> SlowLink
             if slow_time < FAR_SLOWER * kept_time or not explains_the_flight:
                 continue
 
+            # Without the slow workers, an exchange would take as long as that of the slowest one that is kept.
             length = rule.length_for(load._replace(flight=kept_time))
             worth = worth_of(sum(speeds[rank] for rank in kept), length / shortest)
             if worth > best_worth:

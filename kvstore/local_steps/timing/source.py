@@ -45,7 +45,10 @@ class Stopwatch:
             self._flight = RoundTiming(*(self._scale * one for one in seconds))
 
     def flight(self) -> RoundTiming:
-        """Return the times of the exchange. Call this once its result has arrived."""
+        """Return the times of the exchange: the model's if there is one, and all 0 if it was never started.
+
+        Call this once its result has arrived.
+        """
         if self._flight is None:  # A wait can return before the handle's callbacks have run.
             self._stop()
         return self._model() if self._model else self._flight or RoundTiming()
@@ -58,13 +61,14 @@ class MeasuredTimes:
         self._timings = timings
 
     def now(self) -> float:
+        """Return the monotonic clock's seconds, multiplied by `timings.scale`."""
         return self._timings.scale * time.monotonic()
 
     def note_step(self, step: int, parts: float) -> None:
-        """Note a training step from this step count, on one of `parts` parts. Only modelled clocks react to it."""
+        """Do nothing. A modelled clock advances here, by a training step on one of `parts` parts."""
 
     def stopwatch(self, step: int, share: float) -> Stopwatch:
-        """Return a stopwatch for an exchange that begins now, and that covers `share` of the model."""
+        """Return a new stopwatch that scales real times. Only a modelled clock uses `step` and the model's `share`."""
         return Stopwatch(self._timings.scale)
 
 
@@ -76,6 +80,7 @@ class ModelledTimes(MeasuredTimes, Piggyback):
     """
 
     def __init__(self, timings: Timings, rank: int, workers: int) -> None:
+        """Start the simulated clock at 0, with a table row for each of the `workers`, and jitter seeded by `rank`."""
         Piggyback.__init__(self, "timings", (workers, 1))
         self._timings = timings
         self._rank = rank
@@ -83,6 +88,7 @@ class ModelledTimes(MeasuredTimes, Piggyback):
         self._random = random.Random(rank)
 
     def now(self) -> float:
+        """Return the simulated time in seconds, without advancing it."""
         return self._now
 
     def _seconds(self, name: str, step: int, share: float) -> float:
@@ -98,6 +104,8 @@ class ModelledTimes(MeasuredTimes, Piggyback):
         """Advance the clock by a round's overhead, and return a stopwatch that models the exchange from there."""
         self._now += self._seconds("overhead", step, share)
         began = self._now
+
+        # Each direction takes half of the exchange, scaled by the fragment's share, plus half of the latency.
         one_way = self._seconds("exchange", step, share / 2) + self._seconds("latency", step, 1 / 2)
         self._own_upload = uploaded = began + one_way
 

@@ -17,6 +17,7 @@ LENGTH_EXPONENT = 0.38
 MIN_WORTH_RATIO = 1.02
 """Rounds are lengthened for a straggler only if that makes the job worth this many times as much."""
 _ROUNDING = 1e-6
+"""The margin that keeps floating-point errors from costing or adding a whole step."""
 
 
 class Speeds(NamedTuple):
@@ -48,6 +49,8 @@ class Speeds(NamedTuple):
         """Return the time that a round must last for a worker of this speed to take part."""
         if self.fragments > 1:
             return self.fragments / speed
+
+        # A worker needs either one step and then a wait for the exchange, or two steps.
         return min(1 / speed + self.exchange, 2 / speed)
 
     def steps_within(self, time: float, speed: float, length: int) -> int:
@@ -65,6 +68,8 @@ def steps_per_round(speeds: Speeds, length: int) -> tuple[int, ...]:
     one would lower the throughput.
     """
     present = speeds.present
+
+    # If all workers are nearly equally fast, all take the full number of steps.
     if not present or min(present) >= max(NEARLY_EQUAL, 1 - 1 / len(present)):
         return (length,) * len(speeds.relative)
 
@@ -100,6 +105,7 @@ def round_for_stragglers(speeds: Speeds, needed: float, length_for: Callable[[fl
         machines = sum(speed for speed in speeds.present if speeds.shortest_round(speed) <= length)
         return worth_of(machines, length / shortest)
 
+    # Try the time that each slow worker needs, from the shortest up, and keep it if it clearly pays.
     best = needed
     for time in sorted(map(speeds.shortest_round, speeds.present)):
         if time > shortest and worth(time) >= MIN_WORTH_RATIO * worth(best):
