@@ -348,19 +348,19 @@ class Advisor:
 
     def _long_exchange(self, auto: AgreementPiggyback) -> str | None:
         """Return, once, a warning that exchanges outlast the delay that a fixed `sync_every` allows."""
-        flight_steps = [math.ceil(cost.flight) for cost in auto.costs.values()]
-        max_delay = self._schedule.max_delay
+        flights = [math.ceil(cost.flight) for cost in auto.costs.values()]
+        delay = self._schedule.max_delay
         will_split = auto.agreement.split_at > auto.job_step
 
         # A straggler makes the others' rounds long, but not its own. A slow link makes all of them long.
-        if self._has_reported_long_exchange or will_split or min(flight_steps, default=0) <= max_delay:
+        if self._has_reported_long_exchange or will_split or min(flights, default=0) <= delay:
             return None
 
         self._has_reported_long_exchange = True
         return (
-            f"a round takes as long as {max(flight_steps)} steps, and delay='auto' overlaps at most {max_delay} of them "
+            f"a round takes as long as {max(flights)} steps, and delay='auto' overlaps at most {delay} of them "
             f"with training, a third of sync_every={auto.agreement.length_after}. Training waits for the rest: "
-            f"{setting('sync_every', STALENESS_DIVISOR * max(flight_steps))} or more would hide the rounds"
+            f"{setting('sync_every', STALENESS_DIVISOR * max(flights))} or more would hide the rounds"
         )
 
     def chosen_length(self, workers: int) -> str | None:

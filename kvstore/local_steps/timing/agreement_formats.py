@@ -65,7 +65,8 @@ class _SavedAgreement(msgspec.Struct):
 
 def encode_checkpoint(agreement: Agreement, direction: bytes | None) -> str:
     """Return the JSON text that a checkpoint holds for the agreement and the direction of the last update."""
-    return msgspec.json.encode(_SavedAgreement(4, agreement.to_integers(), direction or None)).decode()
+    saved = _SavedAgreement(4, agreement.to_integers(), direction or None)
+    return msgspec.json.encode(saved).decode()
 
 
 def decode_checkpoint(text: str) -> tuple[Agreement, bytes | None]:

@@ -152,26 +152,27 @@ class LengthRule:
         fragments = STALENESS_DIVISOR if current.split_at else self.fragments
         needed = self._needed(load, fragments)
         balanced = Speeds.of(speeds, self.overlapped_exchange(costs), fragments)
-        for_stragglers = round_for_stragglers(balanced, needed, self._with_headroom)
+        with_stragglers = round_for_stragglers(balanced, needed, self._with_headroom)
 
         # Split the model if that hides much of the exchange, and allows much shorter rounds.
-        if self.may_split and not current.split_at and for_stragglers == needed:
-            share = max(1 / STALENESS_DIVISOR, *(cost.fragment_share for cost in costs))
-            saved_seconds = (1 - share) * min(cost.flight_seconds for cost in costs)
-            length = self._with_headroom(self._needed(load._replace(flight=share * load.flight), STALENESS_DIVISOR))
+        if self.may_split and not current.split_at and with_stragglers == needed:
+            largest_share = max(1 / STALENESS_DIVISOR, *(cost.fragment_share for cost in costs))
+            saved_seconds = (1 - largest_share) * min(cost.flight_seconds for cost in costs)
+            split_load = load._replace(flight=largest_share * load.flight)
+            length = self._with_headroom(self._needed(split_load, STALENESS_DIVISOR))
             if saved_seconds >= MIN_SECONDS_TO_SPLIT and length <= WORTH_SHRINKING * self._with_headroom(needed):
                 return replace(current, split_at=current.pivot, length_after=length, has_shrunk=False, slack_rounds=0)
 
         # Lengthen rounds that are too short. If this undoes a shortening, wait longer before the next one.
-        if for_stragglers > current.length_after:
-            length = self._with_headroom(for_stragglers)
+        if with_stragglers > current.length_after:
+            length = self._with_headroom(with_stragglers)
             backoff = 4 * current.backoff if current.has_shrunk else current.backoff
             return replace(current, length_after=length, has_shrunk=False, slack_rounds=0, backoff=backoff)
 
         # Consider shorter rounds. While rounds are hidden, the last worker to push may be the one with the best link,
         # so all links count here.
         transfer = max(load.flight, *(cost.transfer for cost in costs))
-        enough = self._with_headroom(max(self._needed(load._replace(flight=transfer), fragments), for_stragglers))
+        enough = self._with_headroom(max(self._needed(load._replace(flight=transfer), fragments), with_stragglers))
         if enough > WORTH_SHRINKING * current.length_after:
             return replace(current, slack_rounds=0)
         if current.slack_rounds + 1 < current.backoff:

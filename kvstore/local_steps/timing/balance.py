@@ -141,16 +141,18 @@ class Balancer(Piggyback):
         length = grid.length(steps)
 
         # Spread this worker's steps evenly over the round's counts. Idle steps count one by one.
-        own = self.own_steps(length) or length
-        taken = -(-(steps - start) * own // length)  # This worker's steps in this round, rounded up.
-        following = start + min(taken + 1, own) * length // own
+        own_steps = self.own_steps(length) or length
+        taken = -(-(steps - start) * own_steps // length)  # This worker's steps in this round, rounded up.
+        following = start + min(taken + 1, own_steps) * length // own_steps
 
         # Stop earlier at a common step, if there is one on the way.
         return next(filter(self.is_common_step, range(steps + 1, following)), following)
 
     def is_common_step(self, step: int) -> bool:
         """Return whether every worker must reach this step count: the end of the job, of an epoch or of an interval."""
-        return step == self.end or self.ends_epoch(step) or any(self._ends(one, step) for one in self.intervals)
+        return (
+            step == self.end or self.ends_epoch(step) or any(self._ends(interval, step) for interval in self.intervals)
+        )
 
     def _ends(self, interval: float, step: int) -> bool:
         """Return whether `step` ends an `interval`, which is a number of steps or, below 1, a share of the job."""

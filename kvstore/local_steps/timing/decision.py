@@ -135,10 +135,11 @@ def _with_next_parts(agreement: Agreement, reports: RoundReports, updates: Updat
 
     # Updates that were made with the previous parts would change the parts a second time for the same reason.
     is_outdated = any(report.has_new_parts for report in reports.workers.values())
+    accumulation = min(report.accumulation for report in reports.workers.values() if report.accumulation)
     division = next_division(
         agreement.division,
         machines=updates.machines,
-        accumulation=min(report.accumulation for report in reports.workers.values() if report.accumulation),
+        accumulation=accumulation,
         diversity=None if is_outdated else updates.diversity,
         halve_above=rule_of_version(agreement.rule_version).halve_parts_above,
     )

@@ -352,15 +352,17 @@ class AgreementPiggyback(Piggyback):
         # The workers' agreements differ only if one has missed a table. The latest pivot sorts last, and no worker has
         # passed it yet.
         current = max((agreement for agreement, _ in rows.values()), key=Agreement.to_integers)
-        workers = {rank: report for rank, (_, report) in rows.items()}
-        self.accumulations = {rank: report.accumulation for rank, report in workers.items() if report.accumulation}
+        worker_reports = {rank: report for rank, (_, report) in rows.items()}
+        self.accumulations = {
+            rank: report.accumulation for rank, report in worker_reports.items() if report.accumulation
+        }
         if self._has_loaded and not self.accumulations:
             # A loaded round pulls the initial table again, which would undo `start_division`.
             current = self._loaded_decision or self.agreement
-            workers = {0: NO_REPORT}
+            worker_reports = {0: NO_REPORT}
             self._loaded_decision = None
 
-        reports = RoundReports(workers=workers, updates=self._update_statistics())
+        reports = RoundReports(workers=worker_reports, updates=self._update_statistics())
         self.agreement = next_agreement(current, reports, self.rule)
 
         # The next round's cosine needs this round's mean update, which only a rule with a gain uses.
@@ -380,13 +382,13 @@ class AgreementPiggyback(Piggyback):
     def _adopt_costs(self, reports: RoundReports) -> None:
         """Update the delay, the costs for the advice and the balancer's exchange time, after a new agreement."""
         parts = self.agreement.parts_after
-        ratio = parts / self.rule.parts
+        parts_ratio = parts / self.rule.parts
         self.rule = replace(self.rule, parts=parts)
 
         # Until all workers have measured, as after a join, keep the earlier costs and use the longest delay.
         costs = reports.costs_in_steps(parts)
         if costs is None:
-            self.costs = {rank: cost.in_steps_of(ratio) for rank, cost in self.costs.items()}
+            self.costs = {rank: cost.in_steps_of(parts_ratio) for rank, cost in self.costs.items()}
             self.needed_delay = self.agreement.length_after
             return
 

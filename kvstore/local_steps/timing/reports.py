@@ -77,5 +77,5 @@ class ScheduleReporter:
         A job with a single worker slot logs nothing.
         """
         if advice and self._kv.num_workers > 1 and self._kv.rank == self._kv.workers[0]:
-            say = inform if is_routine else log.warning
-            say("%s", advice)
+            emit = inform if is_routine else log.warning
+            emit("%s", advice)

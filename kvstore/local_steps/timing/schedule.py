@@ -79,8 +79,8 @@ class Schedule:
     @property
     def piggybacks(self) -> list[Piggyback]:
         """The tables that the rounds have to carry, in order. Each may read the results of the earlier ones."""
-        auto = self.auto if self._is_timed or self.diversity else None
-        tables = self.balancer and self.balancer.held, self.balancer, self.auto_scale, self.diversity, auto
+        agreement_table = self.auto if self._is_timed or self.diversity else None
+        tables = self.balancer and self.balancer.held, self.balancer, self.auto_scale, self.diversity, agreement_table
         return [table for table in tables if table is not None]
 
     @property
@@ -146,13 +146,13 @@ class Schedule:
             return None
 
         # The step count has already advanced, so the round that is pushed is the one that contains the previous count.
-        last = self.steps - 1
+        last_step = self.steps - 1
         return Work(
             steps=own_steps,
-            length=self.grid.length(last),
+            length=self.grid.length(last_step),
             is_scaled=is_scaled,
             diversity=self._diversity,
-            parts=self.parts_at(last),
+            parts=self.parts_at(last_step),
             rule_version=self.auto.agreement.rule_version,
             gain=self.auto.agreement.gain,
         )

@@ -41,8 +41,8 @@ class Stopwatch:
     def _stop(self, idle_seconds: float = 0.0) -> None:
         """Record the exchange's times up to now, if it was started."""
         if (handle := self._handle) is not None:  # A round from a checkpoint was never started.
-            seconds = time.monotonic() - self._started, idle_seconds, handle.push_seconds, handle._link_seconds
-            self._flight = RoundTiming(*(self._scale * one for one in seconds))
+            durations = time.monotonic() - self._started, idle_seconds, handle.push_seconds, handle._link_seconds
+            self._flight = RoundTiming(*(self._scale * duration for duration in durations))
 
     def flight(self) -> RoundTiming:
         """Return the times of the exchange: the model's if there is one, and all 0 if it was never started.

@@ -80,7 +80,8 @@ def steps_per_round(speeds: Speeds, length: int) -> tuple[int, ...]:
     # The candidates are the round's nominal time, and the times at which each worker completes its next step.
     times = {float(length)}
     for speed in present:
-        times.add(max(math.ceil(length * speed - _ROUNDING) / speed, speeds.shortest_round(speed)))
+        next_step_done = math.ceil(length * speed - _ROUNDING) / speed
+        times.add(max(next_step_done, speeds.shortest_round(speed)))
     best = max(sorted(times), key=lambda time: sum(steps_within(time)) / time)
     return steps_within(best)
 
