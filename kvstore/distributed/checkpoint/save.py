@@ -56,6 +56,8 @@ class Saver:
         saved = SavedFile(path)
         context = f"{path} was not saved"
 
+        # Each step ends with an agreement of all ranks. The leader's rename commits the save, so errors after it get
+        # another context.
         try:
             self._step("save", context, lambda: self._stage_shared(saved, user_state))
             self._step("residuals saved", context, lambda: self._stage_own(saved))
@@ -99,6 +101,8 @@ class Saver:
                 checkpoint, _ = self._read_states(values=False)
                 if spec is None and not any(map(checkpoint.has_own_optimizer, checkpoint.tables)):
                     raise ConfigError("save_optimizer_states: no optimizer is set; call set_optimizer first")
+
+                # Without `dump_optimizer`, the optimizers of row-sparse keys keep only their names too.
                 for key, table in [] if dump_optimizer else checkpoint.tables.items():
                     checkpoint.tables[key] = SavedTable(None, table.optimizer_name)
                 save_state(path, checkpoint, spec, dump_optimizer)
@@ -151,6 +155,7 @@ class Saver:
         registered = worker.registry.states(replicated=False)
         file = staged(saved.worker_file(worker.rank))
         if arrays or registered:
+            # The save ID ties this rank's file to the shared file.
             save = read_header(staged(saved.path)).save
             write_checkpoint(file, Checkpoint(arrays, rounds=worker.rounds(), save=save, registered=registered))
         else:
@@ -214,6 +219,7 @@ class Saver:
             if not rounds_are_complete or any(len(of_chunks) > 1 for of_chunks in rounds.values()):
                 note_rounds(checkpoint, rounds)
         elif any(map(has_increments, checkpoint.arrays.values())):
+            # Record the number of workers, because `load` can continue these sums only with the same number.
             checkpoint.extra[WORKERS] = self._worker.num_workers
 
         return checkpoint

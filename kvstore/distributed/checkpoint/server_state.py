@@ -49,6 +49,8 @@ def read_states(
     """
     checkpoint = Checkpoint()
     rounds = {}
+
+    # Each answer is a chunk's state message and its frames. A table's own optimizer comes with its first chunk.
     for key, states in _read_keys(calls, list(keys), values, 0.0 if all_live else PUSH_TIMEOUT):
         if isinstance(key, RowKey):
             arrays = streamed_arrays(calls, key, [state for state, _ in states])

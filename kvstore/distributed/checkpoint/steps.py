@@ -39,6 +39,10 @@ class DistStepCheckpoints(StepCheckpoints):
         locked: Callable[[], contextlib.AbstractContextManager[None]],
         num_servers: int,
     ) -> None:
+        """Start with no pending copy. Checkpoints still follow the store's pushes until `take_over` is called.
+
+        `user_state` returns the store's user state, and `locked` a context that holds the store's lock.
+        """
         self._worker = worker
         self._writer = writer
         self._user_state = user_state
@@ -86,6 +90,7 @@ class DistStepCheckpoints(StepCheckpoints):
             if self._writer.local_copy is not None:
                 self._writer.local_copy.learn_optimizer()
 
+            # The store's round is stuck if it has not changed since the last call, and this push will not raise it.
             current = self._round()
             following = max(self._worker.keys[key].rounds_in_all for key in keys) + 1
             if current == self._last_round and following <= current:
@@ -138,6 +143,8 @@ class DistStepCheckpoints(StepCheckpoints):
         """Hand the pending copy to the writer, which writes it if it is due and otherwise keeps it in reserve."""
         if self._copy is None:
             return
+
+        # A settled copy that is not due is already in reserve with the writer, so only the state advances.
         if self._pending.state is PendingCheckpointState.SETTLED and self._copy.in_reserve:
             self._advance(PendingCheckpointEvent.WRITE)
         else:
@@ -168,6 +175,7 @@ class DistStepCheckpoints(StepCheckpoints):
         self._at_exit = AtExit(partial(_conclude_unless_failed, self._writer.own_files)) if finished else None
 
     def global_weights(self) -> Mapping[Key, NDArray]:
+        """Return the global weights from the function that `take_over` was given, or an empty dict without one."""
         return self._global_weights()
 
     @contextlib.contextmanager

@@ -46,6 +46,8 @@ class StopCheckpoint:
         This returns when this worker's files are written, or after a timeout.
         """
         writer = self._writer
+
+        # Writers in this process skip their pauses from here on.
         in_a_hurry.set()
         deadline = time.monotonic() + SIGTERM_GRACE_SECONDS
 
@@ -66,6 +68,7 @@ class StopCheckpoint:
             self._ask(None)
             wait_while(lambda: writer.latest is first)
 
+        # Write the newer copy too if one has come, and report on whichever is the latest.
         last = writer.latest
         if last is not None:
             request = first_request if last is first else self._write(last)

@@ -18,7 +18,10 @@ class CheckpointWriteTask:
     """
 
     def __init__(self, number: int, write: Callable[[], None] | None) -> None:
-        """`write` writes the files. It is None if this worker has none."""
+        """Keep `write`, the function that writes the files, without calling it.
+
+        It is None if this worker has no files, and the task then counts as successful at once.
+        """
         self.number = number
         self.is_being_written = False
         self._write = write
@@ -28,6 +31,7 @@ class CheckpointWriteTask:
 
     def start(self) -> None:
         """Start writing the files, in a thread that the program's exit waits for. Only the first call has an effect."""
+        # Only one caller can take the function. Dropping it also frees the copied state once it is written.
         with self._guard:
             write = self._write
             self._write = None
@@ -41,7 +45,10 @@ class CheckpointWriteTask:
             self._run(write)
 
     def join(self, timeout: float | None = None) -> bool:
-        """Wait if the files are being written, and return whether they are on disk."""
+        """Wait up to `timeout` seconds if the files are being written, and return whether they are on disk.
+
+        This does not start the task. It returns True for a task without files.
+        """
         if self.is_being_written:
             self._ended.wait(timeout)
         return self._has_succeeded

@@ -67,6 +67,8 @@ def is_increment_state(name: str) -> bool:
     """Return whether the array `name` of `KeyEncoder.state` belongs to a codec that sends increments."""
     if not name.startswith("state/"):
         return False
+
+    # The name's second component is that of the codec.
     try:
         return codec_named(name.split("/")[1]).accumulates
     except KVStoreError:

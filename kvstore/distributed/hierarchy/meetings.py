@@ -60,17 +60,21 @@ Notice: TypeAlias = Offers | Vote | Withdrawal
 class TransferAgreement:
     """One worker's state machine for agreeing with its peers on the next NCCL transfers.
 
-    It does no I/O. The caller sends the notices in `outbox` to every peer, in order, and passes theirs to `receive`.
+    In a meeting, all workers exchange their offers (the transfers that they are ready for), and then vote. This class
+    does no I/O. The caller sends the notices in `outbox` to every peer, in order, and passes theirs to `receive`.
     """
 
     def __init__(self, rank: int, ranks: Collection[int]) -> None:
+        """Start at meeting 0, with no offers. `ranks` are all workers of the machine, including `rank`."""
         self.outbox: list[Notice] = []
         self._rank = rank
         self._ranks = set(ranks)
         self._own: dict[Offer, None] = {}
+        """This worker's open offers, as an ordered set."""
         self._discussed: set[Offer] = set()
         """This worker's offers in the last meeting that took place. They are no reason to open another meeting."""
         self._withdrawn: dict[Key, int] = {}
+        """By key, the highest round that any worker has withdrawn."""
         self._meeting = 0
         self._offers: defaultdict[int, dict[int, list[Offer]]] = defaultdict(dict)
         self._votes: defaultdict[int, dict[int, bool]] = defaultdict(dict)
@@ -131,6 +135,7 @@ class TransferAgreement:
         if self._votes[self._meeting].keys() != self._ranks:
             return None
 
+        # All votes are yes, since a no would have cancelled the meeting. The common offers are no longer open.
         everywhere = set.intersection(*map(set, offers.values()))
         self._own = {offer: None for offer in self._own if offer not in everywhere}
         self._discussed = set(offers[self._rank])
@@ -144,6 +149,8 @@ class TransferAgreement:
         """
         if isinstance(notice, Withdrawal):
             self._withdrawn |= {key: max(round, self._withdrawn.get(key, 0)) for key, round in notice.rounds}
+
+            # Offer everything again, which filters out the withdrawn rounds.
             offers = self._own
             self._own = {}
             self.offer(offers)
@@ -167,5 +174,7 @@ class TransferAgreement:
             self._offers.pop(self._meeting, None)
             self._votes.pop(self._meeting, None)
             self._meeting += 1
+
+            # A later meeting may already have a no vote from a faster peer. One without votes passes this test.
             if all(self._votes[self._meeting].values()):
                 return

@@ -59,6 +59,7 @@ class MachinePeers:
     """
 
     def __init__(self, rank: int, outgoing: dict[int, socket.socket], incoming: dict[int, socket.socket]) -> None:
+        """Take over the connected sockets, by peer rank, and start a sending and a receiving thread for each peer."""
         self.ranks = sorted([rank, *outgoing])
         self.others = sorted(outgoing)
         self._outgoing = outgoing
@@ -70,6 +71,7 @@ class MachinePeers:
         self._inbox: defaultdict[tuple[int, Key], dict[int, PeerMessage]] = defaultdict(dict)
         self._ended: set[int] = set()
         self._unsent: Counter[int] = Counter()
+        """The number of messages for each peer that are queued or being sent."""
         self._queues: dict[int, SimpleQueue[tuple[_Header, NDArray | None] | None]] = {}
 
         for peer in outgoing:
@@ -109,6 +111,7 @@ class MachinePeers:
     def sending_to(self) -> set[int]:
         """Return the peers for which messages are queued."""
         with self._changed:
+            # The unary plus drops the peers whose count is 0.
             return set(+self._unsent)
 
     def notify(self) -> None:
@@ -140,12 +143,15 @@ class MachinePeers:
         """Run the thread that sends the queued messages to `peer`, until `close`. Socket errors are ignored."""
         with self._outgoing[peer] as connection:
             while (item := self._queues[peer].get()) is not None:
+                # An item is a header and an array or None. The wire format is the header's length, the header, and the
+                # data.
                 header = msgspec.msgpack.encode(item[0])
                 with contextlib.suppress(OSError):  # The peer has exited, which the store reports.
                     connection.sendall(_NUMBER.pack(len(header)) + header, socket.MSG_NOSIGNAL)
                     if item[1] is not None:
                         connection.sendall(as_bytes_view(item[1]), socket.MSG_NOSIGNAL)
 
+                # Release the array now, and not only when the next message comes.
                 del item
                 with self._changed:
                     self._unsent[peer] -= 1
@@ -175,12 +181,17 @@ class Topic:
     """An ordered channel for small messages of the type `kind`, which each worker sends to all of its peers."""
 
     def __init__(self, peers: MachinePeers, name: str, kind: Any) -> None:
+        """Set up the channel `name` over `peers`, with no messages sent or received.
+
+        Its messages use a reserved key, and their serial numbers take the place of rounds.
+        """
         self._peers = peers
         self._key = f"\0{name}"  # No parameter has such a key.
         self._decoder = msgspec.msgpack.Decoder(kind)
         self._sent = 0
         self._received: Counter[int] = Counter()
         self._next: dict[int, NDArray] = {}
+        """By peer, the message that `has_next` has taken from the inbox, and `receive` has not returned yet."""
 
     def send(self, message: Any) -> None:
         """Encode `message`, and queue it for every peer."""
@@ -216,6 +227,8 @@ def connect(group: Group, job: str, machine: str, timeout: float) -> MachinePeer
         _agree_on_peers(group, [])
         return None
 
+    # A leading zero byte puts a name in the abstract namespace. `unless_used` closes all connections, unless they are
+    # handed to `MachinePeers` at the end.
     prefix = f"\0gradkv-{hashlib.sha256(job.encode()).hexdigest()[:32]}-"
     with socket.socket(socket.AF_UNIX) as listener, contextlib.ExitStack() as unless_used:
         listener.settimeout(timeout)
@@ -253,8 +266,11 @@ def connect(group: Group, job: str, machine: str, timeout: float) -> MachinePeer
                 rank=rank,
             ) from error
 
+        # A local sum gains nothing if this worker is alone, or if all workers are on this machine.
         if len(peers) in (0, live_workers - 1):
             return None
+
+        # Close the connections to the ranks that are not members.
         for connections in (outgoing, incoming):
             for lost in connections.keys() - peers:
                 connections.pop(lost).close()
@@ -267,6 +283,7 @@ def _agree_on_peers(group: Group, reached: Iterable[int]) -> tuple[set[int], int
 
     `reached` has the ranks that this worker has dialed. A rank counts only if all of these have reached it too.
     """
+    # Keep the ranks that have answered, and then only those that each of them has reached.
     own = {group.rank, *reached}
     reached_by = group.all_gather(sorted(own), "the workers of each machine", set[int])
     members = own & reached_by.keys()

@@ -77,6 +77,7 @@ def find_peers(store: DistStore, machine: str) -> MachinePeers | None:
     Return None if this worker is to exchange its own gradients: it is alone on its machine, the job has only one
     machine or has no rounds, or it has joined the running job.
     """
+    # Summing helps only with two workers on one machine and a third elsewhere.
     if store.num_workers < 3 or store.type.endswith("_async"):
         return None
     if store.replaces:
@@ -104,6 +105,10 @@ class MachineReducer:
     """
 
     def __init__(self, store: DistStore, peers: MachinePeers) -> None:
+        """Start with no keys assigned, and arrange for `peers` to be closed when `store` is garbage-collected.
+
+        Only a weak reference to the store is kept.
+        """
         self._store: DistStore = weakref.proxy(store)
         self._rank = store.rank
         self._peers = peers
@@ -111,10 +116,13 @@ class MachineReducer:
 
         self._others = peers.others
         self._owners: dict[Key, int] = {}
+        """The rank on this machine that sums and pushes each key."""
         self._owned_elements = dict.fromkeys(peers.ranks, 0)
         self._rounds: Counter[Key] = Counter()
+        """The number of each key's sums within the machine, which pairs up the peers' messages."""
         self._lock = threading.RLock()
         self._running: list[Reduction] = []
+        """The reductions that are not done yet, in the order of their start."""
         self._has_warned = False
 
     def assign(self, sizes: Mapping[Key, int]) -> None:
@@ -178,7 +186,10 @@ class MachineReducer:
 
         with defer_interrupts():
             while True:
+                # Read the counter first, so that a message that arrives during the steps ends the wait below at once.
                 changes = self._peers.changes
+
+                # Stop waiting for the peers that the job has lost or replaced.
                 self._peers.disconnect(set(self._others).difference(store.original_workers))
                 self._advance_while_waiting()
                 now = time.monotonic()
@@ -283,11 +294,14 @@ class MachineReducer:
         self._rounds.update(arrays.keys())
         rounds = {key: self._rounds[key] for key in arrays}
 
+        # A foreign key is one that a peer owns. Its `MachineSum` of 0 workers is pushed without a payload.
         owned = {key: array for key, array in arrays.items() if self._owners[key] == self._rank}
         foreign = {key: MachineSum(array, 0) for key, array in arrays.items() if key not in owned}
         totals: dict[Key, NDArray] = {}
 
         try:
+            # The empty push comes first, because it moves this worker's residual into the `MachineSum` that is sent to
+            # the owner.
             if foreign:
                 start(foreign, None)
             for key, empty in foreign.items():
@@ -297,11 +311,13 @@ class MachineReducer:
             if direct:
                 start(direct, [outs[key] for key in direct])
 
+            # Sum and push the owned keys, and then collect the results of the foreign ones from their owners.
             if owned:
                 yield from self._reduce_owned(owned, rounds, totals, start, place)
             yield from until_done(parts)
             totals |= yield from self._results({key: arrays[key] for key in foreign}, rounds, priority, parts)
         except GeneratorExit:
+            # The reduction was cancelled, so the store's calls must stop writing to the caller's arrays.
             for part in parts:
                 part.give_up()
             raise
@@ -349,10 +365,14 @@ class MachineReducer:
             passed_on.set()
             self._peers.notify()
 
+        # A sum that will be compressed moves to the device that encodes it. The result overwrites the host array in
+        # `totals`.
         for key, total in totals.items():
             if self._store.compression_of(key) is not None:
                 pushed[key].array = place(key, total)
         start(pushed, [*totals.values()]).add_done_callback(pass_on)
+
+        # Release the copies on the device during the wait.
         del pushed
         while not passed_on.is_set():
             yield set()
@@ -372,6 +392,8 @@ class MachineReducer:
             data, failure = self._peers.take(self._owners[key], key, rounds[key])
             if failure is not None:
                 raise failure.to_error()
+
+            # A message without data or failure means that the owner is gone.
             if data is None:
                 pulled[key] = np.empty(gradient.shape, gradient.dtype)
             else:
@@ -416,6 +438,7 @@ class Reduction(Handle):
     steps: Steps
 
     def __init__(self, hierarchy: MachineReducer) -> None:
+        """Create an unfinished handle that `hierarchy` will advance. The caller must still set `steps`."""
         super().__init__("exchange of gradients")
         self._hierarchy = hierarchy
         self._claimed = False
@@ -458,6 +481,7 @@ class Reduction(Handle):
             self.give_up()
             raise
 
+        # Add the wait to the statistics of the store's last call.
         if self.parts and (count_wait := self.parts[-1].on_waited) is not None:
             count_wait(time.perf_counter() - started)
 
@@ -506,4 +530,5 @@ def until_done(parts: list[Handle]) -> Steps:
     while not all(part.done() for part in parts):
         yield set()
     if failed := [part for part in parts if not part.succeeded()]:
+        # An aborted round's error has a `round`, and so sorts last. `_outcome` raises the chosen error.
         min(failed, key=lambda part: getattr(_error_of(part), "round", None) is not None)._outcome()

@@ -21,6 +21,7 @@ class RowKey(DistKey):
     """
 
     def __post_init__(self) -> None:
+        """Set up the key as `DistKey` does, derive `width` and `frame_rows`, and replace its chunks by row chunks."""
         super().__post_init__()
         self.width = width_of(self.template.shape)
         self.frame_rows = rows_per_frame(self.template, self.chunk_elements)
@@ -69,6 +70,8 @@ class RowKey(DistKey):
             spans = [slice(start, start + most) for start in range(0, max(ids.size, 1), most)]
             return [[(span, ids[span]) for span in spans]]
 
+        # Row r is row r // num_chunks of chunk r % num_chunks. `max(..., 1)` gives a chunk without rows one empty
+        # piece.
         numbers, chunks = np.divmod(ids, count)
         found: list[list[tuple[Selection, NDArray]]] = []
         for chunk in self.chunks:

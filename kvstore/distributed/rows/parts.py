@@ -34,6 +34,7 @@ class RowPush(KeyPush):
     """The push of some rows of a row-sparse key, uncompressed and in pieces of at most one frame."""
 
     def __init__(self, key: RowKey, rows: Rows) -> None:
+        """Split `rows` by chunk and into frame-sized pieces, each of which will be one part. Nothing is encoded yet."""
         self._pieces = key.split(rows.ids)
         super().__init__(key, sum(map(len, self._pieces)), rows.values)
 
@@ -54,6 +55,8 @@ class RowPush(KeyPush):
 
                 if isinstance(destination, TouchedRows):
                     destination.pushed[chunk].append(frame)
+
+                # If a chunk's rows take several frames, each says which piece it is, and how many there are.
                 meta: dict[str, Any] = {"piece": piece, "pieces": len(pieces)} if len(pieces) > 1 else {}
                 entry = PushEntry(key.key, chunk, self.round, ROWS, meta, terms=key.terms)
                 yield [PushPart(key.server(chunk), entry, frame, priority)], len(frame)
@@ -114,11 +117,14 @@ class RowDestination(Destination):
 
     @property
     def parts(self) -> int:
+        """The number of pulls that fill this buffer: one for each frame-sized range of rows of each chunk."""
         return sum(len(self.key.ranges(chunk)) for chunk in self.key.chunks)
 
     def pulls(self, priority: int) -> Sequence[PullPart]:
         """Return a pull for each frame-sized range of rows of each chunk."""
         key = self.key
+
+        # Rows are dealt to the chunks in turn, so a chunk's rows are a strided view of the table.
         table = self.flat.reshape(-1, self.key.width)
         return [
             _RowPull(
@@ -140,6 +146,7 @@ class ChosenRows(RowDestination):
     """
 
     def __init__(self, key: RowKey, outs: Sequence[Any], ids: NDArray) -> None:
+        """Allocate a buffer for only the rows `ids`, and split these by chunk. The whole table gets no buffer."""
         self.key = key
         self.outs = outs
         self.flat = _NOTHING
@@ -175,6 +182,7 @@ class TouchedRows(RowDestination):
     """
 
     def __init__(self, key: RowKey) -> None:
+        """Start with no buffer, no outs, and an empty list of pushed frames for each chunk."""
         self.key = key
         self.outs = ()
         self.flat = _NOTHING
@@ -184,6 +192,7 @@ class TouchedRows(RowDestination):
 
     @property
     def parts(self) -> int:
+        """The number of pulls, which is one for each chunk, however many pieces its answer has."""
         return len(self.key.chunks)
 
     def pulls(self, priority: int) -> Sequence[PullPart]:
@@ -206,7 +215,8 @@ class TouchedRows(RowDestination):
         self._pulls = []
         self.pushed = []
 
-        # A server's row comes before the pushed one with the same id, and so replaces it.
+        # Turn the row numbers within each chunk back into ids. A server's row comes before the pushed one with the same
+        # id, and so replaces it.
         ids = np.concatenate([rows.ids * len(key.chunks) + chunk for chunk, rows in pieces])
         ids, firsts = np.unique(ids, return_index=True)
         values = np.concatenate([rows.values for _, rows in pieces])

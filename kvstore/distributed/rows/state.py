@@ -55,7 +55,9 @@ def write_table(calls: OperationRunner, key: RowKey, arrays: Arrays, step: int |
             dtypes=[array.dtype.name for array in state.values()],
         )
         calls.run(what, [Request(server_address(key.server(chunk)), message(chunk=chunk)) for chunk in key.chunks])
-    # A dense key has a master of its own dtype too, if its pulls were compressed.
+
+    # Prefer the master weights to the value. A dense key has a master of its own dtype too, if its pulls were
+    # compressed, and that is written as the value.
     value = arrays.get(MASTER, arrays.get(VALUE))
     named = state if value is None else {VALUE if value.dtype == key.dtype else MASTER: value} | state
     for name, array in named.items():
@@ -88,6 +90,8 @@ def _seeded(key: RowKey, table: SeededTable) -> Iterator[Request]:
 
     seed = Seed(table.distribution, table.scale, table.seed)
     most = max(1, PIECE // (key.width * len(key.chunks)))
+
+    # Take one (start, count) range of each chunk in turn, so that all servers have work.
     for spans in itertools.zip_longest(*(key.ranges(chunk, most) for chunk in key.chunks)):
         for chunk, span in enumerate(spans):
             if span is not None:
@@ -98,6 +102,8 @@ def _whole(key: RowKey, name: str, array: NDArray | Streamed) -> Iterator[Reques
     """Yield the requests that write all rows of `array` as the key's array `name`, a frame for each chunk in turn."""
     total = key.template.shape[0]
     stride = key.frame_rows * len(key.chunks)
+
+    # Each pass reads enough rows to fill one frame for each chunk. `dealt` picks a chunk's rows among them.
     for start in range(0, total, stride):
         rows = row_range(array, key.width, start, min(start + stride, total))
         for chunk in key.chunks:
@@ -128,6 +134,8 @@ def _read(
     rows = np.zeros((stop - start, key.width), dtype)
     requests = []
     targets = []
+
+    # Request each chunk's rows frame by frame, and keep the view of `rows` into which each answer belongs.
     for chunk in chunks:
         positions, first, end = dealt(start, stop, chunk, len(key.chunks))
         for row in range(first, end, key.frame_rows):

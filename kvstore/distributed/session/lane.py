@@ -56,8 +56,10 @@ class _Window(Generic[P]):
     """The pushes or the pulls of one lane: a priority queue of parts, and the messages in flight.
 
     Attributes:
+        queue: The waiting parts, each as (negated priority, arrival number, part), so that sorting gives the order of
+            sending.
         flights: The messages in flight by sequence number, each with its parts and their sizes.
-        bytes: The total size of the parts in flight.
+        bytes: The total size of the parts in flight, which counts against the credit.
         link: The estimate of the link's rate and round trip, from the answers.
     """
 
@@ -96,9 +98,13 @@ class _Window(Generic[P]):
             keys += part.keys
             if parts and (size + more > message_bytes or keys > MAX_ENTRIES):
                 break
-            # Each chunk has a push and a pull.
+
+            # On a far link, end the message once it has its share of the operation. Each chunk has a push and a pull,
+            # hence the 2.
             if is_far and size >= least and len(parts) >= part.operation.all_parts / 2 / FAR_MESSAGES:
                 break
+
+            # The credit limits the bytes in flight, but one part may exceed it if nothing else is in flight.
             if self.bytes + size + more > credit and (parts or self.flights):
                 break
             size += more
@@ -191,7 +197,10 @@ class Lane:
     """
 
     def __init__(self, config: Config, address: str, rank: int, numbers: Iterator[int]) -> None:
-        """`numbers` yields the sequence numbers of this worker's messages, and is shared by all its lanes."""
+        """Start with empty queues toward `address`, and a link that counts as connected and near.
+
+        `numbers` yields the sequence numbers of this worker's messages, and is shared by all its lanes.
+        """
         self.address = address
         self.lost: KVStoreError | None = None
         """The error that says why nothing can be delivered to this peer any more, or None."""
@@ -204,6 +213,7 @@ class Lane:
         self.notified_at = -math.inf
         """When the peer last said that it keeps waiting, because a transfer in the job makes progress."""
         self.requests: dict[int, Request] = {}
+        """The unanswered requests, by sequence number."""
 
         self._config = config
         self._rank = rank
@@ -211,7 +221,9 @@ class Lane:
         self._pushes: _Window[PushPart] = _Window()
         self._pulls: _Window[PullPart] = _Window()
         self._stretched = 1
+        """The factor by which `stretch` has raised the credit of pulls."""
         self._order: defaultdict[tuple[Key, int], _ChunkOrder] = defaultdict(_ChunkOrder)
+        """By key and chunk, the unanswered pulls and the pushes that wait for them."""
         self._bucket_pulls: dict[Key, BucketPull] = {}
         """The unanswered pulls of buckets, under each of their keys. `_order` has them only under the first."""
         self._reconnected_at = -math.inf
@@ -227,11 +239,13 @@ class Lane:
                 self.queue_push(part)
             return
 
+        # Wait behind a bucket's pull that asks for an earlier round of this key.
         bucket = self._bucket_pulls.get(push.entry.key)
         if bucket is not None and bucket.asked.rounds[bucket.asked.keys.index(push.entry.key)] < push.entry.round:
             bucket.blocked.append(push)
             return
 
+        # Wait behind the first chunk that has an earlier pull, or earlier blocked pushes. `end_pull` resumes the check.
         for chunk in range(max(first, push.entry.chunk), push.entry.chunk + push.num_chunks) if self._order else ():
             order = self._order.get((push.entry.key, chunk))
             if order is not None and (order.blocked or order.holds(push)):
@@ -278,6 +292,7 @@ class Lane:
         if not (self._pushes.queue or self._pulls.queue):
             return actions
 
+        # Take parts from the queues for as long as the credit, which limits the bytes in flight, allows.
         pushes = []
         pulls = []
         limit = self._config.message_bytes
@@ -315,6 +330,7 @@ class Lane:
 
     def _pull_credit(self) -> int:
         """Return the credit of pulls, scaled for the next queued pull's receiver, for a far link, and by `stretch`."""
+        # Index 2 of a queue item is the part.
         factor = self._pulls.queue[0][2].receiver.credit if self._pulls.queue else 1
         if self.is_far and self._config.credit_bytes == DEFAULT_CREDIT:
             factor *= FAR_PULL_CREDIT
@@ -408,6 +424,8 @@ class Lane:
         if not isinstance(bucket, BucketPull):
             return
 
+        # The single pulls take the bucket's place in its message, with the same total size, so the credit does not
+        # change.
         sequence = self._order[entry.key, 0].pulls[bucket]
         flight = self._pulls.flights[sequence or 0]
         del flight[bucket]
@@ -424,6 +442,8 @@ class Lane:
             *self._pushes.flights.get(sequence, ()),
             *self._pulls.flights.get(sequence, ()),
         ]
+
+        # Without entries, all parts of the message count.
         named = {(entry.key, entry.chunk, entry.round) for entry in entries}
         return {part.operation for part in flight if not named or not named.isdisjoint(_chunks_of(part))}
 
@@ -449,6 +469,7 @@ class Lane:
         order = self._order[key, chunk]
         del order.pulls[pull]
 
+        # Release the blocked pushes in order. A push of several chunks may be blocked again by a later chunk.
         while order.blocked and not order.holds(order.blocked[0]):
             push = order.blocked[0]
             order.blocked = order.blocked[1:]
@@ -463,12 +484,15 @@ class Lane:
                 self.queue_push(push)
 
     def _push_message(self, sequence: int, parts: Collection[PushPart]) -> Send:
-        """Return the `PushPart` message that carries the entries and frames of `parts`."""
+        """Return the `Send` of a `Push` message that carries the entries and frames of `parts`."""
         message = messages.Push(sequence=sequence, rank=self._rank, entries=[part.entry for part in parts])
         return Send(self.address, message, [part.frame for part in parts])
 
     def _pull_message(self, sequence: int, parts: Collection[PullPart], now: float) -> Send:
-        """Return the `PullPart` message for `parts`, whose timeout ends shortly before their latest deadline."""
+        """Return the `Send` of a `Pull` message for `parts`, which times out shortly before their latest deadline.
+
+        This calls `ask` on each part, which may update its entry.
+        """
         timeout = receiver_timeout(max([part.operation.deadline for part in parts]) - now)
         entries = [part.ask() for part in parts]
         message = messages.Pull(sequence=sequence, rank=self._rank, entries=entries, timeout=timeout)
