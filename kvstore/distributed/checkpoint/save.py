@@ -54,18 +54,18 @@ class Saver:
         """
         worker = self._worker
         saved = SavedFile(path)
-        context = f"{path} was not saved"
+        error_context = f"{path} was not saved"
 
         # Each step ends with an agreement of all ranks. The leader's rename commits the save, so errors after it get
         # another context.
         try:
-            self._step("save", context, lambda: self._stage_shared(saved, user_state))
-            self._step("residuals saved", context, lambda: self._stage_own(saved))
+            self._step("save", error_context, lambda: self._stage_shared(saved, user_state))
+            self._step("residuals saved", error_context, lambda: self._stage_own(saved))
             if self._alone and worker.leads:
                 self._restage_alone(saved, user_state)
-            self._step("save committed", context, lambda: rename(staged(path), path) if worker.leads else None)
-            context = f"{path} was saved, but an older file may remain next to it"
-            self._step("save ended", context, lambda: self._commit_own(saved, worker.live))
+            self._step("save committed", error_context, lambda: rename(staged(path), path) if worker.leads else None)
+            error_context = f"{path} was saved, but an older file may remain next to it"
+            self._step("save ended", error_context, lambda: self._commit_own(saved, worker.live))
         except KVStoreError as error:
             with suppress(CheckpointError):
                 # After a failure that all ranks know of, no rank commits any more.
@@ -156,8 +156,8 @@ class Saver:
         file = staged(saved.worker_file(worker.rank))
         if arrays or registered:
             # The save ID ties this rank's file to the shared file.
-            save = read_header(staged(saved.path)).save
-            write_checkpoint(file, Checkpoint(arrays, rounds=worker.rounds(), save=save, registered=registered))
+            save_id = read_header(staged(saved.path)).save
+            write_checkpoint(file, Checkpoint(arrays, rounds=worker.rounds(), save=save_id, registered=registered))
         else:
             _remove(file)
 
@@ -183,9 +183,9 @@ class Saver:
 
     def _warn_of_missing_ranks(self, saved: SavedFile) -> None:
         """Warn that the checkpoint lacks other ranks' files, unless no rank seems to have state of its own."""
-        present = saved.ranks()
-        missing = sorted(set(range(self._worker.num_workers)) - present - {self._worker.rank})
-        if missing and (present or self._worker.codec_states(increments=True)):
+        saved_ranks = saved.ranks()
+        missing = sorted(set(range(self._worker.num_workers)) - saved_ranks - {self._worker.rank})
+        if missing and (saved_ranks or self._worker.codec_states(increments=True)):
             log.warning(
                 "%s is incomplete: it has the weights, but not the residuals and local state of ranks %s, because a "
                 "worker had left or was lost. For an exact resume, call save on every rank",
@@ -216,7 +216,7 @@ class Saver:
             for arrays in checkpoint.arrays.values():
                 for name in [name for name in arrays if name.startswith(SERVER_INCREMENTS)]:
                     del arrays[name]
-            if not rounds_are_complete or any(len(of_chunks) > 1 for of_chunks in rounds.values()):
+            if not rounds_are_complete or any(len(chunk_rounds) > 1 for chunk_rounds in rounds.values()):
                 note_rounds(checkpoint, rounds)
         elif any(map(has_increments, checkpoint.arrays.values())):
             # Record the number of workers, because `load` can continue these sums only with the same number.

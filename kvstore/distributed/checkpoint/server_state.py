@@ -51,22 +51,22 @@ def read_states(
     rounds = {}
 
     # Each answer is a chunk's state message and its frames. A table's own optimizer comes with its first chunk.
-    for key, states in _read_keys(calls, list(keys), values, 0.0 if all_live else PUSH_TIMEOUT):
+    for key, answers in _read_keys(calls, list(keys), values, 0.0 if all_live else PUSH_TIMEOUT):
         if isinstance(key, RowKey):
-            arrays = streamed_arrays(calls, key, [state for state, _ in states])
-            own = states[0][0].optimizer
-            checkpoint.tables[key.key] = saved_table(None if own is None else spec_from_json(own))
+            arrays = streamed_arrays(calls, key, [state for state, _ in answers])
+            optimizer_json = answers[0][0].optimizer
+            checkpoint.tables[key.key] = saved_table(None if optimizer_json is None else spec_from_json(optimizer_json))
         else:
             chunks = [
                 (key.part(state.chunk).start, from_frames(key.key, state.names, state.dtypes, frames))
-                for state, frames in states
+                for state, frames in answers
             ]
             arrays = joined(key.template.shape, chunks)
 
         if arrays:
             checkpoint.arrays[key.key] = arrays
-        checkpoint.steps[key.key] = max(state.step for state, _ in states)
-        rounds[key.key] = {state.round for state, _ in states}
+        checkpoint.steps[key.key] = max(state.step for state, _ in answers)
+        rounds[key.key] = {state.round for state, _ in answers}
     return checkpoint, rounds
 
 
@@ -93,18 +93,18 @@ def _read_keys(
         return Request(server_address(key.server(chunk)), message, size=key.chunk_bytes(chunk))
 
     requests = (request(key, chunk) for key in keys for chunk in key.chunks)
-    done = 0
+    keys_done = 0
     try:
         with closing(calls.in_waves(f"reading the state of {listed(keys)}", requests)) as answers:
             for key in keys:
                 yield key, list(islice(answers, len(key.chunks)))
-                done += 1
+                keys_done += 1
     except OperationTimeoutError:
         if not timeout:
             raise
 
         # Another rank has not come as far as this one, and never will. Read the state as it is.
-        yield from _read_keys(calls, keys[done:], values, 0.0)
+        yield from _read_keys(calls, keys[keys_done:], values, 0.0)
 
 
 class KeyState(NamedTuple):

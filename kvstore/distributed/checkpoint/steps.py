@@ -91,13 +91,13 @@ class DistStepCheckpoints(StepCheckpoints):
                 self._writer.local_copy.learn_optimizer()
 
             # The store's round is stuck if it has not changed since the last call, and this push will not raise it.
-            current = self._round()
-            following = max(self._worker.keys[key].rounds_in_all for key in keys) + 1
-            if current == self._last_round and following <= current:
+            store_round = self._round()
+            next_round = max(self._worker.keys[key].rounds_in_all for key in keys) + 1
+            if store_round == self._last_round and next_round <= store_round:
                 self._warn_of_constant_round()
                 return
-            self._last_round = current
-            self._writer.announce_if_due(max(current, following) + rounds_ahead, step)
+            self._last_round = store_round
+            self._writer.announce_if_due(max(store_round, next_round) + rounds_ahead, step)
 
     def copy(self, step: int, more: Callable[[], Mapping[str, NDArray]]) -> None:
         """Copy the state at `step`: for the announced checkpoint, or otherwise to keep in reserve.

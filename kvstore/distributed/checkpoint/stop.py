@@ -59,21 +59,21 @@ class StopCheckpoint:
                 time.sleep(POLL)
 
         # Write the latest copy at once. Then wait for the pending one, or ask for one after the next step.
-        first = writer.latest
-        first_request = None if first is None else self._write(first)
+        first_task = writer.latest
+        first_request = None if first_task is None else self._write(first_task)
         if not writer.follows_pushes:
             wait_while(lambda: writer.pending.is_awaited and not writer.has_stopped)
         elif writer.enabled and self._member.trains and not writer.has_stopped:
             writer.is_urgent = True
             self._ask(None)
-            wait_while(lambda: writer.latest is first)
+            wait_while(lambda: writer.latest is first_task)
 
         # Write the newer copy too if one has come, and report on whichever is the latest.
-        last = writer.latest
-        if last is not None:
-            request = first_request if last is first else self._write(last)
+        last_task = writer.latest
+        if last_task is not None:
+            request = first_request if last_task is first_task else self._write(last_task)
             assert request is not None
-            self._report(last, request)
+            self._report(last_task, request)
         writer.join(self._member.config.timeout)
         if not stop.is_fatal:
             in_a_hurry.clear()  # The program may continue training.

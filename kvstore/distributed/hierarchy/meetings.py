@@ -99,10 +99,10 @@ class TransferAgreement:
     @property
     def is_due(self) -> bool:
         """Whether this worker should `join` now: it has new offers, or it has any offers and a peer is waiting."""
-        waiting = self._offers[self._meeting]
-        if not self._own or self._rank in waiting:
+        joined = self._offers[self._meeting]
+        if not self._own or self._rank in joined:
             return False
-        return bool(waiting) or not self._discussed.issuperset(self._own)
+        return bool(joined) or not self._discussed.issuperset(self._own)
 
     @property
     def is_committed(self) -> bool:
@@ -136,11 +136,11 @@ class TransferAgreement:
             return None
 
         # All votes are yes, since a no would have cancelled the meeting. The common offers are no longer open.
-        everywhere = set.intersection(*map(set, offers.values()))
-        self._own = {offer: None for offer in self._own if offer not in everywhere}
+        common_offers = set.intersection(*map(set, offers.values()))
+        self._own = {offer: None for offer in self._own if offer not in common_offers}
         self._discussed = set(offers[self._rank])
         self._next_meeting()
-        return [offer for offer in offers[min(offers)] if offer in everywhere]
+        return [offer for offer in offers[min(offers)] if offer in common_offers]
 
     def receive(self, rank: int, notice: Notice) -> None:
         """Apply a notice from `rank`: record its offers or its vote, or drop the offers that it withdraws.

@@ -284,13 +284,13 @@ def _agree_on_peers(group: Group, reached: Iterable[int]) -> tuple[set[int], int
     `reached` has the ranks that this worker has dialed. A rank counts only if all of these have reached it too.
     """
     # Keep the ranks that have answered, and then only those that each of them has reached.
-    own = {group.rank, *reached}
-    reached_by = group.all_gather(sorted(own), "the workers of each machine", set[int])
-    members = own & reached_by.keys()
-    members = members.intersection(*(reached_by[rank] for rank in members))
+    reachable = {group.rank, *reached}
+    reach_by_rank = group.all_gather(sorted(reachable), "the workers of each machine", set[int])
+    members = reachable & reach_by_rank.keys()
+    members = members.intersection(*(reach_by_rank[rank] for rank in members))
     if group.rank not in members:
-        return set(), len(reached_by)
-    return members - {group.rank}, len(reached_by)
+        return set(), len(reach_by_rank)
+    return members - {group.rank}, len(reach_by_rank)
 
 
 def _dial(address: str, rank: int, timeout: float) -> socket.socket | None:

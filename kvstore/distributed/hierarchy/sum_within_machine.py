@@ -182,26 +182,26 @@ class MachineReducer:
         """
         started = time.monotonic()
         store = self._store
-        end = math.inf if timeout is None else started + timeout
+        wait_until = math.inf if timeout is None else started + timeout
 
         with defer_interrupts():
             while True:
                 # Read the counter first, so that a message that arrives during the steps ends the wait below at once.
-                changes = self._peers.changes
+                changes_seen = self._peers.changes
 
                 # Stop waiting for the peers that the job has lost or replaced.
                 self._peers.disconnect(set(self._others).difference(store.original_workers))
                 self._advance_while_waiting()
                 now = time.monotonic()
-                if reduction.done() or now >= end:
+                if reduction.done() or now >= wait_until:
                     return
 
-                since = max(started, reduction.awaited_since)
-                if reduction.awaited and now > store.deadline_of_wait(since):
-                    self.cancel(reduction, self._timed_out(reduction.awaited, now - since))
+                awaited_since = max(started, reduction.awaited_since)
+                if reduction.awaited and now > store.deadline_of_wait(awaited_since):
+                    self.cancel(reduction, self._timed_out(reduction.awaited, now - awaited_since))
                     return
                 with interruptible():
-                    self._peers.wait(changes, min(POLL_SECONDS, end - now))
+                    self._peers.wait(changes_seen, min(POLL_SECONDS, wait_until - now))
 
     def cancel(self, reduction: Reduction, error: KVStoreError) -> None:
         """Fail `reduction` with `error`. Afterwards it no longer writes to the caller's arrays."""
@@ -285,7 +285,7 @@ class MachineReducer:
         Keys that a peer owns are sent to that peer, and pushed empty. Keys that this worker owns are summed and pushed.
         Keys that are not covered go directly to the servers.
         """
-        start = partial(self._pushpull, parts, priority)
+        start_pushpull = partial(self._pushpull, parts, priority)
 
         # Look now, since a peer may finish the training before this call ends.
         gone = self._peers.ended()
@@ -303,17 +303,19 @@ class MachineReducer:
             # The empty push comes first, because it moves this worker's residual into the `MachineSum` that is sent to
             # the owner.
             if foreign:
-                start(foreign, None)
-            for key, empty in foreign.items():
-                self._peers.send(self._owners[key], key, rounds[key], with_residual(empty.array, empty.residual))
+                start_pushpull(foreign, None)
+            for key, empty_sum in foreign.items():
+                self._peers.send(
+                    self._owners[key], key, rounds[key], with_residual(empty_sum.array, empty_sum.residual)
+                )
 
             direct = {key: value for key, value in values.items() if key not in arrays}
             if direct:
-                start(direct, [outs[key] for key in direct])
+                start_pushpull(direct, [outs[key] for key in direct])
 
             # Sum and push the owned keys, and then collect the results of the foreign ones from their owners.
             if owned:
-                yield from self._reduce_owned(owned, rounds, totals, start, place)
+                yield from self._reduce_owned(owned, rounds, totals, start_pushpull, place)
             yield from until_done(parts)
             totals |= yield from self._results({key: arrays[key] for key in foreign}, rounds, priority, parts)
         except GeneratorExit:

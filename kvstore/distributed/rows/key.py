@@ -64,18 +64,18 @@ class RowKey(DistKey):
         Each chunk gets at least one piece, which may be empty. A piece is a pair: the rows' positions in `ids`, and
         their row numbers within the chunk.
         """
-        most = self.frame_rows
-        count = len(self.chunks)
-        if count == 1:
-            spans = [slice(start, start + most) for start in range(0, max(ids.size, 1), most)]
+        max_rows = self.frame_rows
+        num_chunks = len(self.chunks)
+        if num_chunks == 1:
+            spans = [slice(start, start + max_rows) for start in range(0, max(ids.size, 1), max_rows)]
             return [[(span, ids[span]) for span in spans]]
 
         # Row r is row r // num_chunks of chunk r % num_chunks. `max(..., 1)` gives a chunk without rows one empty
         # piece.
-        numbers, chunks = np.divmod(ids, count)
-        found: list[list[tuple[Selection, NDArray]]] = []
+        row_numbers, chunk_of_row = np.divmod(ids, num_chunks)
+        pieces_by_chunk: list[list[tuple[Selection, NDArray]]] = []
         for chunk in self.chunks:
-            positions = np.flatnonzero(chunks == chunk)
-            pieces = [positions[start : start + most] for start in range(0, max(positions.size, 1), most)]
-            found.append([(piece, numbers[piece]) for piece in pieces])
-        return found
+            positions = np.flatnonzero(chunk_of_row == chunk)
+            pieces = [positions[start : start + max_rows] for start in range(0, max(positions.size, 1), max_rows)]
+            pieces_by_chunk.append([(piece, row_numbers[piece]) for piece in pieces])
+        return pieces_by_chunk

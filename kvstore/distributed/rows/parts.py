@@ -46,9 +46,9 @@ class RowPush(KeyPush):
         key = self.key
         key.encoder.sent.count_raw(self.flat.size, self.round)
         for chunk, pieces in enumerate(self._pieces):
-            for piece, (positions, numbers) in enumerate(pieces):
+            for piece, (positions, row_numbers) in enumerate(pieces):
                 values = self.flat[positions] if isinstance(positions, slice) else self.flat.take(positions, axis=0)
-                frame = rows_to_frame(Rows(numbers, values))
+                frame = rows_to_frame(Rows(row_numbers, values))
                 key.counters.raw_bytes += len(frame)
                 key.counters.sent_bytes += len(frame)
                 key.sent_as["none"] += len(frame)
@@ -161,12 +161,12 @@ class ChosenRows(RowDestination):
                 **_query(self.key, chunk, by_ids=True),
                 target=self._rows.values,
                 priority=priority,
-                frames=(ids_to_frame(numbers),),
+                frames=(ids_to_frame(row_numbers),),
                 positions=positions,
-                count=numbers.size,
+                count=row_numbers.size,
             )
             for chunk, pieces in enumerate(self._pieces)
-            for positions, numbers in pieces
+            for positions, row_numbers in pieces
         ]
 
     def finish(self, writes: WriteBatch) -> Any:
@@ -218,9 +218,9 @@ class TouchedRows(RowDestination):
         # Turn the row numbers within each chunk back into ids. A server's row comes before the pushed one with the same
         # id, and so replaces it.
         ids = np.concatenate([rows.ids * len(key.chunks) + chunk for chunk, rows in pieces])
-        ids, firsts = np.unique(ids, return_index=True)
+        ids, first_positions = np.unique(ids, return_index=True)
         values = np.concatenate([rows.values for _, rows in pieces])
-        return pulled_rows(key.template, Rows(ids, values.take(firsts, axis=0)), (), key.key)
+        return pulled_rows(key.template, Rows(ids, values.take(first_positions, axis=0)), (), key.key)
 
 
 def destination_of(key: DistKey, outs: Sequence[Any], pushed: Sequence[Any] | None = None) -> Destination:

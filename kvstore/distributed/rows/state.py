@@ -44,7 +44,7 @@ def write_table(calls: OperationRunner, key: RowKey, arrays: Arrays, step: int |
     what = f"writing the state of key {key.key!r}"
     state = {name: array for name, array in arrays.items() if name.startswith(OPTIMIZER)}
     if step is not None:
-        message = partial(
+        make_message = partial(
             WriteState,
             sequence=0,
             rank=key.rank,
@@ -54,13 +54,13 @@ def write_table(calls: OperationRunner, key: RowKey, arrays: Arrays, step: int |
             names=list(state),
             dtypes=[array.dtype.name for array in state.values()],
         )
-        calls.run(what, [Request(server_address(key.server(chunk)), message(chunk=chunk)) for chunk in key.chunks])
+        calls.run(what, [Request(server_address(key.server(chunk)), make_message(chunk=chunk)) for chunk in key.chunks])
 
     # Prefer the master weights to the value. A dense key has a master of its own dtype too, if its pulls were
     # compressed, and that is written as the value.
     value = arrays.get(MASTER, arrays.get(VALUE))
-    named = state if value is None else {VALUE if value.dtype == key.dtype else MASTER: value} | state
-    for name, array in named.items():
+    named_arrays = state if value is None else {VALUE if value.dtype == key.dtype else MASTER: value} | state
+    for name, array in named_arrays.items():
         calls.run_in_waves(what, _whole(key, name, array))
 
 
@@ -74,10 +74,10 @@ def _write(key: RowKey, chunk: int, rows: int, frames: Sequence[Frame], **fields
 def _listed(key: RowKey, rows: Rows) -> Iterator[Request]:
     """Yield the requests that write the given rows by their ids, one for each non-empty piece."""
     for chunk, pieces in enumerate(key.split(rows.ids)):
-        for positions, numbers in pieces:
-            if numbers.size:
-                frame = rows_to_frame(Rows(numbers, rows.values[positions]))
-                yield _write(key, chunk, numbers.size, [frame], by_ids=True)
+        for positions, row_numbers in pieces:
+            if row_numbers.size:
+                frame = rows_to_frame(Rows(row_numbers, rows.values[positions]))
+                yield _write(key, chunk, row_numbers.size, [frame], by_ids=True)
 
 
 def _seeded(key: RowKey, table: SeededTable) -> Iterator[Request]:
@@ -89,10 +89,10 @@ def _seeded(key: RowKey, table: SeededTable) -> Iterator[Request]:
         return
 
     seed = Seed(table.distribution, table.scale, table.seed)
-    most = max(1, PIECE // (key.width * len(key.chunks)))
+    rows_per_step = max(1, PIECE // (key.width * len(key.chunks)))
 
     # Take one (start, count) range of each chunk in turn, so that all servers have work.
-    for spans in itertools.zip_longest(*(key.ranges(chunk, most) for chunk in key.chunks)):
+    for spans in itertools.zip_longest(*(key.ranges(chunk, rows_per_step) for chunk in key.chunks)):
         for chunk, span in enumerate(spans):
             if span is not None:
                 yield _write(key, chunk, span[1], [], start=span[0], seed=seed)
@@ -100,12 +100,12 @@ def _seeded(key: RowKey, table: SeededTable) -> Iterator[Request]:
 
 def _whole(key: RowKey, name: str, array: NDArray | Streamed) -> Iterator[Request]:
     """Yield the requests that write all rows of `array` as the key's array `name`, a frame for each chunk in turn."""
-    total = key.template.shape[0]
-    stride = key.frame_rows * len(key.chunks)
+    total_rows = key.template.shape[0]
+    rows_per_pass = key.frame_rows * len(key.chunks)
 
     # Each pass reads enough rows to fill one frame for each chunk. `dealt` picks a chunk's rows among them.
-    for start in range(0, total, stride):
-        rows = row_range(array, key.width, start, min(start + stride, total))
+    for start in range(0, total_rows, rows_per_pass):
+        rows = row_range(array, key.width, start, min(start + rows_per_pass, total_rows))
         for chunk in key.chunks:
             positions, first, end = dealt(start, start + len(rows), chunk, len(key.chunks))
             yield _write(key, chunk, end - first, [as_bytes_view(rows[positions].copy())], start=first, name=name)
@@ -115,8 +115,8 @@ def streamed_arrays(calls: OperationRunner, key: RowKey, states: Sequence[State]
     """Return the arrays that the chunks' `states` name, as `Streamed` objects that fetch rows as they are read."""
     dtypes = {name: dtype for state in states for name, dtype in zip(state.names, state.dtypes, strict=True)}
     arrays = {}
-    for name, text in dtypes.items():
-        dtype = named_dtype(text, key.key)
+    for name, dtype_name in dtypes.items():
+        dtype = named_dtype(dtype_name, key.key)
         chunks = [state.chunk for state in states if name in state.names]
         read = partial(_read, calls, key, name, dtype, chunks)
         array = Streamed.of_rows(key.template.shape[0], key.width, dtype, read)

@@ -90,25 +90,25 @@ class _Window(Generic[P]):
             self._is_sorted = True
 
         parts: dict[P, int] = {}
-        size = 0
-        least = max(MIN_FAR_MESSAGE_BYTES, MIN_FAR_MESSAGE_SECONDS * self.link.bandwidth)
-        keys = 0
+        batch_bytes = 0
+        min_far_bytes = max(MIN_FAR_MESSAGE_BYTES, MIN_FAR_MESSAGE_SECONDS * self.link.bandwidth)
+        key_count = 0
         for _, _, part in self.queue:
-            more = part.size
-            keys += part.keys
-            if parts and (size + more > message_bytes or keys > MAX_ENTRIES):
+            part_bytes = part.size
+            key_count += part.keys
+            if parts and (batch_bytes + part_bytes > message_bytes or key_count > MAX_ENTRIES):
                 break
 
             # On a far link, end the message once it has its share of the operation. Each chunk has a push and a pull,
             # hence the 2.
-            if is_far and size >= least and len(parts) >= part.operation.all_parts / 2 / FAR_MESSAGES:
+            if is_far and batch_bytes >= min_far_bytes and len(parts) >= part.operation.all_parts / 2 / FAR_MESSAGES:
                 break
 
             # The credit limits the bytes in flight, but one part may exceed it if nothing else is in flight.
-            if self.bytes + size + more > credit and (parts or self.flights):
+            if self.bytes + batch_bytes + part_bytes > credit and (parts or self.flights):
                 break
-            size += more
-            parts[part] = more
+            batch_bytes += part_bytes
+            parts[part] = part_bytes
 
         del self.queue[: len(parts)]
         return parts
@@ -240,16 +240,19 @@ class Lane:
             return
 
         # Wait behind a bucket's pull that asks for an earlier round of this key.
-        bucket = self._bucket_pulls.get(push.entry.key)
-        if bucket is not None and bucket.asked.rounds[bucket.asked.keys.index(push.entry.key)] < push.entry.round:
-            bucket.blocked.append(push)
+        bucket_pull = self._bucket_pulls.get(push.entry.key)
+        if (
+            bucket_pull is not None
+            and bucket_pull.asked.rounds[bucket_pull.asked.keys.index(push.entry.key)] < push.entry.round
+        ):
+            bucket_pull.blocked.append(push)
             return
 
         # Wait behind the first chunk that has an earlier pull, or earlier blocked pushes. `end_pull` resumes the check.
         for chunk in range(max(first, push.entry.chunk), push.entry.chunk + push.num_chunks) if self._order else ():
-            order = self._order.get((push.entry.key, chunk))
-            if order is not None and (order.blocked or order.holds(push)):
-                order.blocked += (push,)
+            chunk_order = self._order.get((push.entry.key, chunk))
+            if chunk_order is not None and (chunk_order.blocked or chunk_order.holds(push)):
+                chunk_order.blocked += (push,)
                 return
         self._pushes.put(push)
 
@@ -293,39 +296,41 @@ class Lane:
             return actions
 
         # Take parts from the queues for as long as the credit, which limits the bytes in flight, allows.
-        pushes = []
-        pulls = []
-        limit = self._config.message_bytes
+        push_sends = []
+        pull_sends = []
+        message_bytes = self._config.message_bytes
         push_credit = self._credit(self._pushes.link)
-        while self._pushes.queue and (parts := self._pushes.batch(push_credit, limit, self.is_far)):
+        while self._pushes.queue and (parts := self._pushes.batch(push_credit, message_bytes, self.is_far)):
             sequence = next(self._numbers)
             self._pushes.launch(sequence, parts, now)
-            pushes.append(self._push_message(sequence, parts))
+            push_sends.append(self._push_message(sequence, parts))
 
-        while self._pulls.queue and (asked := self._pulls.batch(self._pull_credit(), limit * PULL_BATCH)):
+        while self._pulls.queue and (pull_parts := self._pulls.batch(self._pull_credit(), message_bytes * PULL_BATCH)):
             sequence = next(self._numbers)
-            self._pulls.launch(sequence, asked, now)
-            for part in asked:
+            self._pulls.launch(sequence, pull_parts, now)
+            for part in pull_parts:
                 self._order[part.entry.key, part.entry.chunk].pulls[part] = sequence
-            pulls.append(self._pull_message(sequence, asked, now))
+            pull_sends.append(self._pull_message(sequence, pull_parts, now))
 
         # On a far link, pulls go first. The server can then answer each chunk while later pushes are still arriving.
         if self.is_far:
-            return [*actions, *pulls, *pushes]
-        if len(pushes) == len(pulls) == 1 and len(self._order) + len(self._bucket_pulls) <= MAX_CARRIED:
+            return [*actions, *pull_sends, *push_sends]
+        if len(push_sends) == len(pull_sends) == 1 and len(self._order) + len(self._bucket_pulls) <= MAX_CARRIED:
             # Let the push carry the pull, because for a few small keys each message is a large part of the round.
-            message = msgspec.structs.replace(pushes[0].message, pull=pulls[0].message)
-            return [*actions, Send(self.address, message, [*pushes[0].frames, *pulls[0].frames])]
-        return [*actions, *pushes, *pulls]
+            message = msgspec.structs.replace(push_sends[0].message, pull=pull_sends[0].message)
+            return [*actions, Send(self.address, message, [*push_sends[0].frames, *pull_sends[0].frames])]
+        return [*actions, *push_sends, *pull_sends]
 
     def _credit(self, link: LinkEstimate, factor: int = 1) -> int:
         """Return the bytes that may be in flight over `link`: the configured credit times `factor`.
 
         If the user has not set the credit, it is at least `CREDIT_GAIN` bandwidth-delay products.
         """
-        least = self._config.credit_bytes * factor
+        base_credit = self._config.credit_bytes * factor
         return (
-            max(least, CREDIT_GAIN * link.bandwidth_delay()) if self._config.credit_bytes == DEFAULT_CREDIT else least
+            max(base_credit, CREDIT_GAIN * link.bandwidth_delay())
+            if self._config.credit_bytes == DEFAULT_CREDIT
+            else base_credit
         )
 
     def _pull_credit(self) -> int:
@@ -372,8 +377,8 @@ class Lane:
         """
         # Split the pulls of buckets. The old connection's notice that a pull is split may still be read, and a new
         # answer in one frame would then not fit.
-        for bucket in dict.fromkeys(self._bucket_pulls.values()):
-            self.split_pull(bucket.entry)
+        for bucket_pull in dict.fromkeys(self._bucket_pulls.values()):
+            self.split_pull(bucket_pull.entry)
 
         return [
             *(self._push_message(sequence, pushes) for sequence, pushes in self._pushes.flights.items()),
@@ -420,19 +425,19 @@ class Lane:
 
         The server will answer each key separately. Nothing happens if no such pull is unanswered.
         """
-        bucket = self.sent_pull(entry)
-        if not isinstance(bucket, BucketPull):
+        bucket_pull = self.sent_pull(entry)
+        if not isinstance(bucket_pull, BucketPull):
             return
 
         # The single pulls take the bucket's place in its message, with the same total size, so the credit does not
         # change.
-        sequence = self._order[entry.key, 0].pulls[bucket]
+        sequence = self._order[entry.key, 0].pulls[bucket_pull]
         flight = self._pulls.flights[sequence or 0]
-        del flight[bucket]
-        for pull in bucket.split():
+        del flight[bucket_pull]
+        for pull in bucket_pull.split():
             flight[pull] = pull.size
             self._order[pull.entry.key, 0].pulls[pull] = sequence
-        self.end_pull(bucket)
+        self.end_pull(bucket_pull)
 
     def operations_of(self, sequence: int, entries: Sequence[ChunkEntry]) -> set[Operation]:
         """Return the operations that wait for the message `sequence`, or for its parts that `entries` name."""
