@@ -127,7 +127,7 @@ def parse_bandwidth(text: str, option: str = "--bandwidth") -> float:
         if 1 <= (rate := float(read_rate(text))) <= _FASTEST:
             return rate
     except AmbiguousError as error:
-        # Otherwise no unit would make it valid.
+        # List the possible readings only if the number itself is in range. Otherwise no unit would make it valid.
         if 0 < float(error.choices[0].rstrip(string.ascii_letters + "/")) <= _FASTEST:
             allowed = str(error)
     except ValueError as error:
@@ -172,6 +172,8 @@ def resnet50_shapes() -> Iterator[tuple[int, ...]]:
     Each convolution has no bias, and is followed by the two vectors of a batch norm. The classifier comes last.
     """
 
+    # Each layer is (output channels, input channels, kernel size). A stage's first block also has a projection
+    # shortcut.
     layers = [(64, 3, 7)]
     into = 64
     for width, blocks in ((64, 3), (128, 4), (256, 6), (512, 3)):
@@ -190,7 +192,7 @@ def measure_all(
 ) -> list[CodecMeasurement]:
     """Warm up and measure each codec setting in `params`, and return one `CodecMeasurement` for each.
 
-    `tell` is called with a progress message before each. If a codec raises, its figure holds the error.
+    `tell` is called with a progress message before each. If a codec raises, its measurement holds the error.
     """
     figures = []
     for number, codec in enumerate(params, 1):
@@ -208,6 +210,7 @@ def measure(arrays: Sequence[Floats], params: Params, repeats: int = 3) -> Codec
 
     The times are the best of `repeats` runs. A `pull` codec in `params` is measured in the same way.
     """
+    # The size and the error come from the first run, and the repeats only improve the times.
     encoders = [KeyEncoder(str(i), x.size, x.dtype, shape=x.shape) for i, x in enumerate(arrays)]
     encoded, encode = _encode(arrays, encoders, params, LATE_ROUND)
     decoded, decode = _decode(encoders, encoded)
@@ -276,6 +279,8 @@ def thresholds(arrays: Sequence[Floats]) -> tuple[float, float, float]:
     chosen = sorted((threshold, x.size) for x in arrays if (threshold := threshold_for(x.reshape(-1))))
     if not chosen:
         return 0.0, 0.0, 0.0
+
+    # The weighted median is the threshold at which half of all elements are reached.
     sizes = np.cumsum([size for _, size in chosen])
     return chosen[0][0], chosen[int(np.searchsorted(sizes, sizes[-1] / 2))][0], chosen[-1][0]
 
@@ -365,6 +370,8 @@ def print_bench(
             f"{figure.raw_bytes / seconds / 1e9:.2f} GB/s" if seconds else "-"
             for seconds in (figure.encode_seconds, figure.decode_seconds)
         )
+
+        # A share is relative to float32, which has 32 bits.
         bits = f"{figure.bits:.3f}", f"{32 * figure.predict_pull(bandwidth, workers).share:.3f}"
         seconds = figure.round_seconds(bandwidth, workers)
         shown.add_row(figure.name, *bits, f"{figure.round_nmse:.3g}", *speeds, f"{seconds * 1e3:.1f} ms")

@@ -85,6 +85,7 @@ def lossless_pull(push: CodecCost, workers: int, rate: float) -> PullCost:
     if saved_per_byte <= 0:
         return forms[0]
 
+    # Each worker adds -1, 0 or +1 thresholds to an element, so the sum has this many possible values.
     levels = 2 * workers + 1
     if push.has_levels and levels <= MAX_LEVELS:
         forms.append(PullCost("levels", packed_bytes(_LEVEL_SAMPLE, levels) / (4 * _LEVEL_SAMPLE), push.decode))

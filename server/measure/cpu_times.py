@@ -73,6 +73,8 @@ def measure_powersgd() -> float:
     factor = rng.standard_normal((_LARGE_SHAPE[1], POWERSGD_RANK), np.float32)
     error = np.zeros_like(gradient)
 
+    # Each pass adds the error feedback, keeps the exact gradient, approximates it at low rank, and stores the new
+    # error.
     seconds = []
     for _ in range(3):
         start = time.perf_counter()

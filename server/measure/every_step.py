@@ -41,7 +41,9 @@ for a copy.
 LINK_COPIES = TCP_COPIES + 1
 """The CPU time for each byte on the link, in copies: TCP's work, and then adding or storing the byte."""
 POWERSGD_RANK = 4
+"""The rank of the low-rank approximation in the PowerSGD hook that is compared."""
 _WRAPPED = "DistributedOptimizer(optimizer, model.named_parameters()"
+"""The start of the code that switches on the servers, without its closing parenthesis."""
 
 
 @dataclass(frozen=True)
@@ -137,6 +139,7 @@ def codec_hook(job: PlannedJob, codec: str, push: CodecCost) -> EveryStepMethod:
     bucket after another. Between distant machines the hook sends all buckets over streams without waiting, and needs as
     many trips as the servers.
     """
+    # `size` is the bytes of the float32 gradients, and `coding_seconds` is per byte of them.
     n = job.machines
     size = 4 * job.elements
     bucket = _bucket_share(job)

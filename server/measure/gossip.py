@@ -34,6 +34,7 @@ SAMPLE = 2000
 """The number of elements that are simulated, in place of the whole model."""
 
 VALUE_BYTES = 4
+"""The bytes of one exchanged float32 value."""
 
 CONSENSUS_DISTANCE = 0.01
 """The fraction of the initial mean squared distance that counts as consensus. Models are then ten times nearer."""
@@ -130,12 +131,14 @@ def simulate(
         elements: The number of float32 values in a model, which determines the duration of an exchange.
         until: After `rounds`, continue until consensus or until this many seconds have passed, within `OVERTIME`.
     """
+    # `c` is the compression ratio, and `size` the bytes of an exchange. The models start at a distance of 1.
     workers = np.arange(len(speeds))
     c = 1 if scheme is Scheme.RING else settings.c
     size = VALUE_BYTES * elements / c
     models = np.random.default_rng(settings.seed).standard_normal((len(speeds), SAMPLE))
     models /= np.sqrt(_distance(models))
 
+    # `mixing` adds up the rounds' averaging weights. The lists get one entry per round.
     mixing = np.zeros(speeds.shape)
     distance = [1.0]
     seconds = [0.0]
@@ -145,6 +148,7 @@ def simulate(
     taken: deque[float] = deque(maxlen=MEDIAN_WINDOW_ROUNDS)
 
     for round, (partners, reconnect) in enumerate(exchanges(scheme, speeds, settings, OVERTIME * rounds), 1):
+        # `partners` has a row for the workers themselves, and one for each partner. Links to oneself are not used.
         links = speeds[workers, partners]
         used = links[partners != workers]
         slowest.append(used.min(initial=np.inf))
@@ -157,6 +161,9 @@ def simulate(
                 duration = size / 1e6 / slowest[-1]
         else:
             stalled, duration = _exchange(np.where(partners[1] != workers, links[1] * 1e6, np.nan), size, taken)
+
+            # A worker whose exchange has stalled keeps its own model. Both workers of such a pair are counted in
+            # `stalled`.
             partners = np.where(stalled, workers, partners)
             failed = failed + int(stalled.sum()) // 2
 
@@ -168,6 +175,7 @@ def simulate(
         if round >= rounds and (distance[-1] <= CONSENSUS_DISTANCE or seconds[-1] >= until):
             break
 
+    # Eigenvalues come in ascending order. The largest is 1, and the second largest sets the rate of convergence.
     mixing /= len(slowest)
     squared = mixing @ mixing if scheme is Scheme.RING else mixing  # A matrix that averages pairs is its own square.
     rho = float(np.linalg.eigvalsh(squared)[-2])
@@ -194,6 +202,8 @@ def _exchange(speeds: NDArray[np.float64], size: float, taken: Sequence[float]) 
     """
     stalled = np.zeros(len(speeds), bool)
     longest = 0.0
+
+    # Try the distinct speeds from the slowest upwards.
     for speed in np.unique(speeds[~np.isnan(speeds)]).tolist():
         seconds, completes = predict(_DEFAULTS, taken, math.ceil(size), speed)
         longest = max(longest, seconds)
@@ -241,6 +251,7 @@ def mix(models: NDArray[np.floating[Any]], partners: NDArray[np.intp], selected:
 
 def uniform(workers: int, seed: int) -> Matrix:
     """Return a symmetric matrix of link speeds, drawn uniformly from above 0 to 5 MB/s."""
+    # Subtracting from 5 excludes 0, which would mean unreachable.
     upper = np.triu(5 - np.random.default_rng(seed).uniform(0, 5, (workers, workers)), 1)
     return upper + upper.T
 
@@ -251,6 +262,8 @@ def cities(workers: int, seed: int) -> Matrix:
     Two in seven workers reach no other faster than 0.25 MB/s. The other links have 2.5 to 37.5 MB/s.
     """
     rng = np.random.default_rng(seed)
+
+    # The fast links are log-uniform. Only the upper triangle is drawn, and then mirrored.
     upper = np.triu(np.exp(rng.uniform(np.log(2.5), np.log(37.5), (workers, workers))), 1)
     slow = np.arange(workers) < 2 * workers // 7
     upper = np.where(slow[:, None] | slow, np.triu(rng.uniform(0.125, 0.25, upper.shape), 1), upper)
@@ -310,7 +323,7 @@ def _duration(seconds: float) -> str:
 
 
 def import_figure() -> Any:
-    """Import and return matplotlib's `CodecMeasurement` class, which draws without a display.
+    """Import and return matplotlib's `Figure` class, which draws without a display.
 
     Raises:
         KVStoreError: matplotlib is not installed.

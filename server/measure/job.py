@@ -55,6 +55,7 @@ class PlannedJob:
 
     @property
     def machines(self) -> int:
+        """The number of machines, each of which has `per_machine` workers."""
         return self.workers // self.per_machine
 
     def ring(self, size: float) -> tuple[float, float]:
@@ -81,6 +82,8 @@ class PlannedJob:
         """
         if not self.loss:
             return MAX_WINDOW_BYTES
+
+        # These are the mean windows in packets, by the two algorithms' response functions.
         cubic = 1.054 * math.pow(self.latency / self.loss, 0.75)
         reno = 1.22 / math.sqrt(self.loss)
         return min(PACKET * max(cubic, reno), MAX_WINDOW_BYTES)

@@ -47,10 +47,12 @@ class LocalStepsMethod:
 
     @property
     def name(self) -> str:
+        """The method's name, as in 'local steps, auto'."""
         return f"local steps, {self.codec}"
 
     @property
     def title(self) -> str:
+        """The name as users see it, which is the same as `name`."""
         return self.name
 
     @property
@@ -76,6 +78,8 @@ class LocalStepsMethod:
         exchange = self.round_seconds(job)
         step = job.step / job.parts
         agreed = _agreement(job, exchange)
+
+        # The delay hides a part of the exchange behind training, and more of it if the model is split into fragments.
         hidden = (STALENESS_DIVISOR if agreed.split_at else 1) * longest_delay(agreed.length_after) * step
         return agreed.length_after * step + BLOCKED_PER_PARAMETER * job.elements + max(exchange - hidden, 0.0)
 
@@ -102,6 +106,8 @@ def launched_round(job: PlannedJob, push: CodecCost, pull: CodecCost) -> float:
     remote = job.machines - 1
     upload = job.bandwidth
     download = job.download or job.bandwidth
+
+    # The remote machines share the first machine's link.
     push_rate = min(upload, (job.first_bandwidth or download) / remote)
     pull_rate = min(download, (job.first_bandwidth or upload) / remote)
     connections = MAX_CONNECTIONS if job.latency >= FAR_ROUND_TRIP_SECONDS else 1
@@ -111,6 +117,7 @@ def launched_round(job: PlannedJob, push: CodecCost, pull: CodecCost) -> float:
         way = EveryStepMethod("", "", size * share, trips=1, connections=connections)
         return way.round_seconds(replace(job, bandwidth=rate, download=None))
 
+    # The slower direction decides, unless the first machine's computing takes longer still.
     shorter, longer = sorted([transfer(push.share, push_rate), transfer(pull.share, pull_rate)])
     coding = (push.gpu or push).encode + job.machines * push.decode + pull.encode + 2 * pull.decode
     computing = HANDLING_FACTOR * size * (coding + measure_merge())
@@ -131,11 +138,13 @@ def launch_verdict(job: PlannedJob, name: str, push: CodecCost, pull: CodecCost)
         f"An exchange takes {seconds:.1f} s in the background, and all traffic crosses the first machine's link."
     )
 
+    # Mention the first machine's link if a faster one would save more than a quarter of the exchange's time.
     enough = (job.machines - 1) * job.bandwidth
     faster = launched_round(replace(job, first_bandwidth=enough), push, pull)
     if faster < 0.75 * seconds:
         text += f" That link is the limit: with {enough * 8 / 1e6:g} Mbit/s there, an exchange takes {faster:.1f} s."
 
+    # Multiplying by a condition leaves the clause out if it is false.
     divided = f", each with {round(job.accumulation / job.parts)} of the {job.accumulation} batches" * (job.parts > 1)
     text += (
         f" sync_every='auto' chooses rounds of about {length} steps{divided}. Each joined machine then sends "
@@ -149,6 +158,7 @@ def launch_verdict(job: PlannedJob, name: str, push: CodecCost, pull: CodecCost)
 
 def describe_needs(job: PlannedJob) -> str:
     """Return a paragraph on the host memory and disk space that local steps with a checkpoint directory need."""
+    # These are the placements of the first machine and of a joined one. An element has 4 bytes.
     places = (
         MachinePlacement(folder=Path()),
         MachinePlacement(servers=0, folder=Path(), has_joined=True, keeps_copy=True),

@@ -24,9 +24,11 @@ from kvstore.units import MEGABYTES_PER_SECOND, AmbiguousError
 
 Matrix = NDArray[np.float64]
 
+# The cells that count as empty, and those that also count as a placeholder for a missing value.
 _BLANK = ("", "-", "--", "\N{EN DASH}", "\N{EM DASH}", "x", "n/a", "na", "#n/a")
 _MISSING = (*_BLANK, "nan", "none", "null", "?")
 _RATE = r"(?:[kmgt]i?)?(?:bits?|bytes?|b)(?:/s|/sec|/second|ps)|[kmgt]i?bits?"
+"""Matches a unit of bandwidth, such as MB/s, Mbps or gbit."""
 _NUMERIC = re.compile(
     rf"[~<>\N{{ALMOST EQUAL TO}}]?\s*[+-]?\.?\d[\d.,]*(e[+-]?\d+)?\s*({_RATE}|[kmgt]i?(byte|b)?s?(/s|ps)?)?[*?]?",
     re.IGNORECASE,
@@ -41,7 +43,9 @@ _UNIT_LIKE = re.compile(
 )
 """Matches text that may be meant as a unit. It is one if it matches `_RATE` and follows no amount."""
 _SUMMARIES = ("total", "sum", "mean", "average", "min", "max")
+"""The labels of rows that hold totals, and not a worker's links."""
 _LINK_ENDS = re.compile(r"(src|source|from|sender|client)\S* (dst|dest|target|to|receiver|server)\S*")
+"""Matches the headings of the first two columns in a list of links, such as "src dst"."""
 
 
 class _Row(NamedTuple):
@@ -79,6 +83,7 @@ def _decoded(data: bytes) -> str:
 
     Raises `ValueError` for a spreadsheet's workbook file.
     """
+    # These are the signatures of .xlsx (a zip archive) and .xls files.
     if data.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
         raise ValueError("this is a workbook; save the sheet as CSV")
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
@@ -99,6 +104,7 @@ def _rows(text: str) -> list[_Row]:
     # Remove thousands separators, and DOS's end-of-file character.
     text = re.sub(r"(?<=\d)[\u00a0\u202f'](?=\d{3})|\x1a", "", text)
 
+    # A `#` after only numbers starts a comment, unless it begins a spreadsheet's error such as #N/A or #DIV/0!.
     lines = []
     comments = []
     for line in text.splitlines():
@@ -141,12 +147,14 @@ def _without_ranks(rows: list[_Row]) -> list[_Row]:
     top = first.cells
     left = [row.cells[0] for row in rest]
 
+    # Ranks label both sides if the same ranks are along the top and down the left, with no number in the corner.
     if _counts_up(left) and top[1:] == left and not _is_number(top[0]):
         diagonal = [cell for n, row in enumerate((first, *rest)) for cell in row.cells[n : n + 1]]
         if len(left) == 2 and not any(diagonal):
             raise ValueError(f"line {first.line} may hold ranks or bandwidths; write 0 on the diagonal")
         in_row = in_column = True
     else:
+        # Otherwise they label one side if they count up, and the rest is a square with a zero diagonal.
         in_row = _counts_up(top) and len(rest) == len(top) and _zero_diagonal([row.cells for row in rest])
         beside = [row.cells[1:] for row in (first, *rest)]
         in_column = _counts_up([top[0], *left]) and len(top) == len(rest) + 2 and _zero_diagonal(beside)
@@ -180,6 +188,7 @@ def _symmetric(rows: list[_Row]) -> Matrix:
             "expected one row and one column for each worker"
         )
 
+    # Read the values in the file's unit. A worker's name that consists only of letters must not be taken for a unit.
     header, row_names, column_names = _names(rows, data, columns)
     complete = [names for names in (row_names, column_names) if len(set(names) - {""}) == len(data)]
     bare_names = {name for names in complete for name in names if name.isalpha()}
@@ -204,6 +213,7 @@ def _symmetric(rows: list[_Row]) -> Matrix:
             speeds = half + half.T
             break
 
+    # Report the first cell that is still empty.
     for row, column in np.argwhere(np.isnan(speeds))[:1]:
         place = f"line {data[row].line}, column {columns[column] + 1}"
         raise ValueError(f"{place} is empty; write the bandwidth, or 0 if there is no link")
@@ -229,6 +239,8 @@ def _names(rows: list[_Row], data: list[_Row], columns: list[int]) -> tuple[_Row
         filled = [cell for cell in row.cells if cell]
         return names(filled if len(filled) == len(columns) else row.at(columns))  # R omits the corner's cell.
 
+    # Try each row of text with each column of text, or with none. Prefer the most common names, then the fullest row
+    # above the block, then the most row names.
     width = max(len(row.cells) for row in data)
     beside = [names(row.at([n])[0] for row in data) for n in range(width) if n not in columns]
     texts = [row for row in rows if not any(map(_is_number, row.cells))]
@@ -256,10 +268,12 @@ def _check_order(block: Matrix, data: list[_Row], row_names: list[str], column_n
                 "give rows and columns the same names, each once"
             )
 
+    # A zero diagonal or a symmetric block confirms the order.
     empty = np.nan_to_num(block) == 0
     if np.diag(empty).all() or np.array_equal(block, block.T, equal_nan=True):
         return
 
+    # In a list of links, the first two columns hold distinct pairs of small integers.
     lines = f"lines {data[0].line} to {data[-1].line}"
     ends = block[:, :2]
     ranks = np.isin(ends, range(2 * len(block) + 1)).all() and (ends[:, 0] != ends[:, 1]).all()
@@ -287,10 +301,14 @@ def _check_no_worker_is_dropped(rows: list[_Row], data: list[_Row], header: _Row
         """Return whether `row` looks like a worker's line without values: only placeholders, and at most one name."""
         filled = [cell.lower() for cell in row.cells if cell]
         values = [cell for cell in filled if cell not in names]
+
+        # The row is either a known name with placeholders after the header, or only placeholders after the first data
+        # row.
         if len(filled) - len(values) == 1 and row.line > header.line:
             return set(values) <= set(_MISSING)
         return len(values) > 1 and set(filled) <= set(_MISSING) and row.line > data[0].line
 
+    # Skip the one such line that a triangle without its diagonal has.
     for row in [row for row in rows if is_a_workers(row)][workers - len(data) :]:
         raise ValueError(f"line {row.line} has no bandwidths; write them, or remove this worker's row and column")
 
@@ -303,6 +321,7 @@ def _without_diagonal(
     Such a block has one row and one column fewer than there are workers. It is recognized by its names, or by an empty
     column beside it. Raises `ValueError` for a triangle that may or may not include the diagonal.
     """
+    # A block with an empty or zero diagonal is an ordinary matrix.
     filled = ~np.isnan(block)
     upper = np.triu(np.ones(block.shape, bool))
     if not np.nan_to_num(np.diag(block)).any():
@@ -315,6 +334,7 @@ def _without_diagonal(
         for column in (columns[0] - 1, columns[-1] + 1)
     )
 
+    # In such a triangle the row names and the column names are shifted by one. Pad it to the whole matrix.
     named = any(row_names) and any(column_names)
     if (filled == upper).all() and (row_names[1:] == column_names[:-1] if named else left):
         half = np.pad(np.nan_to_num(block), ((0, 1), (1, 0)))
@@ -333,6 +353,7 @@ def _unit(rows: list[_Row], data: list[_Row], names: set[str]) -> Decimal:
     The workers' `names` are ignored unless they are clearly a rate. Raises `ValueError` if the file names several
     units, or has text that leaves the unit in doubt.
     """
+    # Find all text that looks like a unit, with its line number.
     found = [
         (row.line, match)
         for row in rows
@@ -346,6 +367,8 @@ def _unit(rows: list[_Row], data: list[_Row], names: set[str]) -> Decimal:
     partly = block if block - {line for line, _ in found} else set()  # A unit beside some rows may apply only to those.
     units: dict[Decimal, str] = {}
     doubts = []
+
+    # Sort the matches into clear units of bandwidth and doubtful text.
     for line, match in found:
         if match["amount"] and re.fullmatch(r"[kmgt]i?(b|bytes?)", match["unit"], re.IGNORECASE):
             continue  # It is a size, as in "iperf with 100 MB".
@@ -380,6 +403,8 @@ def _values(data: Sequence[_Row], columns: Sequence[int], unit: Decimal) -> Matr
     A number without a unit is multiplied by `unit`. Whether a comma or a point marks decimals is inferred from all
     numbers. Raises `ValueError`, with the line and column, for a cell that is not a bandwidth.
     """
+    # A separator marks decimals if it follows a leading 0, precedes other than three digits, or follows the other
+    # separator.
     numbers = [cell for row in data for cell in row.cells if _is_number(cell)]
     decimal_comma = any(re.search(r"^0,\d|,(\d\d?|\d{4,})(?![\d.,])|\.\d{3},", cell) for cell in numbers)
     decimal_point = not decimal_comma and any(re.search(r"^0\.|\.(\d\d?|\d{4,})(?!\d)|,\d{3}\.", c) for c in numbers)
@@ -390,6 +415,8 @@ def _values(data: Sequence[_Row], columns: Sequence[int], unit: Decimal) -> Matr
             text = cell
             if cell.lower() in _BLANK or (i == j and not _is_number(cell)):
                 continue
+
+            # Remove the thousands separators, and make the decimal separator a point.
             if decimal_comma:
                 text = re.sub(r"(?<=\d)\.(?=\d{3}(?!\d))(?<!^0\.)", "", cell).replace(",", ".")
             elif decimal_point:

@@ -217,6 +217,8 @@ def _bottleneck(way: EveryStepMethod, job: PlannedJob) -> str:
     """Return the name of a round's largest part: bandwidth, latency, or encoding and decoding."""
     sending = way.bytes / job.rate
     computing = way.computing + way.gpu_computing
+
+    # The rest of the round is spent waiting for round trips and retransmissions.
     waiting = way.round_seconds(job) - computing - way.uneven * sending
     parts = {"bandwidth": sending, "latency and packet loss" if job.loss else "latency": waiting}
     parts["encoding and decoding"] = computing

@@ -31,6 +31,8 @@ def speedup_range(machines: int, length: int, parts: float) -> tuple[float, floa
 
     A round has `length` optimizer steps, and `parts` of them make up one step of the script.
     """
+    # `worst_case_machines` is how many machines count at worst, and `relative_length` is the round's length over the
+    # shortest one.
     fewest = parts * math.pow(machines / parts, UNDIVIDED_EXPONENT)
     longer = length / LengthRule().round_up_length(1)
     worst, best = (1 + GAIN * (worth_of(count, longer) - 1) for count in (fewest, machines))

@@ -30,8 +30,7 @@ class LoginFailure(Enum):
     """The reason for a failed ssh login. Each value is a regular expression that matches ssh's error message.
 
     The first member that matches counts, because the failure of a jump host is followed by the message for a dropped
-    connection. `PROXY_CLOSED` may be a dropped connection, or a failed login at a jump host that has `LogLevel
-    PROGRESS_DELAY_SECONDS`.
+    connection. `PROXY_CLOSED` may be a dropped connection, or a failed login at a jump host that has `LogLevel QUIET`.
     """
 
     NEEDS_PROMPT = r"Permission denied( \(|, please)|Host key verification failed"
@@ -43,6 +42,7 @@ class LoginFailure(Enum):
 
     @property
     def is_drop(self) -> bool:
+        """Whether the connection was closed during the login, directly or behind a proxy."""
         return self in (LoginFailure.PROXY_CLOSED, LoginFailure.DROPPED)
 
 
@@ -94,8 +94,8 @@ class LoginScheduler:
         self._join_timeout = join_timeout
         self._had_terminal: dict[str, bool] = {}
         """For each host with a successful login, whether the latest one had the terminal."""
-        self._had_worker: set[str] = set()
-        self._needed_prompt: set[str] = set()
+        self._had_worker: set[str] = set()  # The hosts through which a worker has joined.
+        self._needed_prompt: set[str] = set()  # The hosts at which a login may have failed for lack of a prompt.
 
     def start(self, hosts: Collection[str], now: float, has_terminal: bool) -> list[str]:
         """Return the hosts to log in to now, and mark their attempts as in progress.
@@ -107,6 +107,7 @@ class LoginScheduler:
             patience = self._join_timeout if host in self._had_worker else self._timeout
             self.attempts.setdefault(host, LoginAttempts(patience, due=now))
 
+        # The hosts that have been due for the longest go first.
         started = []
         for host in sorted(hosts, key=lambda host: self.attempts[host].due):
             attempts = self.attempts[host]
@@ -141,11 +142,13 @@ class LoginScheduler:
             self._needed_prompt.add(host)
             return True
 
+        # Back off exponentially, but not beyond the deadline.
         pause = PROXY_PAUSE if cause is LoginFailure.PROXY_CLOSED else attempts.pause
         attempts.due = min(now + pause, attempts.deadline)
         attempts.pause = min(2 * attempts.pause, MAX_RETRY_PAUSE)
         attempts.failures += 1
 
+        # A denied login would be denied again, so it is not retried.
         is_denied = cause in (LoginFailure.NEEDS_PROMPT, LoginFailure.REJECTED)
         may_be_rebooting = host in self._had_worker and not is_denied
         if (cause.is_drop or may_be_rebooting) and now < attempts.deadline:
@@ -179,5 +182,7 @@ class LoginScheduler:
         pausing = [name for name in waiting if self.attempts[name].failures]
         if host in self._had_terminal or host in pausing:
             return True
+
+        # Until any login has succeeded, only one host is tried at a time.
         untried = {*running, *pausing} - self._had_terminal.keys()
         return len(untried) < (MAX_UNTRIED_LOGINS if self._had_terminal else 1)

@@ -35,6 +35,10 @@ class SshConnections:
     """
 
     def __init__(self, login: SshLogin, timeout: float, join_timeout: float) -> None:
+        """Start the guard process that ends the ssh processes if the launcher dies, but connect to no host yet.
+
+        Raises `KVStoreError` if the guard cannot be started.
+        """
         self._login = login
         self._logins = LoginScheduler(timeout, join_timeout)
         self._timeout = timeout
@@ -84,6 +88,9 @@ class SshConnections:
         failures = {}
         for host, session in list(self._sessions.items()):
             code = session.poll()
+
+            # A host has `attempts` until a worker joins through it. After a completed login, no prompt is left that
+            # would need the terminal to be restored.
             attempts = self._logins.attempts.get(host)
             if attempts and attempts.is_in_progress and session.is_logged_in:
                 self._logins.logged_in(host)
@@ -178,6 +185,8 @@ class SshConnections:
         """
         attempts = self._logins.attempts[host]
         cause, line = cause_of(session.errors)
+
+        # A code below ssh's own comes from the remote script, so the login itself has worked.
         if session.problem or 0 <= code < SSH_FAILED:
             cause = LoginFailure.OTHER
         elif session.is_logged_in:  # An earlier line may be about a mistyped password.

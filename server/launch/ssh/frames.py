@@ -13,6 +13,7 @@ OUT, ERR, EXIT = range(3)
 MAX_FRAME_DATA_BYTES = 3000
 """The maximum bytes of data in a frame. A pipe then takes it in one piece, so no other writer can split it."""
 _FRAME = re.compile(rb"@gradkv (\d+) ([012]) ((?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?)\r?$")
+"""Matches a frame at the end of a line. Its groups are the rank, the kind, and the data in base64."""
 
 
 class OutputFrame(NamedTuple):

@@ -135,6 +135,8 @@ def place(hosts: Sequence[Host], workers: int | None) -> HostPlacement:
     workers = sum(slots) if workers is None else workers
     if not 1 <= workers <= _MAX_WORKERS:
         raise ConfigError(f"workers is {workers}, must be between 1 and {_MAX_WORKERS}")
+
+    # Without slots, each host gets as many workers as dealing them out in turn would give it.
     if all(host.slots is None for host in hosts):
         slots = [len(range(index, workers, len(hosts))) for index in range(len(hosts))]
     elif workers > sum(slots):
@@ -150,6 +152,7 @@ def place(hosts: Sequence[Host], workers: int | None) -> HostPlacement:
         counts[destination] = counts.get(destination, 0) + min(most, left)
         left -= min(most, left)
 
+    # The position in `order` is the rank, and this machine comes first.
     order = [(destination, index) for destination, count in counts.items() for index in range(count)]
     remote = (HostSlot(name, rank, index, counts[name]) for rank, (name, index) in enumerate(order) if name)
     unused = (host.destination for host in hosts if not counts["" if is_this_machine(host) else host.destination])
@@ -162,6 +165,8 @@ def _decoded(data: bytes) -> str:
         encoding = "utf-32"
     elif data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         encoding = "utf-16"
+
+    # Without a byte order mark, the zero byte of the first ASCII character shows UTF-16 and its byte order.
     elif 0 in data[:2]:
         encoding = "utf-16-le" if data[0] else "utf-16-be"
     else:
@@ -188,6 +193,7 @@ def _expanded(address: str) -> list[str]:
 
     Raises `ValueError` for a backward range or too many hosts. Its message continues a sentence about the entry.
     """
+    # The split alternates between the contents of a bracket and the text after it.
     first, *rest = _RANGES.split(address)
     names = [first]
     for ranges, suffix in zip(rest[::2], rest[1::2], strict=True):
@@ -199,6 +205,8 @@ def _expanded(address: str) -> list[str]:
                 raise ValueError(f"has the range {part}, which runs backwards")
             if len(names) * (len(numbers) + len(span)) > _MAX_WORKERS:
                 raise ValueError(f"names more than {_MAX_WORKERS} hosts")
+
+            # The lower bound's number of digits sets the padding with zeros.
             numbers += [str(number).zfill(len(low)) for number in span]
         names = [name + number + suffix for name in names for number in numbers]
     return names
@@ -210,6 +218,7 @@ def _host(address: str, words: Sequence[str], in_file: bool) -> Host:
     Raises `ValueError` if they are invalid or, in a host file, if the number after the colon may be a port. Its message
     continues a sentence about the entry.
     """
+    # If the address is malformed, guess the mistake for the message.
     found = _HOST.fullmatch(address)
     if not found:
         if "," in address or ";" in address:
@@ -218,6 +227,7 @@ def _host(address: str, words: Sequence[str], in_file: bool) -> Host:
             raise ValueError("looks like an IPv6 address, which needs brackets: [IPV6] or [IPV6]:SLOTS")
         raise ValueError(f"is not a host. Write {_FORMS}; {_PORTS.format('PORT')}")
 
+    # The slots may be given as an attribute or after a colon, but not both.
     slots = _slots(words)
     if found["number"]:
         number = int(found["number"])

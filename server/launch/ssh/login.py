@@ -16,9 +16,11 @@ from kvstore.server.launch.processes.output import counted
 from kvstore.server.launch.ssh.attempts import LoginAttempts, LoginFailure
 from kvstore.server.observe.web import LOOPBACK
 
+# The lines by which the script reports the login, and `remote.py` reports its start.
 LOGGED_IN = "gradkv has logged in"
 READY = "gradkv is ready, version "
 HEARTBEAT = 1.0
+"""The seconds between the launcher's heartbeats on ssh's stdin."""
 SSH_FAILED = 255
 """ssh's exit code for its own errors, including a lost connection."""
 
@@ -86,6 +88,7 @@ class SshLogin:
         With `forwards`, a free loopback port there is forwarded to the launcher's gateway at `port`. Unless
         `may_prompt`, ssh runs in batch mode.
         """
+        # ssh probes the connection about eight times within `silence_limit`, and gives up if none is answered.
         interval = math.ceil(self.silence_limit / 8)
         options = [
             "RemoteCommand=none",

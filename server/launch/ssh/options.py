@@ -68,6 +68,7 @@ def ssh_workers(options: Mapping[str, Any], slots: Sequence[HostSlot], config: C
     from kvstore.server.launch.ssh.login import SshLogin
     from kvstore.server.launch.ssh.workers import SshWorkers
 
+    # Later sources override earlier ones: the launcher's environment, `--transport`, `--env`, and `--worker-env`.
     forwarded = {name: os.environ[name] for name in _FORWARDED if name in os.environ}
     forwarded |= environment_of(transport=options["transport"]) | variables(options["env"], os.environ)
     forwarded |= plan.worker_env

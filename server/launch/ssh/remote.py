@@ -24,6 +24,7 @@ from kvstore.server.process import caught_signals
 SIGNAL_LAG = 0.5
 """Seconds by which the SIGTERM of a host's shutdown may reach this process later than sshd."""
 _SENDING = threading.Lock()
+"""The lock that keeps the frames of different threads from interleaving on stdout."""
 
 
 def main() -> None:
@@ -35,6 +36,7 @@ def main() -> None:
     with caught_signals() as caught:
         _send(f"{READY}{__version__}\n".encode())
 
+        # Heartbeats are empty lines. They begin after the first task, so there is no timeout before it.
         joins: list[threading.Thread] = []
         task = None
         unread = b""
@@ -44,6 +46,7 @@ def main() -> None:
                 task = SshTask(**json.loads(line))
                 joins.append(_in_thread(_run_join, task))
 
+        # The launcher is gone. Wait briefly, in case the signal of a shutdown is still to arrive.
         _wait(joins, SIGNAL_LAG)
         if caught and task:  # The shutdown has ended sshd too, but the workers may be saving.
             _wait(joins, task.grace)
@@ -87,6 +90,7 @@ def _run_join(task: SshTask) -> None:
         process.stdin.write(task.encode())
         process.stdin.flush()
 
+    # Send the exit code only after all of the output.
     for copier in copiers:
         copier.join()
     _send(OutputFrame(task.rank, EXIT, b"%d" % process.wait()).encode())

@@ -30,6 +30,7 @@ def main() -> int:
     The process exits at once when stdin closes. A `KVStoreError` is printed, and gives exit code 2 for a `ConfigError`
     and otherwise 1.
     """
+    # An incomplete line means that `remote.py` has ended.
     line = sys.stdin.buffer.readline()
     if not line.endswith(b"\n"):
         return SSH_FAILED

@@ -25,6 +25,7 @@ _GATEWAY_CLOSED = re.compile(r"connect_to 127\.0\.0\.1 port \d+: failed\.")
 """Matches the message that ssh prints after the job's end, when it cannot reach the gateway any more."""
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _IGNORING_STOP_SIGNALS = ("/bin/sh", "-c", 'trap "" INT TERM HUP; exec "$@"', "sh")
+"""A command prefix that runs the rest of the command line with the `_STOP_SIGNALS` ignored."""
 
 
 class TaskOutput:
@@ -125,10 +126,11 @@ class SshSession:
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
+        # Input for ssh goes through this queue to the writing thread. An empty item hangs up.
         self._input: queue.SimpleQueue[bytes] = queue.SimpleQueue()
         self._channels: dict[int, TaskChannel] = {}  # The running tasks, by rank.
-        self._streams: dict[IO[bytes], Callable[[], None]] = {}
-        self._unread = {OUT: b"", ERR: b""}
+        self._streams: dict[IO[bytes], Callable[[], None]] = {}  # The handler of each open output stream.
+        self._unread = {OUT: b"", ERR: b""}  # The incomplete last line of each stream.
         threading.Thread(target=self._write, args=(os.fsencode(script),), daemon=True).start()
 
     def show(self, selector: selectors.BaseSelector, output: TaskOutput, shown: set[bytes]) -> None:
@@ -202,6 +204,8 @@ class SshSession:
         has_exited = self.process.returncode is not None  # A ProxyCommand may still hold the pipe open.
         read = stream.read(1 << 20)  # This is None if there is no data yet.
         has_ended = has_exited or read == b""
+
+        # At the end of the stream, an added newline completes the last line.
         *complete, self._unread[kind] = (self._unread[kind] + (read or b"") + b"\n" * has_ended).split(b"\n")
 
         for line in complete:
@@ -211,6 +215,7 @@ class SshSession:
                 if frame.kind == EXIT:
                     del self._channels[frame.rank]
 
+            # The rest of the line comes from ssh or a login script, and not from a task.
             text = other.decode(errors="replace")
             if not text.strip() or self._parse(text):
                 continue

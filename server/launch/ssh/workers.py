@@ -59,6 +59,7 @@ class _SshWorker:
     is_done: bool = False
 
     def __str__(self) -> str:
+        """Return 'worker N on HOST', with its current rank if it has one, and else the rank that it is started for."""
         if self.rank is None:
             return str(self.slot)
         return str(replace(self.slot, rank=self.rank))
@@ -83,6 +84,10 @@ class SshWorkers:
         timeout: float,
         join_timeout: float,
     ) -> None:
+        """Record one worker per slot, and create the `SshConnections`, whose guard process starts.
+
+        No host is contacted.
+        """
         self._workers = {slot.rank: _SshWorker(slot) for slot in slots}
         self._login = login
         self._variables = dict(variables)
@@ -190,6 +195,8 @@ class SshWorkers:
             for sink in self._sinks:
                 sink.interrupted = lambda: bool(caught)
 
+            # Wait for the scripts that are still running. The exit code is the job's, else a signal's, else the first
+            # failed script's.
             members = [worker for worker in self._workers.values() if self._is_awaited(worker, code)]
             joined = [worker.channel for worker in members if worker.channel]
             try:
@@ -256,6 +263,7 @@ class SshWorkers:
         for worker in self._workers.values():
             failure = failures.get(worker.slot.destination)
             if failure and (worker.is_due or worker.channel) and _is_needed(worker, supervision):
+                # A worker that has never reconnected counts as one that has not joined yet.
                 state = SlotState.LOST if worker.reconnects else SlotState.JOINING
                 actions += self._fail(
                     worker=worker,
@@ -297,6 +305,7 @@ class SshWorkers:
         worker is started again: in an elastic job unless it had finished, and otherwise while it has reconnects left.
         The scheduler is told that the worker is gone.
         """
+        # In an elastic job the worker may have another rank than its slot's, or none.
         slot = worker.slot
         rank = worker.rank if self._is_elastic else slot.rank
         gone: list[Action] = []
@@ -307,6 +316,8 @@ class SshWorkers:
             worker.is_done = True  # A signal on its host has stopped `join`, which has left the job.
             return gone
 
+        # `join` has exited by itself, or was killed before it connected. Its last error line is shown without the
+        # program's name.
         if 0 <= code < SSH_FAILED or (code < 0 and not worker.has_joined):
             said = channel.last_error.partition(": ")[2] or channel.last_error
             text = f"{worker} failed: {said if code >= 0 else _killed(code)}"
@@ -329,6 +340,8 @@ class SshWorkers:
         if code < 0:
             text = f"lost {worker}: {_killed(code)}"
             remedy = "starting it again"
+
+        # Give up if the worker had finished an elastic job, or if another job has no restarts left for it.
         if self._is_elastic:
             if rank in supervision.roster.workers(SlotState.LEFT):  # Its script may not have saved the model.
                 return self._fail(
@@ -360,6 +373,7 @@ class SshWorkers:
             supervision.fail_at_end(text, code)
             return []
 
+        # The job continues if it can spare the worker. One that has not started yet cannot.
         remaining = len(supervision.local_workers) + sum(not other.is_done for other in self._workers.values())
         is_needed_to_start = state == SlotState.JOINING
         if plan.is_elastic and (supervision.roster.has_started or not is_needed_to_start):
