@@ -109,12 +109,12 @@ class CodecMeasurement:
 
         The stages are encoding, sending at `bandwidth` bytes per second, and decoding.
         """
-        pushing = max(self.encode_seconds, self.sent_bytes / bandwidth, self.decode_seconds)
+        push_seconds = max(self.encode_seconds, self.sent_bytes / bandwidth, self.decode_seconds)
 
         # Each server encodes its share of the result once, for all workers.
-        encoding = self.pull.encode_seconds / workers if self.pull else 0.0
+        encode_seconds = self.pull.encode_seconds / workers if self.pull else 0.0
         pull = self.predict_pull(bandwidth, workers)
-        return pushing + max(encoding, self.raw_bytes * pull.share / bandwidth, self.raw_bytes * pull.decode)
+        return push_seconds + max(encode_seconds, self.raw_bytes * pull.share / bandwidth, self.raw_bytes * pull.decode)
 
 
 def parse_bandwidth(text: str, option: str = "--bandwidth") -> float:
@@ -175,15 +175,15 @@ def resnet50_shapes() -> Iterator[tuple[int, ...]]:
     # Each layer is (output channels, input channels, kernel size). A stage's first block also has a projection
     # shortcut.
     layers = [(64, 3, 7)]
-    into = 64
+    in_channels = 64
     for width, blocks in ((64, 3), (128, 4), (256, 6), (512, 3)):
         for block in range(blocks):
-            layers += [(width, into, 1), (width, width, 3), (4 * width, width, 1)]
-            layers += [(4 * width, into, 1)] if block == 0 else []
-            into = 4 * width
+            layers += [(width, in_channels, 1), (width, width, 3), (4 * width, width, 1)]
+            layers += [(4 * width, in_channels, 1)] if block == 0 else []
+            in_channels = 4 * width
 
-    for out, into, size in layers:
-        yield from ((out, into, size, size), (out,), (out,))
+    for out_channels, in_channels, kernel in layers:
+        yield from ((out_channels, in_channels, kernel, kernel), (out_channels,), (out_channels,))
     yield from ((1000, 2048), (1000,))
 
 
@@ -194,15 +194,15 @@ def measure_all(
 
     `tell` is called with a progress message before each. If a codec raises, its measurement holds the error.
     """
-    figures = []
+    measurements = []
     for number, codec in enumerate(params, 1):
         tell(f"measuring {label(codec)} ({number} of {len(params)})")
         try:
             warm_up(CompressionPolicy(codec))  # Otherwise a single repeat would time the loading of kernels.
-            figures.append(measure(arrays, codec, repeats))
+            measurements.append(measure(arrays, codec, repeats))
         except Exception as error:  # Third-party codecs are measured too, and one that fails must not hide the rest.
-            figures.append(CodecMeasurement(label(codec), error=f"{type(error).__name__}: {error}"))
-    return figures
+            measurements.append(CodecMeasurement(label(codec), error=f"{type(error).__name__}: {error}"))
+    return measurements
 
 
 def measure(arrays: Sequence[Floats], params: Params, repeats: int = 3) -> CodecMeasurement:
@@ -212,23 +212,23 @@ def measure(arrays: Sequence[Floats], params: Params, repeats: int = 3) -> Codec
     """
     # The size and the error come from the first run, and the repeats only improve the times.
     encoders = [KeyEncoder(str(i), x.size, x.dtype, shape=x.shape) for i, x in enumerate(arrays)]
-    encoded, encode = _encode(arrays, encoders, params, LATE_ROUND)
-    decoded, decode = _decode(encoders, encoded)
+    encoded, encode_seconds = _encode(arrays, encoders, params, LATE_ROUND)
+    decoded, decode_seconds = _decode(encoders, encoded)
     for repeat in range(1, repeats):
-        encode = min(encode, _encode(arrays, encoders, params, LATE_ROUND + repeat)[1])
-        decode = min(decode, _decode(encoders, encoded)[1])
+        encode_seconds = min(encode_seconds, _encode(arrays, encoders, params, LATE_ROUND + repeat)[1])
+        decode_seconds = min(decode_seconds, _decode(encoders, encoded)[1])
 
-    error = _squares(out - x.reshape(-1) for out, x in zip(decoded, arrays, strict=True))
-    sent = sum(chunk.nbytes for chunks in encoded for chunk in chunks)
-    n = sum(x.size for x in arrays)
+    squared_error = _squares(out - x.reshape(-1) for out, x in zip(decoded, arrays, strict=True))
+    sent_bytes = sum(chunk.nbytes for chunks in encoded for chunk in chunks)
+    elements = sum(x.size for x in arrays)
     return CodecMeasurement(
         name=label(params),
-        bits=8 * sent / n,
-        nmse=error / (_squares(arrays) or 1.0),
-        encode_seconds=encode,
-        decode_seconds=decode,
-        sent_bytes=sent,
-        raw_bytes=4 * n,
+        bits=8 * sent_bytes / elements,
+        nmse=squared_error / (_squares(arrays) or 1.0),
+        encode_seconds=encode_seconds,
+        decode_seconds=decode_seconds,
+        sent_bytes=sent_bytes,
+        raw_bytes=4 * elements,
         unfit=_unfit(arrays, encoders, params),
         pull=None if params.pull == "none" else measure(arrays, params.pull, repeats),
         traits=_traits(encoders, params),
@@ -264,8 +264,8 @@ def _unfit(arrays: Sequence[Floats], encoders: Sequence[KeyEncoder], params: Par
     if not isinstance(codec, Scaled) or codec.masks_momentum:  # These codecs send a share that the user has asked for.
         return ""
 
-    least, most = codec.usual_shares
-    if least <= share <= most or codec.is_set_to(threshold := thresholds(arrays)[1]):
+    min_share, max_share = codec.usual_shares
+    if min_share <= share <= max_share or codec.is_set_to(threshold := thresholds(arrays)[1]):
         return ""
     return f"sends {100 * share:.3g} % of the elements: {codec.advice(threshold)}"
 
@@ -331,19 +331,19 @@ def verdict(figures: Sequence[CodecMeasurement], bandwidth: float, workers: int 
     If that codec's NMSE exceeds `MAX_ACCURATE_NMSE`, the best accurate codec is named too. `figures` must include
     "none".
     """
-    raw = next(figure for figure in figures if figure.name == "none").round_seconds(bandwidth, workers)
+    raw_seconds = next(figure for figure in figures if figure.name == "none").round_seconds(bandwidth, workers)
     ordered = best_first(figures, bandwidth, workers)
     best = ordered[0]
     accurate = next(figure for figure in ordered if figure.usable and figure.round_nmse <= MAX_ACCURATE_NMSE)
-    share, accurate_share = (figure.round_seconds(bandwidth, workers) / raw for figure in (best, accurate))
+    share, accurate_share = (figure.round_seconds(bandwidth, workers) / raw_seconds for figure in (best, accurate))
 
     if share > MAX_PAYING_TIME_SHARE:
         return (
-            f"Compression does not help at this bandwidth: a round takes {raw * 1e3:.1f} ms uncompressed, and "
+            f"Compression does not help at this bandwidth: a round takes {raw_seconds * 1e3:.1f} ms uncompressed, and "
             f"{best.round_seconds(bandwidth, workers) * 1e3:.1f} ms with the best codec."
         )
 
-    text = f"Compression helps at this bandwidth: {best.name} takes {share:.0%} of the uncompressed {raw * 1e3:.1f} ms"
+    text = f"Compression helps at this bandwidth: {best.name} takes {share:.0%} of the uncompressed {raw_seconds * 1e3:.1f} ms"
     if accurate is best:
         return f"{text}."
     of_accurate = (
@@ -359,9 +359,9 @@ def print_bench(
 
     `bandwidth` is in bytes per second, and `asked` is the same rate as the user wrote it.
     """
-    raw = next(figure for figure in figures if figure.name == "none").raw_bytes
-    title = f"Codecs on {raw / 4e6:.1f} million elements at {asked}, with {workers} worker{'s' * (workers > 1)}"
-    shown = table(title, ("codec",), ("push", "pull", "NMSE", "encode", "decode", "round"))
+    raw_bytes = next(figure for figure in figures if figure.name == "none").raw_bytes
+    title = f"Codecs on {raw_bytes / 4e6:.1f} million elements at {asked}, with {workers} worker{'s' * (workers > 1)}"
+    rich_table = table(title, ("codec",), ("push", "pull", "NMSE", "encode", "decode", "round"))
 
     for figure in best_first(figures, bandwidth, workers):
         if figure.error:
@@ -374,7 +374,7 @@ def print_bench(
         # A share is relative to float32, which has 32 bits.
         bits = f"{figure.bits:.3f}", f"{32 * figure.predict_pull(bandwidth, workers).share:.3f}"
         seconds = figure.round_seconds(bandwidth, workers)
-        shown.add_row(figure.name, *bits, f"{figure.round_nmse:.3g}", *speeds, f"{seconds * 1e3:.1f} ms")
+        rich_table.add_row(figure.name, *bits, f"{figure.round_nmse:.3g}", *speeds, f"{seconds * 1e3:.1f} ms")
 
     remarks = [
         f"{figure.name} failed: {figure.error}" if figure.error else f"{figure.name} {figure.unfit}."
@@ -386,7 +386,7 @@ def print_bench(
         "error, including that of a lossy pull. encode and decode were measured on this CPU. round is the predicted "
         "time of one push and pull."
     )
-    console().print(shown, legend, *remarks, verdict(figures, bandwidth, workers), sep="\n")
+    console().print(rich_table, legend, *remarks, verdict(figures, bandwidth, workers), sep="\n")
 
 
 def bench_json(figures: Sequence[CodecMeasurement], bandwidth: float, workers: int = DEFAULT_WORKERS) -> str:

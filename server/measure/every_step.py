@@ -106,8 +106,8 @@ class EveryStepMethod:
         """
         if not job.trains_on_cpu:
             return self.gpu_computing
-        copied = (GRADIENT_COPIES + self.passes) * 4 * job.elements + LINK_COPIES * self.bytes
-        return self.computing + copied * job.copy_seconds
+        copied_bytes = (GRADIENT_COPIES + self.passes) * 4 * job.elements + LINK_COPIES * self.bytes
+        return self.computing + copied_bytes * job.copy_seconds
 
     def speedup(self, job: PlannedJob) -> float:
         """Predict the throughput as a multiple of one machine's."""
@@ -121,8 +121,10 @@ class EveryStepMethod:
 def plain_ddp(job: PlannedJob) -> EveryStepMethod:
     """Return the costs of DistributedDataParallel without a hook, which runs a ring all-reduce for each bucket."""
     sent, trips = job.ring(4 * job.elements)
-    bucket = _bucket_share(job)
-    return EveryStepMethod("DistributedDataParallel", "no code change", sent, trips / bucket, gathered=bucket)
+    bucket_share = _bucket_share(job)
+    return EveryStepMethod(
+        "DistributedDataParallel", "no code change", sent, trips / bucket_share, gathered=bucket_share
+    )
 
 
 def fp16_hook(job: PlannedJob) -> EveryStepMethod:
@@ -142,28 +144,28 @@ def codec_hook(job: PlannedJob, codec: str, push: CodecCost) -> EveryStepMethod:
     # `size` is the bytes of the float32 gradients, and `coding_seconds` is per byte of them.
     n = job.machines
     size = 4 * job.elements
-    bucket = _bucket_share(job)
+    bucket_share = _bucket_share(job)
     is_far = job.latency >= FAR_ROUND_TRIP_SECONDS
     times = push.gpu or push
 
     if n > 2 and push.two_stages:  # Each machine sums a share, and encodes that again.
         stages = 2
-        sent = 2 * (n - 1) / n * size * push.share
-        coding = times.encode * (1 + 1 / n) + 2 * times.decode
+        sent_bytes = 2 * (n - 1) / n * size * push.share
+        coding_seconds = times.encode * (1 + 1 / n) + 2 * times.decode
     else:  # Each machine gathers and decodes all gradients.
         stages = 1
-        sent = (n - 1) * size * push.share
-        coding = times.encode + n * times.decode
-    seconds = HANDLING_FACTOR * size * coding / job.per_machine
+        sent_bytes = (n - 1) * size * push.share
+        coding_seconds = times.encode + n * times.decode
+    seconds = HANDLING_FACTOR * size * coding_seconds / job.per_machine
 
     return EveryStepMethod(
         f"codec_hook, {codec}",
         f"model.register_comm_hook(None, codec_hook({codec_fields(codec)}))",
-        sent,
-        trips=2 if is_far else 2 * stages / bucket,
+        sent_bytes,
+        trips=2 if is_far else 2 * stages / bucket_share,
         computing=0.0 if push.gpu else seconds,
         gpu_computing=seconds if push.gpu else 0.0,
-        gathered=bucket,
+        gathered=bucket_share,
         uneven=UNEVEN if n > 2 and not is_far else 1.0,
         connections=_connections(job),
         passes=1,  # The sum is divided by the number of machines.
@@ -181,31 +183,31 @@ def servers(
     """
     n = job.machines
     size = 4 * job.elements
-    remote = (n - 1) / n  # The fraction of the servers that are on other hosts.
+    remote_share = (n - 1) / n  # The fraction of the servers that are on other hosts.
 
     if pull == UNCOMPRESSED:
         lossless = lossless_pull(push, n, job.rate)
 
         # The host's own server sends plain values, which need no decoding.
         pull_share = lossless.share
-        pull_decode = remote * lossless.decode
+        pull_decode = remote_share * lossless.decode
     else:
         pull_share = pull.share
         pull_decode = pull.decode
 
     # A server holds 1/n of the model. It decodes n pushes of that, and encodes one pull for all. Each of a machine's
     # workers encodes and decodes only its share.
-    server = push.decode + pull.encode / n
-    worker = ((0.0 if push.gpu else push.encode) + pull_decode) / job.per_machine
-    on_gpu = push.gpu.encode / job.per_machine if push.gpu else 0.0
+    server_seconds = push.decode + pull.encode / n
+    worker_seconds = ((0.0 if push.gpu else push.encode) + pull_decode) / job.per_machine
+    gpu_seconds = push.gpu.encode / job.per_machine if push.gpu else 0.0
 
     return EveryStepMethod(
         f"servers, {codec or 'raw'}",
         f"{_WRAPPED}, compression_params={codec_fields(codec)})" if codec else f"{_WRAPPED})",
-        remote * size * (push.share + pull_share),
+        remote_share * size * (push.share + pull_share),
         trips=2.0,
-        computing=HANDLING_FACTOR * size * (worker + server),
-        gpu_computing=HANDLING_FACTOR * size * on_gpu,
+        computing=HANDLING_FACTOR * size * (worker_seconds + server_seconds),
+        gpu_computing=HANDLING_FACTOR * size * gpu_seconds,
         connections=_connections(job),
         for_horovod=push.suits_hook,
     )

@@ -107,12 +107,14 @@ def compare_schemes(
     simulated again, for as much time as the winner took, or the longest run if there is no winner.
     """
     traces = [simulate(scheme, speeds, settings, rounds, elements) for scheme in schemes]
-    to_beat = min(trace.time_to(CONSENSUS_DISTANCE) for trace in traces)
-    if np.isinf(to_beat):
-        to_beat = max(trace.seconds[-1] for trace in traces)
+    time_limit = min(trace.time_to(CONSENSUS_DISTANCE) for trace in traces)
+    if np.isinf(time_limit):
+        time_limit = max(trace.seconds[-1] for trace in traces)
     return [
-        simulate(scheme=trace.scheme, speeds=speeds, settings=settings, rounds=rounds, elements=elements, until=to_beat)
-        if np.isinf(trace.time_to(CONSENSUS_DISTANCE)) and trace.seconds[-1] < to_beat
+        simulate(
+            scheme=trace.scheme, speeds=speeds, settings=settings, rounds=rounds, elements=elements, until=time_limit
+        )
+        if np.isinf(trace.time_to(CONSENSUS_DISTANCE)) and trace.seconds[-1] < time_limit
         else trace
         for trace in traces
     ]
@@ -143,24 +145,25 @@ def simulate(
     distance = [1.0]
     seconds = [0.0]
     slowest = []
-    mean = []
+    mean_speeds = []
     reconnects = failed = 0
-    taken: deque[float] = deque(maxlen=MEDIAN_WINDOW_ROUNDS)
+    recent_durations: deque[float] = deque(maxlen=MEDIAN_WINDOW_ROUNDS)
 
     for round, (partners, reconnect) in enumerate(exchanges(scheme, speeds, settings, OVERTIME * rounds), 1):
         # `partners` has a row for the workers themselves, and one for each partner. Links to oneself are not used.
         links = speeds[workers, partners]
-        used = links[partners != workers]
-        slowest.append(used.min(initial=np.inf))
-        mean.append(used.mean() if used.size else np.nan)
+        used_links = links[partners != workers]
+        slowest.append(used_links.min(initial=np.inf))
+        mean_speeds.append(used_links.mean() if used_links.size else np.nan)
         reconnects += reconnect
 
         # The ring is a different system, whose timeouts are unknown, so its exchanges never fail.
-        if scheme is Scheme.RING or not used.size:
+        if scheme is Scheme.RING or not used_links.size:
             with np.errstate(divide="ignore"):
                 duration = size / 1e6 / slowest[-1]
         else:
-            stalled, duration = _exchange(np.where(partners[1] != workers, links[1] * 1e6, np.nan), size, taken)
+            peer_speeds = np.where(partners[1] != workers, links[1] * 1e6, np.nan)
+            stalled, duration = _exchange(peer_speeds, size, recent_durations)
 
             # A worker whose exchange has stalled keeps its own model. Both workers of such a pair are counted in
             # `stalled`.
@@ -171,7 +174,7 @@ def simulate(
         mix(models, partners, masks(settings.seed, round, [SAMPLE], c)[0])
         distance.append(_distance(models))
         seconds.append(seconds[-1] + duration)
-        taken.append(duration)
+        recent_durations.append(duration)
         if round >= rounds and (distance[-1] <= CONSENSUS_DISTANCE or seconds[-1] >= until):
             break
 
@@ -179,13 +182,13 @@ def simulate(
     mixing /= len(slowest)
     squared = mixing @ mixing if scheme is Scheme.RING else mixing  # A matrix that averages pairs is its own square.
     rho = float(np.linalg.eigvalsh(squared)[-2])
-    share = reconnects / len(slowest)
+    reconnect_share = reconnects / len(slowest)
     return SchemeResult(
         scheme=scheme,
         rho=rho,
         slowest=np.array(slowest),
-        mean=np.array(mean),
-        reconnects=share,
+        mean=np.array(mean_speeds),
+        reconnects=reconnect_share,
         distance=np.array(distance),
         seconds=np.array(seconds),
         failed=failed,
@@ -282,14 +285,14 @@ def print_traces(traces: Sequence[SchemeResult], title: str) -> None:
     of reconnecting rounds, and the time to consensus.
     """
     columns = ("rho", "mean\nMB/s", "slowest\nMB/s", "harmonic\nMB/s", "reconnect\nrounds", "time to 10 x\nconsensus")
-    shown = table(title, ("pairing",), columns)
+    rich_table = table(title, ("pairing",), columns)
     for trace in traces:
         speeds = (f"{speed:.3g}" for speed in (trace.mean.mean(), trace.slowest.mean(), trace.harmonic))
         seconds = trace.time_to(CONSENSUS_DISTANCE)
-        together = _duration(seconds) if np.isfinite(seconds) else f"over {_duration(trace.seconds[-1])}"
-        shown.add_row(trace.scheme, f"{trace.rho:.3f}", *speeds, f"{trace.reconnects:.1%}", together)
+        consensus_time = _duration(seconds) if np.isfinite(seconds) else f"over {_duration(trace.seconds[-1])}"
+        rich_table.add_row(trace.scheme, f"{trace.rho:.3f}", *speeds, f"{trace.reconnects:.1%}", consensus_time)
 
-    console().print(shown)
+    console().print(rich_table)
     console().print(
         "adaptive pairs workers by bandwidth. mean is the mean speed of the links used. slowest and harmonic are the "
         "mean and the harmonic mean of each round's slowest link. The last column is the time until the distance "
@@ -301,14 +304,14 @@ def print_traces(traces: Sequence[SchemeResult], title: str) -> None:
 
 def _remarks(traces: Sequence[SchemeResult]) -> Iterator[str]:
     """Yield sentences about facts that the table omits: extra rounds, undecided results and failed exchanges."""
-    fewest = min(len(trace.slowest) for trace in traces)
-    best = min(trace.time_to(CONSENSUS_DISTANCE) for trace in traces)
+    fewest_rounds = min(len(trace.slowest) for trace in traces)
+    best_time = min(trace.time_to(CONSENSUS_DISTANCE) for trace in traces)
     for trace in traces:
         rounds = len(trace.slowest)
         if np.isfinite(trace.time_to(CONSENSUS_DISTANCE)):
-            if rounds > fewest:
+            if rounds > fewest_rounds:
                 yield f"{trace.scheme} needed {rounds:,} rounds; it was given as much time as the others."
-        elif trace.seconds[-1] < best:
+        elif trace.seconds[-1] < best_time:
             yield (
                 f"{trace.scheme} is undecided: after {rounds:,} rounds, {trace.distance[-1] ** 0.5:.0%} of the "
                 "distance is left. Raise --rounds."

@@ -75,13 +75,19 @@ class LocalStepsMethod:
 
     def period(self, job: PlannedJob) -> float:
         """Predict the seconds from one round to the next: steps, copies, and the exchange that no delay hides."""
-        exchange = self.round_seconds(job)
-        step = job.step / job.parts
-        agreed = _agreement(job, exchange)
+        exchange_seconds = self.round_seconds(job)
+        step_seconds = job.step / job.parts
+        agreement = _agreement(job, exchange_seconds)
 
         # The delay hides a part of the exchange behind training, and more of it if the model is split into fragments.
-        hidden = (STALENESS_DIVISOR if agreed.split_at else 1) * longest_delay(agreed.length_after) * step
-        return agreed.length_after * step + BLOCKED_PER_PARAMETER * job.elements + max(exchange - hidden, 0.0)
+        hidden_seconds = (
+            (STALENESS_DIVISOR if agreement.split_at else 1) * longest_delay(agreement.length_after) * step_seconds
+        )
+        return (
+            agreement.length_after * step_seconds
+            + BLOCKED_PER_PARAMETER * job.elements
+            + max(exchange_seconds - hidden_seconds, 0.0)
+        )
 
     def seconds(self, job: PlannedJob) -> float:
         """Predict the mean seconds of one step of the script, with its whole accumulation and its share of a round."""
@@ -103,13 +109,13 @@ def launched_round(job: PlannedJob, push: CodecCost, pull: CodecCost) -> float:
     overlap. The first result and the last push each take about a round trip more.
     """
     size = 4 * job.elements
-    remote = job.machines - 1
+    remote_machines = job.machines - 1
     upload = job.bandwidth
     download = job.download or job.bandwidth
 
     # The remote machines share the first machine's link.
-    push_rate = min(upload, (job.first_bandwidth or download) / remote)
-    pull_rate = min(download, (job.first_bandwidth or upload) / remote)
+    push_rate = min(upload, (job.first_bandwidth or download) / remote_machines)
+    pull_rate = min(download, (job.first_bandwidth or upload) / remote_machines)
     connections = MAX_CONNECTIONS if job.latency >= FAR_ROUND_TRIP_SECONDS else 1
 
     def transfer(share: float, rate: float) -> float:
@@ -119,8 +125,8 @@ def launched_round(job: PlannedJob, push: CodecCost, pull: CodecCost) -> float:
 
     # The slower direction decides, unless the first machine's computing takes longer still.
     shorter, longer = sorted([transfer(push.share, push_rate), transfer(pull.share, pull_rate)])
-    coding = (push.gpu or push).encode + job.machines * push.decode + pull.encode + 2 * pull.decode
-    computing = HANDLING_FACTOR * size * (coding + measure_merge())
+    coding_seconds = (push.gpu or push).encode + job.machines * push.decode + pull.encode + 2 * pull.decode
+    computing = HANDLING_FACTOR * size * (coding_seconds + measure_merge())
     return max(UNDERUSE * longer + shorter / FAR_MESSAGES, computing) + 2 * job.latency
 
 
@@ -130,25 +136,25 @@ def launch_verdict(job: PlannedJob, name: str, push: CodecCost, pull: CodecCost)
     They give the utilization, the exchange's time, whether the first machine's link limits it, the round length and the
     traffic. For the default codec they also give the speed-up.
     """
-    way = LocalStepsMethod(name, push, pull)
-    seconds = way.round_seconds(job)
-    length = way.length(job)
+    method = LocalStepsMethod(name, push, pull)
+    seconds = method.round_seconds(job)
+    length = method.length(job)
     text = (
-        f"With local steps and the codec {name}, workers compute {percent(job.step / way.seconds(job))} of the time. "
+        f"With local steps and the codec {name}, workers compute {percent(job.step / method.seconds(job))} of the time. "
         f"An exchange takes {seconds:.1f} s in the background, and all traffic crosses the first machine's link."
     )
 
     # Mention the first machine's link if a faster one would save more than a quarter of the exchange's time.
-    enough = (job.machines - 1) * job.bandwidth
-    faster = launched_round(replace(job, first_bandwidth=enough), push, pull)
+    ample_bandwidth = (job.machines - 1) * job.bandwidth
+    faster = launched_round(replace(job, first_bandwidth=ample_bandwidth), push, pull)
     if faster < 0.75 * seconds:
-        text += f" That link is the limit: with {enough * 8 / 1e6:g} Mbit/s there, an exchange takes {faster:.1f} s."
+        text += f" That link is the limit: with {ample_bandwidth * 8 / 1e6:g} Mbit/s there, an exchange takes {faster:.1f} s."
 
     # Multiplying by a condition leaves the clause out if it is false.
     divided = f", each with {round(job.accumulation / job.parts)} of the {job.accumulation} batches" * (job.parts > 1)
     text += (
         f" sync_every='auto' chooses rounds of about {length} steps{divided}. Each joined machine then sends "
-        f"{gigabytes_per_hour(4 * job.elements * push.share, way.period(job))}, and the first one {way.traffic(job)}."
+        f"{gigabytes_per_hour(4 * job.elements * push.share, method.period(job))}, and the first one {method.traffic(job)}."
     )
 
     if name != DEFAULT_CODEC:  # No other codec was timed, and error feedback turns the scaling off.

@@ -144,25 +144,29 @@ def _without_ranks(rows: list[_Row]) -> list[_Row]:
     line may hold either ranks or bandwidths.
     """
     first, *rest = (row for row in rows if any(map(_is_number, row.cells)))
-    top = first.cells
-    left = [row.cells[0] for row in rest]
+    top_cells = first.cells
+    left_cells = [row.cells[0] for row in rest]
 
     # Ranks label both sides if the same ranks are along the top and down the left, with no number in the corner.
-    if _counts_up(left) and top[1:] == left and not _is_number(top[0]):
+    if _counts_up(left_cells) and top_cells[1:] == left_cells and not _is_number(top_cells[0]):
         diagonal = [cell for n, row in enumerate((first, *rest)) for cell in row.cells[n : n + 1]]
-        if len(left) == 2 and not any(diagonal):
+        if len(left_cells) == 2 and not any(diagonal):
             raise ValueError(f"line {first.line} may hold ranks or bandwidths; write 0 on the diagonal")
-        in_row = in_column = True
+        ranks_on_top = ranks_on_left = True
     else:
         # Otherwise they label one side if they count up, and the rest is a square with a zero diagonal.
-        in_row = _counts_up(top) and len(rest) == len(top) and _zero_diagonal([row.cells for row in rest])
+        ranks_on_top = (
+            _counts_up(top_cells) and len(rest) == len(top_cells) and _zero_diagonal([row.cells for row in rest])
+        )
         beside = [row.cells[1:] for row in (first, *rest)]
-        in_column = _counts_up([top[0], *left]) and len(top) == len(rest) + 2 and _zero_diagonal(beside)
+        ranks_on_left = (
+            _counts_up([top_cells[0], *left_cells]) and len(top_cells) == len(rest) + 2 and _zero_diagonal(beside)
+        )
 
-    for row in (first, *rest) if in_column else ():
+    for row in (first, *rest) if ranks_on_left else ():
         row.cells[0] = f"rank {row.cells[0]}"
-    if in_row:
-        first.cells[:] = [f"rank {cell}" for cell in top]
+    if ranks_on_top:
+        first.cells[:] = [f"rank {cell}" for cell in top_cells]
     return rows
 
 
@@ -177,34 +181,34 @@ def _symmetric(rows: list[_Row]) -> Matrix:
 
     # Find the block of numbers, which must be square.
     rows = _without_ranks(rows)
-    data = [row for row in rows if any(map(_is_number, row.cells))]
-    columns = sorted({n for row in data for n, cell in enumerate(row.cells) if _is_number(cell)})
-    for row in data:
+    data_rows = [row for row in rows if any(map(_is_number, row.cells))]
+    columns = sorted({n for row in data_rows for n, cell in enumerate(row.cells) if _is_number(cell)})
+    for row in data_rows:
         if summary := next((cell for cell in row.cells if cell.lower() in _SUMMARIES), None):
             raise ValueError(f"line {row.line}: the row {summary!r} is not a worker; remove all totals")
-    if len(data) != len(columns):
+    if len(data_rows) != len(columns):
         raise ValueError(
-            f"lines {data[0].line} to {data[-1].line} have {len(data)} rows and {len(columns)} columns of numbers; "
+            f"lines {data_rows[0].line} to {data_rows[-1].line} have {len(data_rows)} rows and {len(columns)} columns of numbers; "
             "expected one row and one column for each worker"
         )
 
     # Read the values in the file's unit. A worker's name that consists only of letters must not be taken for a unit.
-    header, row_names, column_names = _names(rows, data, columns)
-    complete = [names for names in (row_names, column_names) if len(set(names) - {""}) == len(data)]
-    bare_names = {name for names in complete for name in names if name.isalpha()}
-    speeds = _values(data, columns, _unit(rows, data, bare_names))
+    header, row_names, column_names = _names(rows, data_rows, columns)
+    complete_names = [names for names in (row_names, column_names) if len(set(names) - {""}) == len(data_rows)]
+    bare_names = {name for names in complete_names for name in names if name.isalpha()}
+    speeds = _values(data_rows, columns, _unit(rows, data_rows, bare_names))
 
     # Match the columns to the rows by their names. Otherwise the block may be a triangle without its diagonal.
-    if sorted(row_names) == sorted(column_names) and len(set(row_names)) == len(data) > 1:
+    if sorted(row_names) == sorted(column_names) and len(set(row_names)) == len(data_rows) > 1:
         order = [column_names.index(name) for name in row_names]
         speeds = speeds[:, order]
         columns = [columns[n] for n in order]
-    elif (triangle := _without_diagonal(speeds, data, columns, row_names, column_names)) is not None:
-        _check_no_worker_is_dropped(rows, data, header, len(triangle))
+    elif (triangle := _without_diagonal(speeds, data_rows, columns, row_names, column_names)) is not None:
+        _check_no_worker_is_dropped(rows, data_rows, header, len(triangle))
         return triangle
     else:
-        _check_order(speeds, data, row_names, column_names)
-    _check_no_worker_is_dropped(rows, data, header, len(speeds))
+        _check_order(speeds, data_rows, row_names, column_names)
+    _check_no_worker_is_dropped(rows, data_rows, header, len(speeds))
 
     # If one triangle is empty or zero, mirror the other.
     np.fill_diagonal(speeds, 0)
@@ -215,7 +219,7 @@ def _symmetric(rows: list[_Row]) -> Matrix:
 
     # Report the first cell that is still empty.
     for row, column in np.argwhere(np.isnan(speeds))[:1]:
-        place = f"line {data[row].line}, column {columns[column] + 1}"
+        place = f"line {data_rows[row].line}, column {columns[column] + 1}"
         raise ValueError(f"{place} is empty; write the bandwidth, or 0 if there is no link")
     speeds = np.minimum(speeds, speeds.T)
     if not speeds.any():
@@ -242,10 +246,10 @@ def _names(rows: list[_Row], data: list[_Row], columns: list[int]) -> tuple[_Row
     # Try each row of text with each column of text, or with none. Prefer the most common names, then the fullest row
     # above the block, then the most row names.
     width = max(len(row.cells) for row in data)
-    beside = [names(row.at([n])[0] for row in data) for n in range(width) if n not in columns]
-    texts = [row for row in rows if not any(map(_is_number, row.cells))]
+    side_columns = [names(row.at([n])[0] for row in data) for n in range(width) if n not in columns]
+    text_rows = [row for row in rows if not any(map(_is_number, row.cells))]
     header, row_names = max(
-        product([_Row(0, []), *reversed(texts)], [[""] * len(data), *beside]),
+        product([_Row(0, []), *reversed(text_rows)], [[""] * len(data), *side_columns]),
         key=lambda pair: (
             len(set(over_columns(pair[0])) & set(pair[1]) - {"", *_MISSING}),
             sum(map(bool, pair[0].cells)) * (pair[0].line < data[0].line),
@@ -261,10 +265,10 @@ def _check_order(block: Matrix, data: list[_Row], row_names: list[str], column_n
     This is for a block whose names do not confirm the order. It is refused if a name has different positions in rows
     and columns, if it looks like a list of links, or if each row's only zero lies off the diagonal.
     """
-    for row, name, above in zip(data, row_names, column_names, strict=True):
-        if name and name != above and name in column_names:
+    for row, name, column_name in zip(data, row_names, column_names, strict=True):
+        if name and name != column_name and name in column_names:
             raise ValueError(
-                f"line {row.line} is named {name!r}, but the column of the same number {above!r}; "
+                f"line {row.line} is named {name!r}, but the column of the same number {column_name!r}; "
                 "give rows and columns the same names, each once"
             )
 
@@ -275,9 +279,11 @@ def _check_order(block: Matrix, data: list[_Row], row_names: list[str], column_n
 
     # In a list of links, the first two columns hold distinct pairs of small integers.
     lines = f"lines {data[0].line} to {data[-1].line}"
-    ends = block[:, :2]
-    ranks = np.isin(ends, range(2 * len(block) + 1)).all() and (ends[:, 0] != ends[:, 1]).all()
-    if (ranks and len(np.unique(ends, axis=0)) == len(block) > 2) or _LINK_ENDS.fullmatch(" ".join(column_names[:2])):
+    link_ends = block[:, :2]
+    are_ranks = np.isin(link_ends, range(2 * len(block) + 1)).all() and (link_ends[:, 0] != link_ends[:, 1]).all()
+    if (are_ranks and len(np.unique(link_ends, axis=0)) == len(block) > 2) or _LINK_ENDS.fullmatch(
+        " ".join(column_names[:2])
+    ):
         raise ValueError(
             f"{lines} look like a list of links; write a matrix with one row and one column for each worker, and 0 on "
             "the diagonal"
@@ -329,16 +335,16 @@ def _without_diagonal(
 
     # Check on each side whether the diagonal's empty column is there.
     widest = max(len(row.cells) for row in data)
-    left, right = (
+    empty_on_left, empty_on_right = (
         0 <= column < widest and all(row.at([column])[0].lower() in _MISSING for row in data)
         for column in (columns[0] - 1, columns[-1] + 1)
     )
 
     # In such a triangle the row names and the column names are shifted by one. Pad it to the whole matrix.
-    named = any(row_names) and any(column_names)
-    if (filled == upper).all() and (row_names[1:] == column_names[:-1] if named else left):
+    has_names = any(row_names) and any(column_names)
+    if (filled == upper).all() and (row_names[1:] == column_names[:-1] if has_names else empty_on_left):
         half = np.pad(np.nan_to_num(block), ((0, 1), (1, 0)))
-    elif (filled == upper.T).all() and (row_names[:-1] == column_names[1:] if named else right):
+    elif (filled == upper.T).all() and (row_names[:-1] == column_names[1:] if has_names else empty_on_right):
         half = np.pad(np.nan_to_num(block), ((1, 0), (0, 1)))
     elif (filled == upper).all() or (filled == upper.T).all():
         raise ValueError("the triangle may or may not include the diagonal; write 0 on the diagonal")
@@ -354,7 +360,7 @@ def _unit(rows: list[_Row], data: list[_Row], names: set[str]) -> Decimal:
     units, or has text that leaves the unit in doubt.
     """
     # Find all text that looks like a unit, with its line number.
-    found = [
+    matches = [
         (row.line, match)
         for row in rows
         for text in (*row.cells, row.comment)
@@ -363,13 +369,15 @@ def _unit(rows: list[_Row], data: list[_Row], names: set[str]) -> Decimal:
         if text.lower() not in names or re.fullmatch(_RATE, match["unit"], re.IGNORECASE)  # GB may be a country.
     ]
 
-    block = {row.line for row in data}
-    partly = block if block - {line for line, _ in found} else set()  # A unit beside some rows may apply only to those.
+    block_lines = {row.line for row in data}
+    partly = (
+        block_lines if block_lines - {line for line, _ in matches} else set()
+    )  # A unit beside some rows may apply only to those.
     units: dict[Decimal, str] = {}
     doubts = []
 
     # Sort the matches into clear units of bandwidth and doubtful text.
-    for line, match in found:
+    for line, match in matches:
         if match["amount"] and re.fullmatch(r"[kmgt]i?(b|bytes?)", match["unit"], re.IGNORECASE):
             continue  # It is a size, as in "iperf with 100 MB".
         try:
@@ -385,10 +393,10 @@ def _unit(rows: list[_Row], data: list[_Row], names: set[str]) -> Decimal:
         raise ValueError(f"the file names several units, {' and '.join(sorted(units.values()))}; keep one")
 
     # Doubtful text matters only if some nonzero number has no unit of its own.
-    bare = any(
+    has_bare_number = any(
         re.fullmatch(r".*[1-9].*(?<![a-z])", cell, re.I) for row in data for cell in filter(_is_number, row.cells)
     )
-    for line, text, unit in doubts if bare else ():
+    for line, text, unit in doubts if has_bare_number else ():
         if not units or (unit and unit not in units):
             raise ValueError(
                 f"line {line} has {text!r}, which leaves the unit of the numbers in doubt; name one unit for all of "

@@ -139,12 +139,12 @@ def ways(job: PlannedJob, codecs: Codings, powersgd: float = 0.0) -> list[Method
     They are PyTorch's hooks and uncompressed servers, and for each codec the hook (if the codec suits it), servers and
     local steps. `powersgd` is the result of `measure_powersgd`.
     """
-    found: list[Method] = [plain_ddp(job), fp16_hook(job), powersgd_hook(job, powersgd), servers(job)]
+    methods: list[Method] = [plain_ddp(job), fp16_hook(job), powersgd_hook(job, powersgd), servers(job)]
     for name, (push, pull) in codecs.items():
         if push.suits_hook:
-            found.append(codec_hook(job, name, push))
-        found += [servers(job, name, push, pull), LocalStepsMethod(name, push, pull)]
-    return found
+            methods.append(codec_hook(job, name, push))
+        methods += [servers(job, name, push, pull), LocalStepsMethod(name, push, pull)]
+    return methods
 
 
 def best_first(found: Sequence[Method], job: PlannedJob) -> list[Method]:
@@ -152,22 +152,26 @@ def best_first(found: Sequence[Method], job: PlannedJob) -> list[Method]:
     return sorted(found, key=lambda way: (round(way.seconds(job), 4), isinstance(way, LocalStepsMethod)))
 
 
-def _best_for_every_step(found: Sequence[Method], job: PlannedJob) -> EveryStepMethod:
+def _best_for_every_step(methods: Sequence[Method], job: PlannedJob) -> EveryStepMethod:
     """Return the fastest method that exchanges gradients in every step and may be recommended."""
-    offered = (way for way in found if isinstance(way, EveryStepMethod) and not (way.for_comparison or way.for_horovod))
-    return min(offered, key=lambda way: way.seconds(job))
+    offered = (
+        method
+        for method in methods
+        if isinstance(method, EveryStepMethod) and not (method.for_comparison or method.for_horovod)
+    )
+    return min(offered, key=lambda method: method.seconds(job))
 
 
-def _candidates(found: Sequence[Method], job: PlannedJob) -> list[Method]:
+def _candidates(methods: Sequence[Method], job: PlannedJob) -> list[Method]:
     """Return the methods that may be recommended, simplest first: plain DDP, the fastest hook, and local steps.
 
     Among the codecs for local steps, the one with the shortest rounds wins, because workers drift apart in long ones.
     """
-    candidates = [found[0]]
-    if (exact := _best_for_every_step(found, job)) is not found[0]:
-        candidates.append(exact)
-    if local := [way for way in found if isinstance(way, LocalStepsMethod)]:
-        candidates.append(min(local, key=lambda way: (way.length(job), way.seconds(job))))
+    candidates = [methods[0]]
+    if (every_step := _best_for_every_step(methods, job)) is not methods[0]:
+        candidates.append(every_step)
+    if local_methods := [method for method in methods if isinstance(method, LocalStepsMethod)]:
+        candidates.append(min(local_methods, key=lambda method: (method.length(job), method.seconds(job))))
     return candidates
 
 
@@ -184,8 +188,8 @@ def recommended(found: Sequence[Method], job: PlannedJob) -> Method:
     if job.latency >= FAR_ROUND_TRIP_SECONDS and isinstance(last, LocalStepsMethod):
         return ddp if job.step / ddp.seconds(job) >= BUSY else last
 
-    best = max(way.speedup(job) for way in candidates)
-    return next(way for way in candidates if way.speedup(job) >= ABOUT_AS_FAST * best)
+    best_speedup = max(method.speedup(job) for method in candidates)
+    return next(method for method in candidates if method.speedup(job) >= ABOUT_AS_FAST * best_speedup)
 
 
 def verdict(found: Sequence[Method], job: PlannedJob) -> str:
@@ -205,12 +209,12 @@ def verdict(found: Sequence[Method], job: PlannedJob) -> str:
         return f"{text} Use local steps, described below, only if machines may come and go."
 
     text = f"Recommended: local steps: {way.code}."
-    exact = _best_for_every_step(found, job)
-    use = job.step / exact.seconds(job)
-    if use >= BUSY:
-        method = "codec_hook" if exact.name.startswith("codec_hook") else "DistributedOptimizer"
+    every_step = _best_for_every_step(found, job)
+    utilization = job.step / every_step.seconds(job)
+    if utilization >= BUSY:
+        method = "codec_hook" if every_step.name.startswith("codec_hook") else "DistributedOptimizer"
         return f"{text} {method} would keep the workers busy too, but every step would depend on all distant machines."
-    return f"{text} Synchronizing every step, {_bottleneck(exact, job)} would limit utilization to {percent(use)}."
+    return f"{text} Synchronizing every step, {_bottleneck(every_step, job)} would limit utilization to {percent(utilization)}."
 
 
 def _bottleneck(way: EveryStepMethod, job: PlannedJob) -> str:
@@ -259,13 +263,15 @@ def print_plan(job: PlannedJob, found: Sequence[Method]) -> None:
     )
 
     columns = "s/step", "utilization", "speed-up", "first machine sends"
-    shown = table("Predicted, shortest step first", ("method",), columns)
+    rich_table = table("Predicted, shortest step first", ("method",), columns)
     best = recommended(found, job)
     for way in best_first(found, job):
         seconds = way.seconds(job)
         name = f"> {way.title}" if way is best else way.title
-        shown.add_row(name, f"{seconds:.3f}", percent(job.step / seconds), f"{way.speedup(job):.2f}", way.traffic(job))
-    console().print(shown)
+        rich_table.add_row(
+            name, f"{seconds:.3f}", percent(job.step / seconds), f"{way.speedup(job):.2f}", way.traffic(job)
+        )
+    console().print(rich_table)
 
     if job.throughput(1) < job.rate:
         console().print(

@@ -33,9 +33,9 @@ def speedup_range(machines: int, length: int, parts: float) -> tuple[float, floa
     """
     # `worst_case_machines` is how many machines count at worst, and `relative_length` is the round's length over the
     # shortest one.
-    fewest = parts * math.pow(machines / parts, UNDIVIDED_EXPONENT)
-    longer = length / LengthRule().round_up_length(1)
-    worst, best = (1 + GAIN * (worth_of(count, longer) - 1) for count in (fewest, machines))
+    worst_case_machines = parts * math.pow(machines / parts, UNDIVIDED_EXPONENT)
+    relative_length = length / LengthRule().round_up_length(1)
+    worst, best = (1 + GAIN * (worth_of(count, relative_length) - 1) for count in (worst_case_machines, machines))
     return (1 - SPREAD) * worst, min((1 + SPREAD) * best, machines)
 
 

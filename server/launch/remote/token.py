@@ -52,9 +52,9 @@ def read_token(text: str) -> dict[str, str]:
     """
     text = text.strip()
     if not text.startswith(PREFIX):
-        if other_prefix := re.match(r"gradkv\d{1,4}_", text):
+        if other := re.match(r"gradkv\d{1,4}_", text):
             raise ConfigError(
-                f"the token is from a different version: it starts with {other_prefix[0]}, and this version reads {PREFIX}. "
+                f"the token is from a different version: it starts with {other[0]}, and this version reads {PREFIX}. "
                 "Install the same version of gradkv on all machines"
             )
         raise ConfigError(f"this is not a join token, which starts with {PREFIX}: {_ADVICE}, or pass HOST:PORT")

@@ -185,4 +185,5 @@ class LoginScheduler:
 
         # Until any login has succeeded, only one host is tried at a time.
         untried = {*running, *pausing} - self._had_terminal.keys()
-        return len(untried) < (MAX_UNTRIED_LOGINS if self._had_terminal else 1)
+        limit = MAX_UNTRIED_LOGINS if self._had_terminal else 1
+        return len(untried) < limit

@@ -173,8 +173,8 @@ class SshConnections:
         """Kill a session that is not ready, if it has a known problem or its login has timed out."""
         limit = self._join_timeout if session.prompts else self._timeout
         if not session.problem and now > session.started + limit:
-            late = "ssh reported no forwarded port" if session.is_ready else "it did not respond"
-            session.problem = f"{late} within {limit:g} s. --timeout allows more time"
+            symptom = "ssh reported no forwarded port" if session.is_ready else "it did not respond"
+            session.problem = f"{symptom} within {limit:g} s. --timeout allows more time"
         if session.problem:
             session.process.kill()
 

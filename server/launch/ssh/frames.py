@@ -36,7 +36,7 @@ class OutputFrame(NamedTuple):
 
 def split_frame(line: bytes) -> tuple[bytes, OutputFrame | None]:
     """Split `line` into its leading text and the frame with which it ends, which is None if there is none."""
-    found = _FRAME.search(line)
-    if not found:
+    match = _FRAME.search(line)
+    if not match:
         return line, None
-    return line[: found.start()], OutputFrame(int(found[1]), int(found[2]), base64.b64decode(found[3]))
+    return line[: match.start()], OutputFrame(int(match[1]), int(match[2]), base64.b64decode(match[3]))

@@ -119,8 +119,8 @@ def is_this_machine(host: Host) -> bool:
     try:
         ipaddress.ip_address(host.name)
     except ValueError:  # A name may be an alias of ssh, so it is not resolved.
-        own = socket.gethostname().lower()
-        return host.name.lower() in ("localhost", own, own.partition(".")[0])
+        hostname = socket.gethostname().lower()
+        return host.name.lower() in ("localhost", hostname, hostname.partition(".")[0])
     return bool(local_address(host.name))
 
 
@@ -146,11 +146,11 @@ def place(hosts: Sequence[Host], workers: int | None) -> HostPlacement:
 
     # Count the workers by destination, where "" is this machine.
     counts = {"": 0}
-    left = workers
-    for host, most in zip(hosts, slots, strict=True):
+    unplaced = workers
+    for host, host_slots in zip(hosts, slots, strict=True):
         destination = "" if is_this_machine(host) else host.destination
-        counts[destination] = counts.get(destination, 0) + min(most, left)
-        left -= min(most, left)
+        counts[destination] = counts.get(destination, 0) + min(host_slots, unplaced)
+        unplaced -= min(host_slots, unplaced)
 
     # The position in `order` is the rank, and this machine comes first.
     order = [(destination, index) for destination, count in counts.items() for index in range(count)]
@@ -219,8 +219,8 @@ def _host(address: str, words: Sequence[str], in_file: bool) -> Host:
     continues a sentence about the entry.
     """
     # If the address is malformed, guess the mistake for the message.
-    found = _HOST.fullmatch(address)
-    if not found:
+    match = _HOST.fullmatch(address)
+    if not match:
         if "," in address or ";" in address:
             raise ValueError(f"has several fields. Write one host per line, as {_FORMS}")
         if re.fullmatch(r"[0-9a-fA-F]*:[0-9a-fA-F]*:[0-9a-fA-F:.]*(%.+)?", address.rpartition("@")[2]):
@@ -229,8 +229,8 @@ def _host(address: str, words: Sequence[str], in_file: bool) -> Host:
 
     # The slots may be given as an attribute or after a colon, but not both.
     slots = _slots(words)
-    if found["number"]:
-        number = int(found["number"])
+    if match["number"]:
+        number = int(match["number"])
         name = address.rpartition(":")[0]
         if slots is not None:
             raise ValueError(f"gives the slots twice. If {number} is a port, {_PORTS.format(number)}")
@@ -243,7 +243,7 @@ def _host(address: str, words: Sequence[str], in_file: bool) -> Host:
 
     if slots == 0:
         raise ValueError("has no slots; give it at least 1, or remove it")
-    return Host(found["ipv6"] or found["name"], found["user"] or "", slots)
+    return Host(match["ipv6"] or match["name"], match["user"] or "", slots)
 
 
 def _slots(words: Sequence[str]) -> int | None:
@@ -254,8 +254,8 @@ def _slots(words: Sequence[str]) -> int | None:
     """
     counts: dict[str, int] = {}
     for word in words:
-        given, is_attribute, value = word.partition("=")
-        name = given.lower().replace("-", "_")
+        written_name, is_attribute, value = word.partition("=")
+        name = written_name.lower().replace("-", "_")
         if not is_attribute and word.isdecimal():
             raise ValueError(f"has a number without a name. If it counts slots, write slots={word}")
         if not is_attribute:
@@ -263,9 +263,9 @@ def _slots(words: Sequence[str]) -> int | None:
         if name == "port":
             raise ValueError(f"has a port: remove it, and {_PORTS.format(value)}")
         if name not in ("slots", "max_slots"):
-            raise ValueError(f"has {given}=, which is not supported. Only slots= and max_slots= are")
+            raise ValueError(f"has {written_name}=, which is not supported. Only slots= and max_slots= are")
         if name in counts or not re.fullmatch(r"[0-9]{1,9}", value):
-            raise ValueError(f"needs one whole number for {given}=")
+            raise ValueError(f"needs one whole number for {written_name}=")
         counts[name] = int(value)
 
     slots = counts.get("slots", counts.get("max_slots"))

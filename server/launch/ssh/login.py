@@ -131,18 +131,18 @@ class SshLogin:
         if code == NO_PYTHON:
             return f"it has no {self.python}. {install}"
 
-        said = f" ({line})" if line else ""
+        detail = f" ({line})" if line else ""
         if cause is LoginFailure.PROXY_CLOSED:
-            said = " behind its jump host or ProxyCommand, which may itself have failed"
+            detail = " behind its jump host or ProxyCommand, which may itself have failed"
         if cause.is_drop:
             return (
-                f"its ssh connection was dropped {counted(attempts.failures, 'time')} during the login{said}. sshd "
+                f"its ssh connection was dropped {counted(attempts.failures, 'time')} during the login{detail}. sshd "
                 "does that while too many logins are pending (MaxStartups), and after failed logins from this address "
                 f"(PerSourcePenalties): see its log. --timeout allows more than {attempts.patience:g} s for retries"
             )
         if code == SSH_FAILED or code < 0:
-            how = " without a prompt" if cause is LoginFailure.NEEDS_PROMPT and not attempts.prompts else ""
-            return f"ssh failed{said}. Check that `{shlex.join([*self.ssh, destination, 'true'])}` works{how}"
+            condition = " without a prompt" if cause is LoginFailure.NEEDS_PROMPT and not attempts.prompts else ""
+            return f"ssh failed{detail}. Check that `{shlex.join([*self.ssh, destination, 'true'])}` works{condition}"
         return f"{self.python} cannot run gradkv there (exit code {code}). {install}"
 
 

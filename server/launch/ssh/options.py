@@ -100,5 +100,5 @@ def _working_directory() -> str:
 
     The links may have other targets on another machine.
     """
-    shown = Path(os.environ.get("PWD", ""))
-    return str(shown if shown.is_absolute() and shown.resolve() == Path.cwd() else Path.cwd())
+    shell_path = Path(os.environ.get("PWD", ""))
+    return str(shell_path if shell_path.is_absolute() and shell_path.resolve() == Path.cwd() else Path.cwd())

@@ -39,9 +39,9 @@ class TaskOutput:
 
     def rename(self, worker: ProcessSlot) -> None:
         """Change the lines' prefix to that of `worker`, unless they have no prefix."""
-        for lines, sink in zip(self._lines, self._sinks, strict=True):
-            if lines.prefix:
-                lines.prefix = prefix(worker, colour=sink.colour)
+        for prefixer, sink in zip(self._lines, self._sinks, strict=True):
+            if prefixer.prefix:
+                prefixer.prefix = prefix(worker, colour=sink.colour)
 
     def write(self, kind: int, data: bytes) -> None:
         """Add `data` to the stream `kind` (`OUT` or `ERR`), and write the lines that it completes."""
@@ -49,8 +49,8 @@ class TaskOutput:
 
     def flush(self) -> None:
         """Write the incomplete lines that have been held back."""
-        for lines, sink in zip(self._lines, self._sinks, strict=True):
-            sink.write(lines.flush())
+        for prefixer, sink in zip(self._lines, self._sinks, strict=True):
+            sink.write(prefixer.flush())
 
 
 class TaskChannel:
@@ -112,7 +112,7 @@ class SshSession:
 
         # The signals are blocked as well as ignored, because ssh installs handlers when it prompts or uses a
         # ControlMaster.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
+        old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
         try:
             self.process = subprocess.Popen(
                 [*_IGNORING_STOP_SIGNALS, *argv],
@@ -124,7 +124,7 @@ class SshSession:
                 bufsize=0,
             )
         finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+            signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
 
         # Input for ssh goes through this queue to the writing thread. An empty item hangs up.
         self._input: queue.SimpleQueue[bytes] = queue.SimpleQueue()
@@ -202,29 +202,29 @@ class SshSession:
         start-up line in `shown`. The stream is closed when it ends or ssh has exited.
         """
         has_exited = self.process.returncode is not None  # A ProxyCommand may still hold the pipe open.
-        read = stream.read(1 << 20)  # This is None if there is no data yet.
-        has_ended = has_exited or read == b""
+        data = stream.read(1 << 20)  # This is None if there is no data yet.
+        has_ended = has_exited or data == b""
 
         # At the end of the stream, an added newline completes the last line.
-        *complete, self._unread[kind] = (self._unread[kind] + (read or b"") + b"\n" * has_ended).split(b"\n")
+        *lines, self._unread[kind] = (self._unread[kind] + (data or b"") + b"\n" * has_ended).split(b"\n")
 
-        for line in complete:
-            other, frame = split_frame(line)
+        for line in lines:
+            leading_text, frame = split_frame(line)
             if frame and frame.rank in self._channels:
                 self._channels[frame.rank].take(frame)
                 if frame.kind == EXIT:
                     del self._channels[frame.rank]
 
             # The rest of the line comes from ssh or a login script, and not from a task.
-            text = other.decode(errors="replace")
+            text = leading_text.decode(errors="replace")
             if not text.strip() or self._parse(text):
                 continue
             if kind == ERR:
                 self.errors.append(text)
-            if self.has_task or other not in shown:
-                output.write(kind, other + b"\n")
+            if self.has_task or leading_text not in shown:
+                output.write(kind, leading_text + b"\n")
             if not self.has_task:
-                shown.add(other)
+                shown.add(leading_text)
 
         if has_ended:
             selector.unregister(stream)
@@ -246,8 +246,8 @@ class SshSession:
                 self.problem = f"it has gradkv {version}, and this machine {__version__}. Install the same version"
             return True
 
-        if found := re.match(r"Allocated port (\d+) for remote forward", line):
-            self.port = self.port or int(found[1])  # The command line's forwarding precedes those of the configuration.
+        if match := re.match(r"Allocated port (\d+) for remote forward", line):
+            self.port = self.port or int(match[1])  # The command line's forwarding precedes those of the configuration.
             return True
         if re.search(r"remote port forwarding failed for listen port 0\b", line):
             self.problem = (

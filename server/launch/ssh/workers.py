@@ -139,13 +139,13 @@ class SshWorkers:
             worker.channel = None
             worker.rank = remote.give_up(rank)
             if self._is_elastic:  # Also during a restart, since it will not ask for this worker then.
-                is_missed = not worker.is_done and (not supervision.is_stopped or supervision.restarts_job)
+                is_needed = not worker.is_done and (not supervision.is_stopped or supervision.restarts_job)
                 if channel.code == 0 and supervision.roster.has_finished:  # It was dismissed, since it came too late.
                     worker.is_done = True
-                    is_missed = False
+                    is_needed = False
             else:
-                is_missed = _is_needed(worker, supervision) and rank not in supervision.finished_ranks
-            if is_missed:
+                is_needed = _is_needed(worker, supervision) and rank not in supervision.finished_ranks
+            if is_needed:
                 actions += self._ended(worker, channel, channel.code, supervision, now)
             worker.rank = None
 
@@ -197,14 +197,14 @@ class SshWorkers:
 
             # Wait for the scripts that are still running. The exit code is the job's, else a signal's, else the first
             # failed script's.
-            members = [worker for worker in self._workers.values() if self._is_awaited(worker, code)]
-            joined = [worker.channel for worker in members if worker.channel]
+            awaited = [worker for worker in self._workers.values() if self._is_awaited(worker, code)]
+            channels = [worker.channel for worker in awaited if worker.channel]
             try:
                 self._connections.wait(
-                    lambda: bool(caught) or all(channel.code is not None for channel in joined),
+                    lambda: bool(caught) or all(channel.code is not None for channel in channels),
                     LaunchPlan.kill_after + HANG_UP_TIMEOUT if code else math.inf,
                 )
-                codes = [shell_code(channel.code or 0) for channel in joined]
+                codes = [shell_code(channel.code or 0) for channel in channels]
                 code = code or (SIGNAL_EXIT_BASE + caught[0] if caught else next(filter(None, codes), 0))
             finally:
                 self._connections.close()
@@ -280,10 +280,10 @@ class SshWorkers:
 
         `port` is the forwarded port on the host, or 0.
         """
-        settings = plan.environment(ProcessSlot(Role.WORKER, 0), plan.public.dialed_port, os.environ)
+        worker_env = plan.environment(ProcessSlot(Role.WORKER, 0), plan.public.dialed_port, os.environ)
         progress = environment_of(progress="bar") if self._sinks[1].colour else {}
         return SshTask(
-            token=write_token(settings | {ENVIRONMENT["root_uri"]: plan.public.host}),
+            token=write_token(worker_env | {ENVIRONMENT["root_uri"]: plan.public.host}),
             command=list(plan.command),
             rank=slot.rank,
             local_rank=slot.local_rank,
@@ -308,25 +308,25 @@ class SshWorkers:
         # In an elastic job the worker may have another rank than its slot's, or none.
         slot = worker.slot
         rank = worker.rank if self._is_elastic else slot.rank
-        gone: list[Action] = []
+        exit_reports: list[Action] = []
         if rank is not None:
-            gone = [Exited(role=Role.WORKER, rank=rank, code=-signal.SIGKILL)]
+            exit_reports = [Exited(role=Role.WORKER, rank=rank, code=-signal.SIGKILL)]
 
         if self._is_elastic and worker.has_joined and SIGNAL_EXIT_BASE < code < SSH_FAILED:
             worker.is_done = True  # A signal on its host has stopped `join`, which has left the job.
-            return gone
+            return exit_reports
 
         # `join` has exited by itself, or was killed before it connected. Its last error line is shown without the
         # program's name.
         if 0 <= code < SSH_FAILED or (code < 0 and not worker.has_joined):
-            said = channel.last_error.partition(": ")[2] or channel.last_error
-            text = f"{worker} failed: {said if code >= 0 else _killed(code)}"
+            last_error = channel.last_error.partition(": ")[2] or channel.last_error
+            text = f"{worker} failed: {last_error if code >= 0 else _killed(code)}"
             if code == 1 and not (worker.has_joined or self._login.forwards or supervision.plan.gossip):
                 text += ". Without --host, the traffic goes through ssh"
             had_started = (worker.has_joined or worker.reconnects) and code != WRONG_SETTINGS
             state = SlotState.LOST if had_started else SlotState.JOINING
             return [
-                *gone,
+                *exit_reports,
                 *self._fail(worker=worker, supervision=supervision, text=text, code=code or 1, now=now, state=state),
             ]
 
@@ -349,14 +349,14 @@ class SshWorkers:
                 )
         elif worker.reconnects >= supervision.plan.restarts:
             return [
-                *gone,
+                *exit_reports,
                 *self._fail(
                     worker=worker, supervision=supervision, text=text, code=SSH_FAILED, now=now, state=SlotState.LOST
                 ),
             ]
         worker.reconnects = worker.reconnects + 1
         worker.is_due = True
-        return [*gone, Say(f"{text}; {remedy}")]
+        return [*exit_reports, Say(f"{text}; {remedy}")]
 
     def _fail(
         self, worker: _SshWorker, supervision: Supervision, text: str, code: int, now: float, state: str | None
