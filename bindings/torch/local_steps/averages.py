@@ -14,6 +14,7 @@ from kvstore.bindings.torch.model.parameters import is_sharded, refused
 from torch import Tensor
 
 _OTHER_ENTRIES = "entries that are no tensors"
+"""The name under which `equalize` sends the serialized entries that are not tensors."""
 
 
 class Average:
@@ -67,12 +68,14 @@ class Average:
         others = torch.tensor(serialize([_replace_tensors(state, lambda *_: torch.zeros(1))]))
         tensors = {**own, _OTHER_ENTRIES: others}
 
+        # The workers agree on one average. A worker that lags marks its tensors as stale, so that they are not chosen.
         with link.call() as worker:
             if worker is not None:
                 lags = link.status.step_jumps or link.status.times_left_out or worker.engine.is_straggler
                 stale = tensors if lags else ()
                 equalize_workers(worker.kvstore, tensors, "the average", stale=stale, any_precision=True)
 
+        # The leader passes the result on to its followers.
         if layout.has_followers:
             layout.replica.broadcast(tensors.values())
         self._load_other_entries(deserialize(others.numpy(), "another worker's average")[0], own)
@@ -87,6 +90,7 @@ class Average:
 
 
 def _shapes(tensors: Mapping[str, Tensor]) -> dict[str, Any]:
+    """Return the shape of each tensor, by path."""
     return {path: tensor.shape for path, tensor in tensors.items()}
 
 

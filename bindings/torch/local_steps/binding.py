@@ -226,6 +226,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         cpu_offload: bool = False,
         run_name: str | None = None,
     ) -> None:
+        # A script may have passed its optimizer as the second positional argument.
         if isinstance(every, Optimizer):
             raise refused("every", type(every).__name__, "a number of steps: write LocalSteps(model, optimizer=...)")
         settings = Settings.parse(settings_among(locals()), Interface.TORCH)
@@ -241,6 +242,8 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         self._optimizers = InnerOptimizers(optimizer, self._copies)
         self._layout = layout = Layout(self._parameters, ddps, kvstore, settings.replica_size)
         check_left_alone(self._parameters, ddps)
+
+        # The processes of a replica compare their settings here. The workers compare theirs when they are created.
         layout.replica.check_settings(
             "LocalSteps", settings.values_to_compare() | {"sync_frozen": settings.sync_frozen}
         )
@@ -276,6 +279,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
                 )
         self._copies.align()
 
+        # The round check notices an optimizer that undoes a round from its own copy of the weights.
         interval = self.sync_every
         fragments = settings.fragments
         self._round_check = RoundCheck(
@@ -288,6 +292,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         )
         self._link.start_edit_detection(self._optimizers, settings.detect_edits)
 
+        # Create the components behind `step`, `finish`, `close` and the frameworks' handle.
         self._checkpoints = ReplicaCheckpoints(layout, self._link, self._parameters, self._optimizers)
         self._steps = ReplicaSteps(layout, self._link, self._parameters, self._optimizers, self._checkpoints)
         self._final_model = FinalModelUploader(
@@ -314,6 +319,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
             name = kvstore if isinstance(kvstore, str) else "dist_sync"
             loads.view = StoreView(layout, self._link, name, loads.finish_store_load)
 
+        # A worker that has entered after round 0 has resumed or joined.
         self._steps.just_resumed = bool(self.kvstore.joined_at)
         self._auto_resume = settings.auto_resume
 
@@ -600,6 +606,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
                     local.step()
             local.finish()
         """
+        # Validate the arguments, and compare them within the replica.
         settings = DataSettings.checked(epochs, steps, accumulation_steps, seed, divide_accumulation)
         if settings.divides and self._layout.job_per_shard:
             raise refused("divide_accumulation", True, f"False {SHARDS_REASON}")
@@ -608,19 +615,23 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         data, per_batch = check_loader(loader, settings, self._has_deadline, batch_size)
         self._layout.replica.check_settings("share_data", {"epochs": settings.epochs, "steps": settings.steps})
 
+        # A division of the accumulation turns on `auto_scale`, so the optimizers have to be prepared for it first.
         self._steps.scale_optimizers(will_scale=bool(settings.divides))
         self._steps.note_obstacle()
 
+        # Compare the data with the other processes', and start sharing it.
         per_step = per_batch * settings.accumulation_steps
         compare_data(self._layout.replica, self._link, loader, data)
         size = data.size if isinstance(data, SharedBatches) else data
         samples = self._handle.share_samples(size, settings.seed, per_step, settings)
         shared = SharedLoader(loader, data, settings, samples, self._link)
 
+        # A script that has not decided on the division is told once what it would gain.
         could_divide = not (self._layout.job_per_shard or isinstance(loader.dataset, IterableDataset))
         if divide_accumulation is UNSET and could_divide and self._link.worker is not None:
             self._link.worker.engine.suggest_division(settings.accumulation_steps, settings.ends_by_data)
 
+        # From now on, the job's progress drives the schedulers, which checkpoints must hold with their optimizers.
         for one in schedulers:
             for stateful in self._handle.unregistered([one.optimizer, one]):
                 self.register_state(stateful)
@@ -657,6 +668,8 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         self._copies.count_step(before.syncs_next)
         self._round_check.before_step()
 
+        # A step that begins or ends a round needs the weights in training mode, and the optimizers' copies must follow
+        # it.
         with contextlib.ExitStack() as stack:
             if before.syncs_next:
                 stack.enter_context(self._copies.in_train_mode())
@@ -664,6 +677,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
             self._steps.take_step()
         self._round_check.after_step()
 
+        # A replica that is too slow to help stays here, and counts idle steps until it is needed.
         stands_by = self._steps.stands_by
         if stands_by:
             with self._copies.in_train_mode(), self._writing_weights():
@@ -697,6 +711,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         if len(self._link.status.workers) > 1:
             self._copies.reset()  # An optimizer may compute the final model from its copies.
 
+        # The moving averages are made equal before the final model is uploaded.
         for average in self._averages:
             average.equalize(self._layout, self._link)
         self._final_model.send()
@@ -726,6 +741,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         with self._writing_weights():
             self._link.run(lambda _: self._link.edits.restart(steps))
 
+        # `loaded` collects the kinds of state that were replaced, so that everything that depends on them follows.
         loaded = Loaded.GLOBAL_WEIGHTS | Loaded.STEPS
         if samples is not None and continues_run:
             samples.continue_run(steps, epoch)
@@ -859,6 +875,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         Returns:
             The state, for `load_state_dict`.
         """
+        # A follower has no round of its own.
         if self._link.worker is None:
             return {"steps": self.steps, "sent": {}}
         return self._link.worker.checkpoints.state_dict()
@@ -883,6 +900,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         self._link.check_open()
         reshard(self._parameters.source if model is None else model)
 
+        # A change of structure makes the worker rebind, which may overwrite new parameters with rank 0's.
         change = self._parameters.refresh(model)
         if change is not None:
             with self._writing_weights():

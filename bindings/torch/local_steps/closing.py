@@ -42,6 +42,7 @@ class LocalStepsCloser:
         self._layout.replica.run_on_all_ranks(self._leave_store, "closing LocalSteps")
         self._is_closed = True
 
+        # A part that the garbage collector has freed needs no closing.
         for reference in self._parts:
             if (part := reference()) is not None:
                 part.close()

@@ -15,6 +15,7 @@ from kvstore.bindings.torch.internals import count_collectives_beyond
 log = logging.getLogger("kvstore")
 
 WINDOW = 10
+"""The number of recent steps between rounds that are examined."""
 WARN_FROM = 5
 """The number of steps with a collective, among the last `WINDOW` steps between rounds, that causes the warning."""
 
@@ -28,7 +29,7 @@ class CollectiveWatch:
         An empty collection means that no process group reaches another replica, and turns the watch off.
         """
         self._near = set(near_ranks)
-        self._count: int | None = None
+        self._count: int | None = None  # The count at the last step, or None if that step was a round.
         self._recent: deque[bool] = deque(maxlen=WINDOW)
         self._warned = False
 

@@ -65,7 +65,7 @@ class FrameworkHandle:
 
     @property
     def step_jumps(self) -> int:
-        """How often this replica has caught up with the job."""
+        """How often this replica's step count has jumped: by catching up, or by resuming without its own state."""
         return self._link.status.step_jumps
 
     def visit_multiples(self, steps: int) -> None:
@@ -99,6 +99,7 @@ class FrameworkHandle:
         Every process must call this. From then on, each step counts `per_step` samples. With `settings`, the job also
         plans its last step.
         """
+        # A straggler may take fewer steps only if the data ends the loop, and no collective can reach another replica.
         job_runs_loop = settings is not None and not self._group_spans_replicas
         samples = start_sharing(
             replica=self.replica_group,

@@ -60,6 +60,10 @@ class WorkerLink:
     """Acts on the script's edits of the model. It exists whenever `worker` does."""
 
     def __init__(self, layout: Layout, parameters: Parameters) -> None:
+        """Create an open link without a worker, which the caller sets within the first `call`.
+
+        If the layout gathers shards, this also creates the gathered view of the model.
+        """
         self.worker: LocalStepsWorker | None = None
         """This process's worker, or None in a follower and after `close`."""
         self.status = EngineStatus()
@@ -95,6 +99,8 @@ class WorkerLink:
             resumed = bool(worker.kvstore.joined_at)
             with_frozen = watches_frozen(worker.kvstore)
 
+        # Under a sharded model every process watches its own shards, and reports to the leader. Otherwise only a worker
+        # watches.
         if gathered is not None:
             resumed, with_frozen = self._layout.replica.leader_value((resumed, with_frozen))
             edits = ProcessEdits(
@@ -182,6 +188,7 @@ class WorkerLink:
             yield
             return
 
+        # A step between rounds consumes the flag that asks for one read of the parameters.
         gathered.may_gather = gathered.next_step_reads or not between_rounds
         if between_rounds:
             gathered.next_step_reads = False
@@ -211,6 +218,7 @@ class WorkerLink:
             own.written = self.worker.take_written()
             own.has_periodic_checkpoints = self.has_periodic_checkpoints = self.worker.kvstore.checkpoints.steps.enabled
 
+        # A replica of one process has nobody to tell, and its caller raises its own error.
         replica = self._layout.replica
         if replica.size == 1:
             return None
@@ -224,6 +232,7 @@ class WorkerLink:
         self.status = of_worker.status
         self.has_periodic_checkpoints = of_worker.has_periodic_checkpoints
 
+        # On SIGTERM, a follower has to keep serving its leader until that has saved a checkpoint.
         if self.has_periodic_checkpoints and self._layout.is_follower and self._layout.sigterm is None:
             self._layout.sigterm = SigtermWatch(outlive_leader)
         if any(outcome.is_ending for outcome in outcomes) and not is_ending():

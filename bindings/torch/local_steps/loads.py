@@ -75,6 +75,7 @@ class LoadFinisher:
         if Loaded.STEPS not in loaded:
             return
 
+        # The step count has moved, so the schedulers, the data and the store's view follow it.
         steps.just_resumed = False
         steps.schedules.rebase()  # Otherwise the next jump of the step count would move them by the old offset.
         if steps.samples is not None:

@@ -48,6 +48,10 @@ class ReplicaSteps:
         optimizers: InnerOptimizers,
         checkpoints: ReplicaCheckpoints,
     ) -> None:
+        """Create the helpers that follow the optimizers and schedulers, and start the clock for the statistics.
+
+        If `auto_scale` is on, this also hooks the optimizers so that they apply its factors.
+        """
         self.samples: Samples | None = None
         self.schedules = Schedules(layout, link)
         self.hyperparameters = Hyperparameters()
@@ -99,6 +103,8 @@ class ReplicaSteps:
         agrees on a checkpoint's optimizer settings if that is due, and reports the step to the engine.
         """
         self.steps_taken += 1
+
+        # The script and the code below must see the optimizers' own settings, without the factors of `auto_scale`.
         self.inner_scaling.restore()
         self.inner_scaling.order_hooks()
         self.note_obstacle()
@@ -168,6 +174,7 @@ class ReplicaSteps:
         self.collective_watch.step(is_round)
         self.schedules.before_local_step(is_round)
 
+        # A step without a round needs neither averaging within the replica nor a gathered model.
         if is_round:
             with self.round(steps_before + 1) as worker:
                 if worker is not None:
@@ -264,11 +271,13 @@ class ReplicaSteps:
             copies = [tensor for tensor in copies if not is_sharded(tensor)]  # Such as FSDP2's `ignored_params`.
         if not copies:
             return
+
         # Weights that only the leader has loaded are broadcast, not averaged.
         self._link.run(lambda _: self._link.edits.detect())
         if not self._layout.replica.average_differing(copies):
             return
 
+        # The averaging has changed the weights, which must not count as an edit by the script.
         if self._link.process_edits is not None:
             self._link.process_edits.accept()
         if self._layout.rank == 0 and not self._warned_of_averaging:

@@ -39,12 +39,18 @@ class StoreView:
         name: str,
         finish_load: Callable[[], None],
     ) -> None:
+        """Create the view, and copy the leader's resume state to all processes, each of which must call this.
+
+        `name` is the store's type. `finish_load` is called in every process after a `load`.
+        """
         self._link = link
         self.type = name
         self.rank = layout.rank
         self.num_workers = layout.processes
         self._layout = layout
         self._finish_load = finish_load
+
+        # A follower has no store of the job, so a local one answers for it.
         self._store: KVStore = layout.store or LocalStore("device")
         self.workers_replaceable: bool = layout.replica.leader_value(self._store.checkpoints.workers_replaceable)
         """Whether the replicas' job can replace workers. Reading it from `checkpoints` would create `store_of_all`."""
@@ -53,6 +59,7 @@ class StoreView:
     @property
     def workers(self) -> tuple[int, ...]:
         """The ranks of the processes whose replicas were present at the last round."""
+        # In a nested layout, each replica has its own process group and is one worker of the job.
         if not self._layout.nested:
             return tuple(range(self.num_workers))
         size = self._layout.replica.size
@@ -60,6 +67,7 @@ class StoreView:
 
     @property
     def round(self) -> int:
+        """The number of the store's rounds, as of the worker's last status."""
         return self._link.status.rounds
 
     @property
@@ -70,10 +78,12 @@ class StoreView:
 
     @property
     def user_state(self) -> dict[str, Any]:
+        """The `user_state` of this process's store. A follower's is the copy that `refresh` has made."""
         return self._store.user_state
 
     @user_state.setter
     def user_state(self, state: dict[str, Any]) -> None:
+        """Replace the `user_state` of this process's store, without any communication."""
         self._store.user_state = state
 
     @property

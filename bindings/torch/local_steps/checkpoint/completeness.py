@@ -39,6 +39,7 @@ class _Position(NamedTuple):
 
 
 _COLUMNS = Fact.HAS_SAVED, Fact.CHECKPOINT_ROUND, Fact.CHECKPOINT_STEP, Fact.FAILED_SAVES
+"""The columns of the round's facts that carry a `_Position`, in the order of its fields."""
 
 
 class _UncheckedSave(NamedTuple):
@@ -90,6 +91,8 @@ class CheckpointCheck:
 
         # Include the workers of the last round, since one of them may have been lost while it saved.
         workers = self._present.union(self._store.workers)
+
+        # A second save at the same position keeps the first one's callbacks.
         earlier = self._unchecked[self._latest].when_known if self._latest in self._unchecked else []
         self._unchecked[self._latest] = _UncheckedSave(directory, workers, [*earlier, when_known])
 
@@ -153,11 +156,14 @@ class CheckpointCheck:
         unchecked checkpoints are dropped without a callback. `positions` has each worker's last checkpoint as of one
         moment, which may precede this worker's latest save.
         """
+        # Once all workers have seen this worker's failure, it reports its last checkpoint again.
         own = positions.get(self._store.rank)
         if self._failure is not None and own == self._failure:
             self._failure = None
             self._announce()
 
+        # Settle the checkpoint that this worker has reported, and all earlier ones. A worker with an earlier position
+        # has missed it.
         has_failed = any(position.failures for position in positions.values())
         if own is not None and own in self._unchecked:
             latest = self._unchecked[own]
@@ -166,6 +172,9 @@ class CheckpointCheck:
             for saved in self._forget_up_to(own):
                 # Without replica 0 a checkpoint cannot be loaded.
                 is_complete = all(positions.get(rank) == own for rank in (0, *saved.workers))
+
+                # An earlier checkpoint may still be complete if this one is not, so only the latest is reported as
+                # incomplete.
                 is_known = is_complete or (saved is latest and bool(missing))
                 for when_known in saved.when_known if is_known and not has_failed else ():
                     when_known(is_complete)

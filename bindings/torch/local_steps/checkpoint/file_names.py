@@ -28,8 +28,11 @@ from kvstore.checkpoint.versions import discard, previous_in, versions
 from kvstore.errors import CheckpointError
 
 VERSION = 1
+"""The version of the format, which every file's `Metadata` records."""
 PATTERN = "local_steps.*.safetensors"
+"""The glob of all files of a checkpoint. Its star stands for the replica and the position, as in "0.1"."""
 OUTER = "outer"
+"""The word that replaces the replica's number in the name of the file with the global weights."""
 METADATA = "local steps"
 """The entry of `Checkpoint.extra` that holds the `Metadata`."""
 
@@ -101,6 +104,7 @@ def saved_versions(directory: Path, replica: int, position: int) -> list[SavedVe
 
 def replicas_in(directory: Path, position: int) -> list[int]:
     """Return the sorted numbers of the replicas whose process at `position` has a file in `directory`."""
+    # The second field of a file's name is a replica's number, or `OUTER`.
     owners = (file.name.split(".")[1] for file in directory.glob(file_of(directory, "*", position).name))
     return sorted(int(owner) for owner in owners if owner.isdecimal())
 
@@ -112,6 +116,8 @@ def remove_previous(directory: Path, replica: int, kept: Collection[str]) -> Non
     """
     owners = (replica, OUTER) if replica == 0 else (replica,)
     previous = [file for owner in owners for file in previous_in(directory, PATTERN.replace("*", f"{owner}.*"))]
+
+    # A kept save needs its own files and its outer file. The third field of a file's name is the position.
     needed: set[Path | None] = set()
     for position in {file.name.split(".")[2] for file in previous}:
         for saved in saved_versions(directory, replica, int(position)):
