@@ -46,14 +46,14 @@ class Average:
 
         Raises `ValueError` if the paths or shapes of the tensors differ.
         """
-        own = _tensors_in(self.state_dict())
+        own_tensors = _tensors_in(self.state_dict())
         loaded = _tensors_in(state)
-        if _shapes(own) != _shapes(loaded):
+        if _shapes(own_tensors) != _shapes(loaded):
             raise ValueError("the saved average has other tensors")
 
-        for path, tensor in own.items():
+        for path, tensor in own_tensors.items():
             tensor.copy_(loaded[path])
-        self._load_other_entries(state, own)
+        self._load_other_entries(state, own_tensors)
 
     def equalize(self, layout: Layout, link: WorkerLink) -> None:
         """Overwrite the average on all processes with that of the first worker that has followed the whole run.
@@ -62,11 +62,11 @@ class Average:
         a straggler.
         """
         state = self.state_dict()
-        own = _tensors_in(state)
+        own_tensors = _tensors_in(state)
 
         # Serialize the entries that are not tensors, such as the count of updates, on which the next decay depends.
-        others = torch.tensor(serialize([_replace_tensors(state, lambda *_: torch.zeros(1))]))
-        tensors = {**own, _OTHER_ENTRIES: others}
+        other_entries = torch.tensor(serialize([_replace_tensors(state, lambda *_: torch.zeros(1))]))
+        tensors = {**own_tensors, _OTHER_ENTRIES: other_entries}
 
         # The workers agree on one average. A worker that lags marks its tensors as stale, so that they are not chosen.
         with link.call() as worker:
@@ -78,7 +78,7 @@ class Average:
         # The leader passes the result on to its followers.
         if layout.has_followers:
             layout.replica.broadcast(tensors.values())
-        self._load_other_entries(deserialize(others.numpy(), "another worker's average")[0], own)
+        self._load_other_entries(deserialize(other_entries.numpy(), "another worker's average")[0], own_tensors)
 
     def _load_other_entries(self, state: Any, own: Mapping[str, Tensor]) -> None:
         """Load the non-tensor entries of `state` into the wrapped object, with its `own` tensors in place of the rest.
@@ -96,9 +96,9 @@ def _shapes(tensors: Mapping[str, Tensor]) -> dict[str, Any]:
 
 def _tensors_in(state: Any) -> dict[str, Tensor]:
     """Return the detached tensors in the nested `state`, keyed by their paths, such as "/shadow/0"."""
-    found: dict[str, Tensor] = {}
-    _replace_tensors(state, lambda path, tensor: found.setdefault(path, tensor.detach()))
-    return found
+    tensors: dict[str, Tensor] = {}
+    _replace_tensors(state, lambda path, tensor: tensors.setdefault(path, tensor.detach()))
+    return tensors
 
 
 def _replace_tensors(state: Any, replace: Callable[[str, Tensor], Tensor], path: str = "") -> Any:

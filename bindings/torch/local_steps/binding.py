@@ -632,10 +632,10 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
             self._link.worker.engine.suggest_division(settings.accumulation_steps, settings.ends_by_data)
 
         # From now on, the job's progress drives the schedulers, which checkpoints must hold with their optimizers.
-        for one in schedulers:
-            for stateful in self._handle.unregistered([one.optimizer, one]):
+        for lr_scheduler in schedulers:
+            for stateful in self._handle.unregistered([lr_scheduler.optimizer, lr_scheduler]):
                 self.register_state(stateful)
-            self._steps.schedules.drive(one, shared.position_in(settings.steps_of(loader)))
+            self._steps.schedules.drive(lr_scheduler, shared.position_in(settings.steps_of(loader)))
 
         # A registered optimizer has already received its checkpoint, so the replicas can agree on its settings.
         if self._steps.has_registered_optimizer:

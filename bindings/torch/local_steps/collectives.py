@@ -47,14 +47,14 @@ class CollectiveWatch:
             self._recent.append(count > self._count)
         self._count = None if is_round else count
 
-        steps = sum(self._recent)
-        self._warned = steps >= WARN_FROM
+        steps_with_one = sum(self._recent)
+        self._warned = steps_with_one >= WARN_FROM
         if self._warned and dist.get_rank() == 0:
             log.warning(
                 "replicas wait for each other between rounds: %d of the last %d steps ran a collective across "
                 "replicas, such as an all-reduce of the loss for logging. Run it at most once in sync_every steps, or "
                 "in a process group of one replica. If it is the all-reduce of a DDP wrapper that LocalSteps was not "
                 "given, pass the wrapper as `ddp`, or to local.add_ddp",
-                steps,
+                steps_with_one,
                 len(self._recent),
             )

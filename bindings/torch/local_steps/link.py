@@ -209,14 +209,16 @@ class WorkerLink:
         requests while they wait here. If another process is terminating, this one raises SIGTERM too. `error` is this
         process's own failure.
         """
-        own = _Outcome()
+        own_outcome = _Outcome()
         if self.worker is not None:
             # The error may be that the store is closed, which then has no counters. It must not be hidden.
             with suppress(ClosedError):
                 self.status = self.worker.status()
-            own.status = self.status
-            own.written = self.worker.take_written()
-            own.has_periodic_checkpoints = self.has_periodic_checkpoints = self.worker.kvstore.checkpoints.steps.enabled
+            own_outcome.status = self.status
+            own_outcome.written = self.worker.take_written()
+            own_outcome.has_periodic_checkpoints = self.has_periodic_checkpoints = (
+                self.worker.kvstore.checkpoints.steps.enabled
+            )
 
         # A replica of one process has nobody to tell, and its caller raises its own error.
         replica = self._layout.replica
@@ -224,13 +226,13 @@ class WorkerLink:
             return None
 
         if error is not None:
-            own.failure = Failure.of(error)
-        own.is_ending = is_ending()
-        outcomes = msgspec.convert(self.requests.exchange_outcomes(own), list[_Outcome])
+            own_outcome.failure = Failure.of(error)
+        own_outcome.is_ending = is_ending()
+        outcomes = msgspec.convert(self.requests.exchange_outcomes(own_outcome), list[_Outcome])
 
-        of_worker = outcomes[self._layout.worker_position]
-        self.status = of_worker.status
-        self.has_periodic_checkpoints = of_worker.has_periodic_checkpoints
+        worker_outcome = outcomes[self._layout.worker_position]
+        self.status = worker_outcome.status
+        self.has_periodic_checkpoints = worker_outcome.has_periodic_checkpoints
 
         # On SIGTERM, a follower has to keep serving its leader until that has saved a checkpoint.
         if self.has_periodic_checkpoints and self._layout.is_follower and self._layout.sigterm is None:
@@ -238,9 +240,9 @@ class WorkerLink:
         if any(outcome.is_ending for outcome in outcomes) and not is_ending():
             signal.raise_signal(signal.SIGTERM)  # A replica cannot train without one of its processes.
 
-        if of_worker.written and self._layout.has_followers:
+        if worker_outcome.written and self._layout.has_followers:
             tensors = self._parameters.frozen | self._parameters.tensors
-            replica.broadcast(tensors[name] for name in of_worker.written if name in tensors)
+            replica.broadcast(tensors[name] for name in worker_outcome.written if name in tensors)
 
         for outcome in outcomes:
             if outcome.failure is not None:

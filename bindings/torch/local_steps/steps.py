@@ -266,15 +266,17 @@ class ReplicaSteps:
 
         They differ if the script bypasses DDP or uses `no_sync`. Sharded tensors are skipped.
         """
-        copies = list(self._parameters.tensors.values())
+        replicated = list(self._parameters.tensors.values())
         if self._layout.gathers_shards:
-            copies = [tensor for tensor in copies if not is_sharded(tensor)]  # Such as FSDP2's `ignored_params`.
-        if not copies:
+            replicated = [
+                tensor for tensor in replicated if not is_sharded(tensor)
+            ]  # Such as FSDP2's `ignored_params`.
+        if not replicated:
             return
 
         # Weights that only the leader has loaded are broadcast, not averaged.
         self._link.run(lambda _: self._link.edits.detect())
-        if not self._layout.replica.average_differing(copies):
+        if not self._layout.replica.average_differing(replicated):
             return
 
         # The averaging has changed the weights, which must not count as an edit by the script.
@@ -282,5 +284,5 @@ class ReplicaSteps:
             self._link.process_edits.accept()
         if self._layout.rank == 0 and not self._warned_of_averaging:
             self._warned_of_averaging = True
-            text = "%s did not keep the weights of a replica equal, so they are averaged before each round"
-            log.warning(text, "FSDP2" if self._layout.gathers_shards else "DDP")
+            message = "%s did not keep the weights of a replica equal, so they are averaged before each round"
+            log.warning(message, "FSDP2" if self._layout.gathers_shards else "DDP")

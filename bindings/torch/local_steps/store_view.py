@@ -73,8 +73,8 @@ class StoreView:
     @property
     def local_rank(self) -> int:
         """The process's rank on its machine according to the launcher, or else its position in the replica."""
-        found = foreign_local_rank(environ)
-        return self._layout.replica.position if found is None else found
+        launcher_rank = foreign_local_rank(environ)
+        return self._layout.replica.position if launcher_rank is None else launcher_rank
 
     @property
     def user_state(self) -> dict[str, Any]:

@@ -93,8 +93,8 @@ class CheckpointCheck:
         workers = self._present.union(self._store.workers)
 
         # A second save at the same position keeps the first one's callbacks.
-        earlier = self._unchecked[self._latest].when_known if self._latest in self._unchecked else []
-        self._unchecked[self._latest] = _UncheckedSave(directory, workers, [*earlier, when_known])
+        earlier_callbacks = self._unchecked[self._latest].when_known if self._latest in self._unchecked else []
+        self._unchecked[self._latest] = _UncheckedSave(directory, workers, [*earlier_callbacks, when_known])
 
         if self._at_exit is None:
             self._at_exit = AtExit(self._check_at_exit)
@@ -157,21 +157,21 @@ class CheckpointCheck:
         moment, which may precede this worker's latest save.
         """
         # Once all workers have seen this worker's failure, it reports its last checkpoint again.
-        own = positions.get(self._store.rank)
-        if self._failure is not None and own == self._failure:
+        own_position = positions.get(self._store.rank)
+        if self._failure is not None and own_position == self._failure:
             self._failure = None
             self._announce()
 
         # Settle the checkpoint that this worker has reported, and all earlier ones. A worker with an earlier position
         # has missed it.
         has_failed = any(position.failures for position in positions.values())
-        if own is not None and own in self._unchecked:
-            latest = self._unchecked[own]
-            missing = [rank for rank in sorted(positions) if rank in latest.workers and positions[rank] < own]
+        if own_position is not None and own_position in self._unchecked:
+            latest = self._unchecked[own_position]
+            missing = [rank for rank in sorted(positions) if rank in latest.workers and positions[rank] < own_position]
             _warn_of_missing(latest.directory, missing)
-            for saved in self._forget_up_to(own):
+            for saved in self._forget_up_to(own_position):
                 # Without replica 0 a checkpoint cannot be loaded.
-                is_complete = all(positions.get(rank) == own for rank in (0, *saved.workers))
+                is_complete = all(positions.get(rank) == own_position for rank in (0, *saved.workers))
 
                 # An earlier checkpoint may still be complete if this one is not, so only the latest is reported as
                 # incomplete.

@@ -92,14 +92,14 @@ def saved_versions(directory: Path, replica: int, position: int) -> list[SavedVe
         with contextlib.suppress(CheckpointError):
             outer_by_digest.setdefault(read_header(file).digest, file)
 
-    found = []
+    saved = []
     for file in versions(file_of(directory, replica, position)):
         with contextlib.suppress(CheckpointError):
             header = read_header(file)
             metadata = metadata_of(header, file)
             outer = outer_by_digest.get(metadata.outer_summary.get("digest", ""))
-            found.append(SavedVersion(file, header.save, metadata, outer))
-    return found
+            saved.append(SavedVersion(file, header.save, metadata, outer))
+    return saved
 
 
 def replicas_in(directory: Path, position: int) -> list[int]:
@@ -151,8 +151,8 @@ class Retention:
         if self._complete is None:
             self._complete = save  # There is nothing better to keep.
         # The round in flight may yet show all replicas that the last save before it is complete.
-        before_round = [entry for entry in self._later if entry[1] != rounds]
-        self._later = [*before_round[-1:], (save, rounds)]
+        of_earlier_rounds = [entry for entry in self._later if entry[1] != rounds]
+        self._later = [*of_earlier_rounds[-1:], (save, rounds)]
 
     def note_outcome(self, save: str, is_complete: bool) -> None:
         """Record whether all replicas have saved their part of `save`, and stop keeping earlier unconfirmed saves.
