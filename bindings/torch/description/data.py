@@ -34,6 +34,7 @@ def summarize_samples(loader: DataLoader[Any]) -> dict[str, list[int | float]]:
 
     The dataset must have a length. Fields that differ between two reads of a sample are left out.
     """
+    # Each index is read twice in a row, to find the fields that augmentation changes.
     reader = DataLoader(
         loader.dataset,
         sampler=[index for index in _indices(len(loader.dataset)) for _ in range(2)],
@@ -50,6 +51,8 @@ def summarize_samples(loader: DataLoader[Any]) -> dict[str, list[int | float]]:
     # With one seed, an augmentation that is too rare to show between the two reads is identical on all machines.
     with seeded_temporarily(loader.dataset):
         summaries = iter(reader)
+
+        # Zipping the iterator with itself pairs the two reads of each sample.
         for pair in zip(summaries, summaries, strict=True):
             pairs.append(pair)
             if len(pairs) >= MIN_DESCRIBED_SAMPLES and time.monotonic() > deadline:
@@ -65,6 +68,7 @@ def _indices(size: int) -> list[int]:
 
     Any first few of them are spread evenly, and follow no period of the data, such as that of its labels.
     """
+    # The fractional parts of the multiples of the golden ratio cover [0, 1) evenly.
     spread = [int(number * _GOLDEN_RATIO % 1 * size) for number in range(MAX_DESCRIBED_SAMPLES - 1)]
     return list(dict.fromkeys([size - 1, *spread]))[:size]
 
@@ -106,4 +110,5 @@ def _fields(name: str, value: Any) -> Iterator[tuple[str, int | float]]:
 
 
 def _has_only_numbers(values: Sequence[Any]) -> bool:
+    """Return whether every item is a Python or NumPy number. That is True for an empty sequence."""
     return all(isinstance(value, int | float | np.number) for value in values)

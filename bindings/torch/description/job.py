@@ -27,7 +27,14 @@ class JobDescription:
     """
 
     def __init__(self, store: KVStore) -> None:
+        """Start with no description of this worker's own, without communicating.
+
+        A worker that joins later, or resumes, reads the description that the job's checkpoint has saved.
+        """
         self._store = store
+
+        # Each dict maps a subject, such as the data, to its description: this worker's, the checkpoint's, and the
+        # job's.
         self._own: dict[Subject, Part] = {}
         self._saved: dict[Subject, Part] = {}
         if store.replaces or store.checkpoints.resuming:
@@ -42,6 +49,7 @@ class JobDescription:
         Raises MismatchError for a difference that is not accepted. Otherwise, the job's description is recorded for
         later checkpoints.
         """
+        # The job's description is that of the first worker that takes part, the root.
         own.accepts = accepts_mismatch()
         self._own[subject] = job = own
         parts = compare_in(self._store.group, subject, own)
@@ -104,6 +112,8 @@ class JobDescription:
         checkpoint.
         """
         saved = self._saved.get(subject, Part())
+
+        # The advice says what happens to the differing values.
         advice = ""
         if subject is Subject.OPTIMIZER:
             part, advice = as_saved(part), _NEW_OPTIMIZER if has_other_class(part, saved) else _STATE_WINS

@@ -30,6 +30,8 @@ EDGE = 8
 def describe_configuration(model: nn.Module | None) -> Part:
     """Return selected settings of the outermost transformers and PEFT configurations in the model, as text."""
     settings: dict[str, Any] = {}
+
+    # `modules` yields the outermost module first, so the first configuration of each kind wins.
     for module in () if model is None else model.modules():
         config = vars(module).get("config")
         adapters = vars(module).get("peft_config")
@@ -58,6 +60,7 @@ def describe_weights(frozen: Mapping[str, Tensor]) -> Part:
         if _is_comparable(tensor) and _REPLACED_BY_PEFT not in name:
             names_by_kind.setdefault((re.sub(r"\d+", "", name), tensor.shape), []).append(name)
 
+    # The first parameters of all kinds come before the last ones, so the limit drops last ones first.
     chosen = dict.fromkeys(names[end] for end in (0, -1) for names in names_by_kind.values())
     return Part(weights={name: _edges(frozen[name]) for name in list(chosen)[:MAX_DESCRIBED_TENSORS]})
 

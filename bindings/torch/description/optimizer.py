@@ -54,6 +54,7 @@ class Hyperparameters:
     def __init__(self) -> None:
         self._settings: dict[str, Any] = {}
         self._in_steps: dict[str, Any] = {}
+        """The settings that are measured in steps, which are compared only between machines of the same `size`."""
         self._optimizers: WeakSet[Optimizer] = WeakSet()
         self._schedulers: WeakSet[LRScheduler] = WeakSet()
 
@@ -82,6 +83,7 @@ class Hyperparameters:
         if optimizer in self._optimizers:
             return
 
+        # Only the second and later optimizers and groups are numbered in the settings' names.
         prefix = f"optimizer {len(self._optimizers)}: " if self._optimizers else ""
         self._optimizers.add(optimizer)
         self._settings[f"{prefix}class"] = type(optimizer).__name__

@@ -73,10 +73,13 @@ class EditDetector:
         self.untracked: list[Tensor] = []
         """The tensors with a gradient, other than these parameters, of the last optimizer that stepped them."""
         self._updates: dict[str, None] = {}
+        """The names of the external updates that `take` has not returned yet, as an ordered set."""
         self._unjudged: tuple[list[str], Callable[[], list[float]]] | None = None
         """The pending comparison: its parameters, and a function that waits for the sizes of their changes."""
         self._since_whole = RECURRING
+        """The optimizer steps since the last edit of most tensors at once."""
 
+        # A resumed job keeps CPU copies of its weights, to undo an update before the first step.
         resumed_values = parameters.tensors if resumed and enabled else {}
         self._resumed = {name: as_stored(tensor).to("cpu", copy=True) for name, tensor in resumed_values.items()}
         self.accept(parameters.tensors)
@@ -89,6 +92,7 @@ class EditDetector:
             if track is not None and are_comparable(track.fingerprint, current):
                 track.fingerprint = current
             else:
+                # A new track starts with no movement in its step and in both windows.
                 self._tracks[name] = _Track(current, *(torch.zeros_like(current) for _ in range(3)))
 
     def detect(self, names: Iterable[str]) -> list[str]:
@@ -153,6 +157,7 @@ class EditDetector:
         self._judge()
         self._since_whole += 1
 
+        # Add each fingerprint's change in this step to its window.
         tracks = [self._tracks[name] for name in by_name]
         steps = for_each("sub", found, [track.fingerprint for track in tracks])
         windows = for_each("add", [track.window for track in tracks], steps)
@@ -178,6 +183,8 @@ class EditDetector:
         self._judge()
         if not self._enabled:
             return
+
+        # Leave out new and reshaped parameters, and move a track to its parameter's current device and dtype.
         found = self._read(names)
         for name, current in list(found.items()):
             track = self._tracks.get(name)
@@ -190,6 +197,7 @@ class EditDetector:
                 track.window = track.window.to(current)
                 track.last_window = track.last_window.to(current)
 
+        # Start the norms of the changes on the device. `_judge` waits for them.
         if found:
             tracks = [self._tracks[name] for name in found]
             changes = for_each("sub", [*found.values()], [track.fingerprint for track in tracks])
@@ -209,6 +217,7 @@ class EditDetector:
         tensors = self._parameters.tensors
         edited = {name: size for name, size in zip(compared, sizes(), strict=True) if size and name in tensors}
 
+        # A table that `max_norm` renormalizes counts as updated only if most of the other parameters are.
         tables = renormalized_tables({name: tensors[name] for name in edited}, self._parameters.module)
         others = {name: size for name, size in edited.items() if name not in tables}
         candidates = len(compared) - len(tables)
@@ -223,6 +232,7 @@ class EditDetector:
         `edited` has the size of each edit, and `compared` is the number of parameters that were compared. Replacing NaN
         by numbers is an external update, but the reverse is not.
         """
+        # Read four norms for each track, with a single wait for the device.
         tracks = [self._tracks[name] for name in edited]
         scales = iter(norms([part for t in tracks for part in (t.fingerprint, t.step, t.window, t.last_window)]))
         real = []
@@ -231,8 +241,12 @@ class EditDetector:
 
         for (name, size), track in zip(edited.items(), tracks, strict=True):
             value, step, window, last_window = (next(scales) for _ in range(4))
+
+            # Skip tensors that have become NaN, mere rounding, and manual updates that happen in every step.
             if not math.isfinite(value) or size <= ROUNDING * value or track.is_routine(size):
                 continue
+
+            # The comparisons are negated so that a size of NaN, from replacing NaN by numbers, counts as large.
             real.append(name)
             above_step |= not size <= 2 * step
             if not any(size <= 2 * movement for movement in (step, window, last_window)):

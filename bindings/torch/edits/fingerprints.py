@@ -47,6 +47,7 @@ def fingerprint(tensor: Tensor) -> Tensor:
     if whole == size <= _CONVERTED * BLOCK:  # For an adapter, the slicing below takes longer than the product.
         return torch.mv(flat.view(-1, BLOCK).to(dtype), probe, out=probe.new_empty(size // BLOCK))
 
+    # Project the whole blocks a part at a time, and append the remaining elements unchanged.
     blocks = flat[:whole].view(-1, BLOCK)
     rest = flat[whole:]
     result = probe.new_empty(len(blocks) + len(rest))
@@ -87,9 +88,12 @@ def _of_bucket(flats: Sequence[Tensor]) -> Sequence[Tensor]:
     first = flats[0]
     sizes = [flat.numel() for flat in flats]
     dtype = torch.float64 if first.dtype == torch.float64 else torch.float32
+
+    # A small tensor is its own fingerprint, which is a block size of 1. Lengths are rounded up to whole blocks.
     block = 1 if sizes[0] <= _SMALL else BLOCK
     lengths = [-(-size // block) for size in sizes]
 
+    # Pad each tensor with zeros to whole blocks, so that no block spans two tensors.
     pieces = []
     for flat, size in zip(flats, sizes, strict=True):
         pieces += [flat, _padding(first.dtype, first.device)[size % block :]] if size % block else [flat]
@@ -125,6 +129,7 @@ def start_norms(tensors: Sequence[Tensor]) -> Callable[[], list[float]]:
     With CUDA, that function does not wait for work that is queued in the meantime.
     """
     if not tensors:
+        # `list()` returns the empty list of norms.
         return list
 
     device = tensors[0].device

@@ -27,7 +27,9 @@ class FrozenEdits:
         self._enabled = enabled
         self._known = self._fingerprints_of(tensors)
         self._changed: set[str] = set()
+        """The names that the last call of `changed` found changed, including those that it did not report."""
         self._drifting: set[str] = set()
+        """The names of the tensors that look like half-precision moving averages, which are ignored from then on."""
 
     def changed(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return the tensors that are new, or have changed by more than rounding since the last call.
@@ -35,6 +37,7 @@ class FrozenEdits:
         A tensor that had also changed in the previous call is not reported again. Neither are half-precision moving
         averages, nor tables that `max_norm` renormalizes.
         """
+        # For each tensor that is still there with the same shape, get the norms of its change and of its value.
         before = self._known
         self._known = self._fingerprints_of(tensors)
         kept = [name for name, current in self._known.items() if name in before and before[name].shape == current.shape]
@@ -56,6 +59,7 @@ class FrozenEdits:
             if goes_on or size > rounding_of(tensors[name].dtype) * value:
                 changed.add(name)
 
+        # A tensor that is new or has a new shape counts as changed. Only the first change in a row is reported.
         changed.difference_update(
             renormalized_tables({name: tensors[name] for name in changed}, self._parameters.module)
         )

@@ -83,7 +83,7 @@ class HostCoder:
         return [_pack(pieces, [next(parts) for _ in pieces]) for pieces in groups]
 
     def encode_mean(self, pieces: Pieces, messages: Sequence[Tensor]) -> Tensor:
-        """Average the ranks' messages for each piece in parallel threads, and return the encoded means as one message."""
+        """Average the ranks' messages for each piece in parallel, and return the encoded means as one message."""
         return _pack(pieces, in_parallel([partial(self._encode_mean, *pair) for pair in _by_piece(pieces, messages)]))
 
     def _encode_mean(self, piece: TensorPiece, received: Sequence[_Part]) -> _Part:

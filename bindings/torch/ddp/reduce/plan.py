@@ -1,6 +1,6 @@
 """Cuts gradients into pieces, and assigns each piece to the ranks that encode and sum it. All ranks get the same plan.
 
-A piece is encoded by one *rail* (see `Layout`), and summed by that rail's rank on one machine, its *owner*.
+A piece is encoded by one *rail* (see `RailLayout`), and summed by that rail's rank on one machine, its *owner*.
 
 A parameter is cut once, when it first appears. So results do not change when DDP regroups its buckets, and a rank can
 keep a residual for a piece. Large tensors are divided equally among all machines, and each piece goes to the rank with
@@ -50,6 +50,7 @@ class GradientSpec(NamedTuple):
 
     @property
     def n(self) -> int:
+        """The number of elements."""
         return math.prod(self.shape)
 
 
@@ -111,6 +112,10 @@ class PiecePlan:
     def __init__(
         self, params: Params, machines: int, entries: dict[str, ParameterCuts] | None = None, rails: int = 1
     ) -> None:
+        """Create a plan for `machines` machines and `rails` rails, with no load on any rank.
+
+        `entries` are the cuts and rounds of a loaded state. Without them, the plan starts empty.
+        """
         self.params = params
         self.machines = machines
         self.entries = entries or {}
@@ -141,6 +146,7 @@ class PiecePlan:
                     key=name,
                 )
 
+        # The bucket's encoded size is computed only once, and only if a gradient has to be cut.
         pieces = []
         start = 0
         total = 0.0
@@ -193,6 +199,8 @@ class PiecePlan:
         if codec.unit == "key":
             return [Cut(n, EVERY_RANK, _assign(self._gathered, size))]
 
+        # The `auto` codec, `Balanced`, works on the rows of a matrix, so its pieces consist of whole rows where
+        # possible.
         columns = columns_of(gradient.shape) if isinstance(codec, Balanced) else 1
         most = min(max(CHUNK_ELEMENTS, 2 * _MIN_PIECE_ROWS * columns), _MAX_PIECE_ELEMENTS)
 
@@ -207,6 +215,7 @@ class PiecePlan:
         if count >= ranks:
             count = ranks * math.ceil(n / (ranks * most))
 
+        # `_loads` is indexed by rail, and within a rail by machine.
         cuts = []
         for length in _lengths(n, count, columns, codec.bucket_elements):
             rail, owner = divmod(_assign(self._loads, size * length / n), ranks)
@@ -227,11 +236,14 @@ def _lengths(n: int, count: int, columns: int, bucket: int) -> list[int]:
     Runs consist of whole rows if there are enough rows, and otherwise of blocks. No run ends inside one of the codec's
     buckets of `bucket` elements.
     """
+    # Choose the unit of which each run is a multiple. Whole rows are used if each run gets at least 8.
     unit = BLOCK if n >= count * _MIN_PIECE_ELEMENTS else 64
     if columns > 1 and n >= 8 * count * columns:
         unit = math.lcm(columns, 64) if columns < 64 else columns
         bucket = math.lcm(bucket, columns)
 
+    # Round the even bounds to units, and then to the codec's buckets. Bounds that coincide merge, which gives fewer
+    # runs.
     bounds = {round(n * place / count / unit) * unit for place in range(count)}
     bounds = {round(bound / bucket) * bucket for bound in bounds if bound < n}
     return [end - start for start, end in pairwise([*sorted(bound for bound in bounds if bound < n), n])]

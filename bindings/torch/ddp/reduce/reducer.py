@@ -78,10 +78,11 @@ class Reducer:
         exempt: Collection[str] = (),
         remedy: str = "",
     ) -> None:
-        """Create the reducer. Without a `machine`, the layout is flat.
+        """Create the reducer with an empty plan and a single-thread executor. Nothing is sent yet.
 
-        `exempt` names the uncompressed parameters, and `remedy` is appended to the warning about identical batches.
-        Raises ParameterError if the codec does not suit this many ranks.
+        Without a `machine`, the layout is flat: each rank counts as a machine. `exempt` names the uncompressed
+        parameters, and `remedy` is appended to the warning about identical batches. Raises ParameterError if the codec
+        does not suit this many ranks.
         """
         assert policy.default is not None
         policy.check_workers(world_size)
@@ -95,6 +96,8 @@ class Reducer:
         self._layout = RailLayout.flat(world_size)
         if machine is not None:
             self._layout = machine.layout
+
+        # This rank encodes as its machine's index, and its rail is its index within the machine.
         self._sender, self._rail = self._layout.place(rank)
         self._plan = PiecePlan(self._params, len(self._layout.machines), rails=self._layout.rails)
         self._memory = PieceMemory()
@@ -108,7 +111,9 @@ class Reducer:
         self._fingerprints = FingerprintExchange(world_size, remedy)
 
         self._segment = 0
+        """The elements in a segment of the host coder, on which the ranks agree in `_compare`."""
         self._share_bytes = 0
+        """The uncompressed bytes of all pieces that this rank's rail has carried."""
         self._wait_seconds = 0.0
 
         self._warm = False
@@ -132,6 +137,8 @@ class Reducer:
     def stats(self) -> dict[str, Any]:
         """Return `sent_bytes`, `raw_bytes` and `wait_seconds` under 'total', as `CodecHook.stats` does."""
         machines = len(self._layout.machines)
+
+        # A ring all-reduce among M machines sends 2 (M - 1) / M times the data.
         raw_bytes = 2 * (machines - 1) * self._share_bytes // machines
         return {"total": {"raw_bytes": raw_bytes, "sent_bytes": self.bytes_sent, "wait_seconds": self._wait_seconds}}
 
@@ -187,6 +194,7 @@ class Reducer:
 
         This plans the round, starts any pending comparisons, and reduce-scatters within the machine.
         """
+        # Read both facts before `next_round`, which cuts the gradients and counts the round.
         uncut = any(map(self._plan.is_uncut, gradients))
         settings = None
         if not self._settings_checked:
@@ -206,6 +214,7 @@ class Reducer:
             # Wait for the result, because a mismatch would garble the reduce-scatter, or abort the process.
             self._start(self._compare(flat, gradients, settings), flat.device).result()
 
+        # State that was loaded from another layout can be assigned to pieces only now that they are cut.
         if uncut:
             self._inherit(gradients, pieces, own)
         if self._machine is not None:
@@ -223,7 +232,7 @@ class Reducer:
     def _inherit(
         self, gradients: Sequence[GradientSpec], pieces: Sequence[TensorPiece], own: Sequence[TensorPiece]
     ) -> None:
-        """Move the residuals and momentum that were loaded from another layout into this rank's `own` pieces.
+        """Move the residuals and momentum that were loaded from another layout into this rank's `own_pieces`.
 
         They are summed within the machine, just as gradients are.
         """
@@ -266,6 +275,8 @@ class Reducer:
                 raise self._failure.fresh()
             with self._on_stream(job.device, job.ready) as stream:
                 arrival, result = _run_until_waiting(job.steps)
+
+                # The job has ended. Its future promises that the device has finished too.
                 if arrival is None and stream is not None:
                     stream.synchronize()
         except Exception as error:
@@ -310,6 +321,8 @@ class Reducer:
         rail = self._rail_channel()
         if settings:
             channel.check_settings("the gradient hook", settings)
+
+            # The size is gathered as an int32, so it is capped. A rank without a rail proposes 0.
             segment = 0
             if rail is not None:
                 segment = int(min(rail.segment_elements(), 2**30))
@@ -346,6 +359,7 @@ class Reducer:
             self._warm_up()
             coder = HostCoder(values, self._memory, self._policy.watch, self._sender, machines)
 
+        # A segment has a share for each rail.
         cut = segments(pieces, machines, least * self._layout.rails)
         yield from all_reduce(cut, coder, self._rail_channel(), self._machine)
         if values is not flat:

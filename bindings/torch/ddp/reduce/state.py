@@ -64,7 +64,10 @@ class PieceMemory:
         return self._encoders[key]
 
     def residual(self, key: str, device: torch.device) -> Tensor | None:
-        """Return a piece's residual on `device`, or None. The caller stores the next residual in `residuals`."""
+        """Return a piece's residual on `device`, or None. The caller stores the next residual in `residuals`.
+
+        On first use, a loaded residual is moved to `device`, and the piece's other loaded state is dropped.
+        """
         if "residual" in (loaded := self._loaded.pop(key, {})):
             self.residuals[key] = torch.from_numpy(loaded["residual"]).to(device)
         return self.residuals.get(key)
@@ -185,6 +188,8 @@ class SavedReducerState(msgspec.Struct):
         If the state comes from another layout, its cuts are dropped, and its memory is joined into whole parameters.
         """
         self.check_owner(rank, layout.world_size)
+
+        # The cuts stay valid only for the same machines, and if all their rails still exist.
         cuts = [cut for found in self.parameters.values() for cut in found.cuts]
         same = layout.machines == self.layout.machines and all(cut.rail < layout.rails for cut in cuts)
 
@@ -201,6 +206,8 @@ class SavedReducerState(msgspec.Struct):
         They are scaled so that their mean over ranks is the part of the gradients that the results still lack.
         """
         whole = {key: parts for key, parts in arrays.items() if key.endswith(_WHOLE)}
+
+        # A piece's own residual is of a machine's weighted sum, and that of its mean is of the mean over all ranks.
         factors = {"": 1 / self.layout.weight, _MEAN: self.world_size}
         for name, found in self.parameters.items():
             n = math.prod(found.shape)
@@ -215,6 +222,7 @@ class SavedReducerState(msgspec.Struct):
         return whole
 
     def _copy_memory(self) -> dict[str, dict[str, Tensor]]:
+        """Return a copy of `memory` in which every tensor is a detached copy on the CPU."""
         return {
             key: {name: part.detach().to("cpu", copy=True) for name, part in parts.items()}
             for key, parts in self.memory.items()
@@ -222,6 +230,7 @@ class SavedReducerState(msgspec.Struct):
 
     def _check_pieces(self) -> None:
         """Raise CheckpointError unless the machines, the cuts and the memory are consistent with each other."""
+        # The machines must not be empty, and together must have each rank exactly once.
         if self.machines and (
             not all(self.machines) or sorted(itertools.chain(*self.machines)) != [*range(self.world_size)]
         ):

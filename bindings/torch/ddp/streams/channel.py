@@ -74,12 +74,16 @@ class StreamChannel(BaseChannel):
         release: Callable[[], None],
         ranks: Sequence[int] | None = None,
     ) -> None:
+        """Start the background thread that serves `streams`. It is stopped by `close`, or when the channel is freed."""
         super().__init__(rank, len(streams) + 1, ranks)
+
+        # The thread and its mailbox know the peers by their ranks in the user's process group.
         named = {self.ranks[peer]: stream for peer, stream in streams.items()}
         self._pump = _Pump(self.name, named, timeout, linger, release)
         weakref.finalize(self, self._pump.stop)
 
     def segment_elements(self) -> float:
+        """Return the constant `_SEGMENT_ELEMENTS`, since a segment costs no round trip here."""
         return _SEGMENT_ELEMENTS
 
     def exchange(
@@ -88,6 +92,8 @@ class StreamChannel(BaseChannel):
         """Hand the messages to the background thread, yield the future of the replies, and return them by rank."""
         own = messages[self.rank]
         arrival = self._send(tag, messages, most)
+
+        # Release the messages before the wait.
         del messages
         yield arrival
 
@@ -121,6 +127,10 @@ class _Pump:
         linger: float,
         release: Callable[[], None],
     ) -> None:
+        """Make the sockets non-blocking, and start the daemon thread that serves them.
+
+        The thread is stopped and joined at exit. The arguments are those of `StreamChannel`.
+        """
         self._rank = rank
         self._streams = dict(streams)
         self._linger = linger
@@ -129,9 +139,11 @@ class _Pump:
         self._requests: queue.SimpleQueue[_Request] = queue.SimpleQueue()
         self._arrivals: dict[int, Future[dict[int, bytearray]]] = {}
         self._stop_by = math.inf
+        """The monotonic time until which the thread may write queued bytes. It is infinite until `stop` is called."""
         self._stopped = False
         self._buffer = memoryview(bytearray(_READ_BYTES))
 
+        # Other threads interrupt `select` through this pair of sockets. Its key is the only one without a peer as data.
         self._waker, self._woken = socket.socketpair()
         self._selector = selectors.DefaultSelector()
         self._waker.setblocking(False)
@@ -148,6 +160,8 @@ class _Pump:
         """Queue an exchange and wake the thread. If the thread has stopped, the request's future fails."""
         self._requests.put(request)
         self._wake()
+
+        # The thread sets `_stopped` before it empties the queue for the last time, so no request is left unanswered.
         if self._stopped:
             self._refuse_requests()
 
@@ -202,6 +216,7 @@ class _Pump:
                         break
 
     def _has_unsent(self) -> bool:
+        """Return whether the mailbox has queued bytes for any peer whose stream is still open."""
         return any(map(self._mailbox.unsent, self._streams))
 
     def _move_bytes(self) -> None:
@@ -222,6 +237,7 @@ class _Pump:
         """Drain the wake-up socket, and begin all queued exchanges in the mailbox."""
         self._woken.recv_into(self._buffer)
         while not self._requests.empty():
+            # The request's future is stored under its tag, which is unpacked first.
             tag, messages, most, self._arrivals[tag] = self._requests.get()
             self._mailbox.begin(tag, messages, most, time.monotonic())
 

@@ -73,6 +73,7 @@ def fastest_channel(channel: CollectiveChannel, timeout: timedelta) -> BaseChann
     ):
         return channel
 
+    # All ranks use rank 0's secret. The stack closes the tunnel and the sockets, unless the streams are used.
     config = _settings()
     secret = channel.all_gather(secrets.token_hex(32), "the secret of the streams", str)[0]
     with contextlib.ExitStack() as unless_used:
@@ -204,6 +205,7 @@ def _connect(
             return None
         time.sleep(_POLL_SECONDS)
 
+    # The streams have measured each link's own round trip, so check once more that some link is long.
     directions = [direction for direction in chosen.values() if direction is not None]
     if all(
         _effective_round_trip(links[dialer][dialed].round_trip) < FAR_ROUND_TRIP_SECONDS
@@ -211,6 +213,7 @@ def _connect(
     ):
         return None  # The ranks were merely busy.
 
+    # A direction is this rank and its peer in either order, so subtracting this rank from its sum gives the peer.
     streams = {sum(direction) - rank: ends.pop(direction) for direction in directions if rank in direction}
     for unused in ends.values():
         unused.close()

@@ -42,6 +42,8 @@ class _Stream:
         """Return the length of the message with this tag, or 0 if its header has not arrived."""
         if tag in self.messages:
             return len(self.messages[tag])
+
+        # The header at the front of the buffer may belong to this tag or to another.
         arriving, length = HEADER.unpack_from(self.incomplete) if len(self.incomplete) >= HEADER.size else (tag, 0)
         return length if arriving == tag else 0
 
@@ -62,12 +64,14 @@ class Mailbox:
     """
 
     def __init__(self, rank: int, peers: Iterable[int], timeout: float) -> None:
+        """Create empty buffers for each of the `peers`, with no exchange in flight."""
         self._rank = rank
         self._timeout = timeout
         self._streams = {peer: _Stream() for peer in peers}
         self._exchanges: dict[int, _Exchange] = {}
         self._outcomes: dict[int, Outcome] = {}
         self._progress = -math.inf
+        """The time at which a byte last moved, or an exchange began. The timeout counts from it."""
 
     @property
     def deadline(self) -> float:
@@ -98,6 +102,8 @@ class Mailbox:
         tag, part = unsent.popleft()
         if count < len(part):
             unsent.appendleft((tag, part[count:]))
+
+        # The message is fully written once no further part with its tag is queued.
         elif tag in self._exchanges and not (unsent and unsent[0][0] == tag):
             self._exchanges[tag].unsent.remove(peer)
             self._settle(tag)
@@ -115,6 +121,8 @@ class Mailbox:
             if complete:
                 stream.messages[tag] = stream.incomplete[HEADER.size : end]
                 del stream.incomplete[:end]
+
+            # Even an incomplete message is checked, since its header may announce too many bytes.
             self._settle(tag)
             if not complete:
                 return
@@ -132,6 +140,7 @@ class Mailbox:
         if now < self.deadline:
             return
 
+        # The oldest exchange shows which ranks are late.
         tag, exchange = next(iter(self._exchanges.items()))
         late = [peer for peer, stream in self._streams.items() if tag not in stream.messages or peer in exchange.unsent]
         error = timed_out(self._rank, f"It waited {self._timeout:g} s for rank {', '.join(map(str, late))}.")
