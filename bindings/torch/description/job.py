@@ -51,20 +51,20 @@ class JobDescription:
         """
         # The job's description is that of the first worker that takes part, the root.
         own.accepts = accepts_mismatch()
-        self._own[subject] = job = own
+        self._own[subject] = job_part = own
         parts = compare_in(self._store.group, subject, own)
         if parts:
-            job = parts[parts.root]
+            job_part = parts[parts.root]
 
         # A joiner needs the checkpoint only if the scheduler was replaced, and so has no record.
         if not (parts and self._store.replaces):
             is_accepted = any(part.accepts for part in (own, *parts.values()))
-            self._compare_with_saved(subject, job, is_accepted)
+            self._compare_with_saved(subject, job_part, is_accepted)
 
         # An optimizer of the same class keeps its saved settings, so those remain the job's.
-        if subject is Subject.OPTIMIZER and not has_other_class(job, self._saved.get(subject, job)):
-            job = self._saved.get(subject, job)
-        self._job[subject] = job
+        if subject is Subject.OPTIMIZER and not has_other_class(job_part, self._saved.get(subject, job_part)):
+            job_part = self._saved.get(subject, job_part)
+        self._job[subject] = job_part
         self._record()
 
     def refuse_changed_optimizer(self, own: Part) -> None:

@@ -42,8 +42,8 @@ def describe_configuration(model: nn.Module | None) -> Part:
                 settings |= {name: rope[name] for name in _OF_ROPE if name in rope}
 
         if isinstance(adapters, Mapping) and adapters and "peft_type" not in settings:
-            first = next(iter(adapters.values()))
-            settings |= {name: getattr(first, name, None) for name in _OF_PEFT}
+            first_adapter = next(iter(adapters.values()))
+            settings |= {name: getattr(first_adapter, name, None) for name in _OF_PEFT}
             settings["layers with adapters"] = sorted(_adapted_layers(module))
 
     return Part(settings={name: as_text(value) for name, value in settings.items() if value is not None})

@@ -96,8 +96,8 @@ class Hyperparameters:
             values = {"lr": group.get("initial_lr", group.get("lr"))} | {name: group.get(name) for name in _OF_GROUPS}
             if "max_momentum" not in group:  # Otherwise a scheduler cycles the momenta.
                 values |= {name: group.get(name) for name in _MOMENTA}
-            place = f"{prefix}group {number}: " if number else prefix
-            self._settings |= {place + name: value for name, value in values.items()}
+            group_prefix = f"{prefix}group {number}: " if number else prefix
+            self._settings |= {group_prefix + name: value for name, value in values.items()}
 
     def _add_scheduler(self, scheduler: LRScheduler) -> None:
         """Record the class and settings of a new scheduler and of its inner schedulers.

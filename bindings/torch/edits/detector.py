@@ -44,10 +44,10 @@ class _Track:
 
         It does if the two previous steps had edits too, and this one is at most four times the larger of them.
         """
-        earlier = self.edits
+        earlier_edits = self.edits
         self.edits = (*self.edits[-1:], (self.steps, size))
-        in_a_row = [step for step, _ in earlier] == [self.steps - 2, self.steps - 1]
-        return in_a_row and size <= 4 * max(other for _, other in earlier)
+        in_a_row = [step for step, _ in earlier_edits] == [self.steps - 2, self.steps - 1]
+        return in_a_row and size <= 4 * max(earlier_size for _, earlier_size in earlier_edits)
 
 
 class EditDetector:
@@ -153,15 +153,15 @@ class EditDetector:
             return
 
         by_name = self._read(names)
-        found = [*by_name.values()]
+        current_prints = [*by_name.values()]
         self._judge()
         self._since_whole += 1
 
         # Add each fingerprint's change in this step to its window.
         tracks = [self._tracks[name] for name in by_name]
-        steps = for_each("sub", found, [track.fingerprint for track in tracks])
-        windows = for_each("add", [track.window for track in tracks], steps)
-        for track, current, step, window in zip(tracks, found, steps, windows, strict=True):
+        changes = for_each("sub", current_prints, [track.fingerprint for track in tracks])
+        windows = for_each("add", [track.window for track in tracks], changes)
+        for track, current, step, window in zip(tracks, current_prints, changes, windows, strict=True):
             track.fingerprint = current
             track.step = step
             track.window = window
@@ -185,12 +185,12 @@ class EditDetector:
             return
 
         # Leave out new and reshaped parameters, and move a track to its parameter's current device and dtype.
-        found = self._read(names)
-        for name, current in list(found.items()):
+        current_prints = self._read(names)
+        for name, current in list(current_prints.items()):
             track = self._tracks.get(name)
             if track is None or not self._parameters.fits(name):  # The binding handles a change of structure.
                 self.accept([name])
-                del found[name]
+                del current_prints[name]
             elif not are_comparable(track.fingerprint, current):
                 track.fingerprint = track.fingerprint.to(current)
                 track.step = track.step.to(current)
@@ -198,11 +198,11 @@ class EditDetector:
                 track.last_window = track.last_window.to(current)
 
         # Start the norms of the changes on the device. `_judge` waits for them.
-        if found:
-            tracks = [self._tracks[name] for name in found]
-            changes = for_each("sub", [*found.values()], [track.fingerprint for track in tracks])
-            self._unjudged = [*found], start_norms(changes)
-            for track, current in zip(tracks, found.values(), strict=True):
+        if current_prints:
+            tracks = [self._tracks[name] for name in current_prints]
+            changes = for_each("sub", [*current_prints.values()], [track.fingerprint for track in tracks])
+            self._unjudged = [*current_prints], start_norms(changes)
+            for track, current in zip(tracks, current_prints.values(), strict=True):
                 track.fingerprint = current
 
     def _judge(self) -> list[str]:
@@ -212,17 +212,18 @@ class EditDetector:
         """
         if self._unjudged is None:
             return []
-        (compared, sizes) = self._unjudged
+        (compared, wait_for_sizes) = self._unjudged
         self._unjudged = None
         tensors = self._parameters.tensors
-        edited = {name: size for name, size in zip(compared, sizes(), strict=True) if size and name in tensors}
+        edited = {name: size for name, size in zip(compared, wait_for_sizes(), strict=True) if size and name in tensors}
 
         # A table that `max_norm` renormalizes counts as updated only if most of the other parameters are.
-        tables = renormalized_tables({name: tensors[name] for name in edited}, self._parameters.module)
-        others = {name: size for name, size in edited.items() if name not in tables}
-        candidates = len(compared) - len(tables)
+        max_norm_tables = renormalized_tables({name: tensors[name] for name in edited}, self._parameters.module)
+        others = {name: size for name, size in edited.items() if name not in max_norm_tables}
+        candidates = len(compared) - len(max_norm_tables)
         large = self._large(others, candidates) if others else []
-        updates = self._undone_if_resumed(large + tables if 2 * len(large) > candidates else large, compared)
+        is_most_edited = 2 * len(large) > candidates
+        updates = self._undone_if_resumed(large + max_norm_tables if is_most_edited else large, compared)
         self._updates |= dict.fromkeys(updates)
         return updates
 
@@ -234,8 +235,21 @@ class EditDetector:
         """
         # Read four norms for each track, with a single wait for the device.
         tracks = [self._tracks[name] for name in edited]
-        scales = iter(norms([part for t in tracks for part in (t.fingerprint, t.step, t.window, t.last_window)]))
-        real = []
+        scales = iter(
+            norms(
+                [
+                    part
+                    for track_of_edit in tracks
+                    for part in (
+                        track_of_edit.fingerprint,
+                        track_of_edit.step,
+                        track_of_edit.window,
+                        track_of_edit.last_window,
+                    )
+                ]
+            )
+        )
+        real_edits = []
         above_window = []
         above_step = False
 
@@ -247,17 +261,17 @@ class EditDetector:
                 continue
 
             # The comparisons are negated so that a size of NaN, from replacing NaN by numbers, counts as large.
-            real.append(name)
+            real_edits.append(name)
             above_step |= not size <= 2 * step
             if not any(size <= 2 * movement for movement in (step, window, last_window)):
                 above_window.append(name)
 
         # An edit of most tensors only has to exceed one step, unless it recurs.
-        if 2 * len(real) <= compared or not above_step:
+        if 2 * len(real_edits) <= compared or not above_step:
             return above_window
         recurring = self._since_whole < RECURRING
         self._since_whole = 0
-        return above_window if recurring else real
+        return above_window if recurring else real_edits
 
     def _undone_if_resumed(self, updates: list[str], compared: Iterable[str]) -> list[str]:
         """Before a resumed job's first step, undo these external updates with a warning. Return the remaining ones.

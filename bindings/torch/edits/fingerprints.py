@@ -42,14 +42,14 @@ def fingerprint(tensor: Tensor) -> Tensor:
     if size <= _SMALL:
         return flat.to(dtype, copy=True)
 
-    whole = size - size % BLOCK
+    whole_size = size - size % BLOCK
     probe = _probe(dtype, flat.device)
-    if whole == size <= _CONVERTED * BLOCK:  # For an adapter, the slicing below takes longer than the product.
+    if whole_size == size <= _CONVERTED * BLOCK:  # For an adapter, the slicing below takes longer than the product.
         return torch.mv(flat.view(-1, BLOCK).to(dtype), probe, out=probe.new_empty(size // BLOCK))
 
     # Project the whole blocks a part at a time, and append the remaining elements unchanged.
-    blocks = flat[:whole].view(-1, BLOCK)
-    rest = flat[whole:]
+    blocks = flat[:whole_size].view(-1, BLOCK)
+    rest = flat[whole_size:]
     result = probe.new_empty(len(blocks) + len(rest))
     for part, product in zip(blocks.split(_CONVERTED), result[: len(blocks)].split(_CONVERTED), strict=True):
         torch.mv(part.to(dtype), probe, out=product)  # With `out`, autocast does not change the precision.
@@ -66,12 +66,12 @@ def fingerprints(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """
     flats = {name: as_stored(tensor).reshape(-1) for name, tensor in tensors.items()}
     kinds = {name: _bucket_kind(flat) for name, flat in flats.items()}
-    found = {name: fingerprint(flats[name]) for name, kind in kinds.items() if kind is None}
+    results = {name: fingerprint(flats[name]) for name, kind in kinds.items() if kind is None}
     # A GPU's buckets are four times as large, since its allocator reuses their memory.
-    sizes = {name: flat.numel() * (4 if flat.is_cpu else 1) for name, flat in flats.items() if name not in found}
+    sizes = {name: flat.numel() * (4 if flat.is_cpu else 1) for name, flat in flats.items() if name not in results}
     for names in buckets((name, kinds[name], size) for name, size in sizes.items()):
-        found.update(zip(names, _of_bucket([flats[name] for name in names]), strict=True))
-    return {name: found[name] for name in tensors}
+        results.update(zip(names, _of_bucket([flats[name] for name in names]), strict=True))
+    return {name: results[name] for name in tensors}
 
 
 def _bucket_kind(flat: Tensor) -> Hashable:
@@ -114,8 +114,8 @@ def checksum(tensor: Tensor) -> int:
 def checksums(tensors: Iterable[Tensor]) -> list[int]:
     """Return the `checksum` of each tensor, waiting for the device once per bucket of fingerprints."""
     fingerprints = on_host(enumerate(map(fingerprint, tensors)), pinned=True)
-    found = {index: zlib.crc32(values.numpy().data) for index, values in fingerprints}
-    return [found[index] for index in range(len(found))]
+    by_index = {index: zlib.crc32(values.numpy().data) for index, values in fingerprints}
+    return [by_index[index] for index in range(len(by_index))]
 
 
 def norms(tensors: Sequence[Tensor]) -> list[float]:

@@ -40,33 +40,35 @@ class FrozenEdits:
         # For each tensor that is still there with the same shape, get the norms of its change and of its value.
         before = self._known
         self._known = self._fingerprints_of(tensors)
-        kept = [name for name, current in self._known.items() if name in before and before[name].shape == current.shape]
-        sizes = norms([self._known[name] - before[name].to(self._known[name]) for name in kept])
-        values = norms([self._known[name] for name in kept])
+        comparable = [
+            name for name, current in self._known.items() if name in before and before[name].shape == current.shape
+        ]
+        change_norms = norms([self._known[name] - before[name].to(self._known[name]) for name in comparable])
+        value_norms = norms([self._known[name] for name in comparable])
 
         changed = set[str]()
         trained_shapes = {tensor.shape for tensor in self._parameters.tensors.values()}
-        for name, size, value in zip(kept, sizes, values, strict=True):
+        for name, change_norm, value_norm in zip(comparable, change_norms, value_norms, strict=True):
             # In half precision, a moving average stalls and moves again in different rounds on each rank.
             may_be_average = tensors[name].element_size() < 4 and tensors[name].shape in trained_shapes
-            if may_be_average and ROUNDING * value < size <= DRIFT * value:
+            if may_be_average and ROUNDING * value_norm < change_norm <= DRIFT * value_norm:
                 self._drifting.add(name)
             if name in self._drifting:
                 continue
 
             # NaN or Inf does not end the changes of a teacher, which continue on the other workers.
-            goes_on = name in self._changed and not math.isfinite(size)
-            if goes_on or size > rounding_of(tensors[name].dtype) * value:
+            keeps_changing = name in self._changed and not math.isfinite(change_norm)
+            if keeps_changing or change_norm > rounding_of(tensors[name].dtype) * value_norm:
                 changed.add(name)
 
         # A tensor that is new or has a new shape counts as changed. Only the first change in a row is reported.
         changed.difference_update(
             renormalized_tables({name: tensors[name] for name in changed}, self._parameters.module)
         )
-        changed.update(self._known.keys() - kept)
-        new = changed - self._changed
+        changed.update(self._known.keys() - comparable)
+        newly_changed = changed - self._changed
         self._changed = changed
-        return {name: tensor for name, tensor in tensors.items() if name in new}
+        return {name: tensor for name, tensor in tensors.items() if name in newly_changed}
 
     def accept(self, tensors: Mapping[str, Tensor]) -> None:
         """Take the current values of these tensors as known, so that they are not reported as changed."""

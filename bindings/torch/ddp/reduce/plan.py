@@ -149,12 +149,12 @@ class PiecePlan:
         # The bucket's encoded size is computed only once, and only if a gradient has to be cut.
         pieces = []
         start = 0
-        total = 0.0
+        bucket_bytes = 0.0
         for gradient in gradients:
             entry = self.entries.setdefault(gradient.name, ParameterCuts(gradient.shape))
             if gradient.n and not entry.cuts:
-                total = total or sum(map(self._bytes, gradients))
-                entry.cuts = self._cut(gradient, total)
+                bucket_bytes = bucket_bytes or sum(map(self._bytes, gradients))
+                entry.cuts = self._cut(gradient, bucket_bytes)
 
             entry.round += 1
             params = self._uncompressed if entry.round <= self.params.warmup_rounds else self._params_for(gradient)
@@ -176,8 +176,8 @@ class PiecePlan:
 
     def _params_for(self, gradient: GradientSpec) -> Params:
         """Return the codec parameters for a gradient: uncompressed if it is exempt, small, or unfit for the codec."""
-        small = gradient.n < self.params.min_elements or not make_codec(self.params).compresses(gradient.shape)
-        return self._uncompressed if gradient.exempt or small else self.params
+        is_unsuited = gradient.n < self.params.min_elements or not make_codec(self.params).compresses(gradient.shape)
+        return self._uncompressed if gradient.exempt or is_unsuited else self.params
 
     def _bytes(self, gradient: GradientSpec) -> int:
         """Return the encoded size of a gradient, which is at least 1 unless the gradient is empty."""
@@ -194,40 +194,42 @@ class PiecePlan:
         codec = make_codec(self._params_for(gradient))
         n = gradient.n
         ranks = self.machines
-        size = self._bytes(gradient)
+        encoded_bytes = self._bytes(gradient)
 
         if codec.unit == "key":
-            return [Cut(n, EVERY_RANK, _assign(self._gathered, size))]
+            return [Cut(n, EVERY_RANK, _assign(self._gathered, encoded_bytes))]
 
         # The `auto` codec, `Balanced`, works on the rows of a matrix, so its pieces consist of whole rows where
         # possible.
         columns = columns_of(gradient.shape) if isinstance(codec, Balanced) else 1
-        most = min(max(CHUNK_ELEMENTS, 2 * _MIN_PIECE_ROWS * columns), _MAX_PIECE_ELEMENTS)
+        max_elements = min(max(CHUNK_ELEMENTS, 2 * _MIN_PIECE_ROWS * columns), _MAX_PIECE_ELEMENTS)
 
         # With two ranks, an all-gather sends as much as the two stages do, and quantizes only once.
         if ranks <= 2 or not encodes_twice(codec):
-            lengths = _lengths(n, math.ceil(n / most), columns, codec.bucket_elements)
-            return [Cut(length, EVERY_RANK, _assign(self._gathered, size * length / n)) for length in lengths]
+            lengths = _lengths(n, math.ceil(n / max_elements), columns, codec.bucket_elements)
+            return [Cut(length, EVERY_RANK, _assign(self._gathered, encoded_bytes * length / n)) for length in lengths]
 
         # Choose the number of pieces. If there are enough for all ranks, make it a multiple of their number.
         worthwhile = n // max(_MIN_PIECE_ELEMENTS, _MIN_PIECE_ROWS * columns)
-        count = max(worthwhile, math.ceil(_PIECES_PER_RANK * ranks * size / total), math.ceil(n / most))
+        count = max(
+            worthwhile, math.ceil(_PIECES_PER_RANK * ranks * encoded_bytes / total), math.ceil(n / max_elements)
+        )
         if count >= ranks:
-            count = ranks * math.ceil(n / (ranks * most))
+            count = ranks * math.ceil(n / (ranks * max_elements))
 
         # `_loads` is indexed by rail, and within a rail by machine.
         cuts = []
         for length in _lengths(n, count, columns, codec.bucket_elements):
-            rail, owner = divmod(_assign(self._loads, size * length / n), ranks)
+            rail, owner = divmod(_assign(self._loads, encoded_bytes * length / n), ranks)
             cuts.append(Cut(length, owner, rail))
         return cuts
 
 
 def _assign(loads: list[float], load: float) -> int:
     """Add `load` to the lowest entry of `loads`, and return that entry's index."""
-    place = min(range(len(loads)), key=loads.__getitem__)
-    loads[place] += load
-    return place
+    index = min(range(len(loads)), key=loads.__getitem__)
+    loads[index] += load
+    return index
 
 
 def _lengths(n: int, count: int, columns: int, bucket: int) -> list[int]:
@@ -255,16 +257,16 @@ def segments(pieces: Sequence[TensorPiece], machines: int, least: float) -> list
     Pieces with an owner come first, and never share a segment with all-gathered ones. A segment does not end within a
     run of pieces that is divided among all machines.
     """
-    found: list[list[TensorPiece]] = []
-    for gathered in (False, True):
+    result: list[list[TensorPiece]] = []
+    for is_gathered in (False, True):
         # NaN means that no segment of this kind has been started.
         size = math.nan
         for piece in pieces:
-            if (piece.owner == EVERY_RANK) != gathered:
+            if (piece.owner == EVERY_RANK) != is_gathered:
                 continue
-            if math.isnan(size) or (size >= least and (gathered or piece.place % machines == 0)):
-                found.append([])
+            if math.isnan(size) or (size >= least and (is_gathered or piece.place % machines == 0)):
+                result.append([])
                 size = 0
-            found[-1].append(piece)
+            result[-1].append(piece)
             size += piece.n
-    return found
+    return result

@@ -195,7 +195,7 @@ class Reducer:
         This plans the round, starts any pending comparisons, and reduce-scatters within the machine.
         """
         # Read both facts before `next_round`, which cuts the gradients and counts the round.
-        uncut = any(map(self._plan.is_uncut, gradients))
+        has_uncut = any(map(self._plan.is_uncut, gradients))
         settings = None
         if not self._settings_checked:
             settings = settings_of(self._params, self._exempt, gradients, self._plan.entries)
@@ -203,8 +203,8 @@ class Reducer:
         pieces = self._plan.next_round(gradients)
         self._settings_checked = True
 
-        own = [piece for piece in pieces if piece.rail == self._rail]
-        self._share_bytes += sum(piece.n for piece in own) * flat.element_size()
+        own_pieces = [piece for piece in pieces if piece.rail == self._rail]
+        self._share_bytes += sum(piece.n for piece in own_pieces) * flat.element_size()
 
         # In the first steps, the ranks compare their settings and gradients.
         if self._machine is None:
@@ -215,8 +215,8 @@ class Reducer:
             self._start(self._compare(flat, gradients, settings), flat.device).result()
 
         # State that was loaded from another layout can be assigned to pieces only now that they are cut.
-        if uncut:
-            self._inherit(gradients, pieces, own)
+        if has_uncut:
+            self._inherit(gradients, pieces, own_pieces)
         if self._machine is not None:
             self._machine.reduce_scatter(flat, pieces)
         return self._average(flat, gradients, pieces)
@@ -230,7 +230,7 @@ class Reducer:
         return self._average_rows(name, gradient)
 
     def _inherit(
-        self, gradients: Sequence[GradientSpec], pieces: Sequence[TensorPiece], own: Sequence[TensorPiece]
+        self, gradients: Sequence[GradientSpec], pieces: Sequence[TensorPiece], own_pieces: Sequence[TensorPiece]
     ) -> None:
         """Move the residuals and momentum that were loaded from another layout into this rank's `own_pieces`.
 
@@ -243,7 +243,7 @@ class Reducer:
                     flat = torch.zeros(sum(piece.n for piece in pieces))
                 self._machine.reduce_scatter(flat, pieces)
             if flat is not None:
-                self._memory.put(part, flat, own)
+                self._memory.put(part, flat, own_pieces)
 
     def _start_after(self, begin: Callable[[], Steps[T]], device: torch.device) -> Future[T]:
         """Call `begin` in this thread, queue the steps that it returns, and return their future.
@@ -351,23 +351,23 @@ class Reducer:
         machines = self._plan.machines
         if self._all_on_devices and not flat.is_cpu and supports(self._params, gradients[0].dtype):
             values = flat
-            least = least_segment(pieces)
+            min_segment = least_segment(pieces)
             coder = DeviceCoder(flat, self._memory, self._batches, self._sender, machines)
         else:
             values = flat.cpu()
-            least = self._segment
+            min_segment = self._segment
             self._warm_up()
             coder = HostCoder(values, self._memory, self._policy.watch, self._sender, machines)
 
         # A segment has a share for each rail.
-        cut = segments(pieces, machines, least * self._layout.rails)
-        yield from all_reduce(cut, coder, self._rail_channel(), self._machine)
+        segment_list = segments(pieces, machines, min_segment * self._layout.rails)
+        yield from all_reduce(segment_list, coder, self._rail_channel(), self._machine)
         if values is not flat:
             flat.copy_(values)
 
-        nonfinite = coder.finish()
-        if nonfinite is not None and self._params.on_nonfinite == "refuse":
-            ranks = self._layout.machines[nonfinite]
+        nonfinite_machine = coder.finish()
+        if nonfinite_machine is not None and self._params.on_nonfinite == "refuse":
+            ranks = self._layout.machines[nonfinite_machine]
             raise NonFiniteError(
                 f"the gradient of rank {' or '.join(map(str, ranks))} holds NaN or infinity, among the parameters "
                 f"{gradients[0].name!r} to {gradients[-1].name!r}; set on_nonfinite='propagate' to allow it",

@@ -77,11 +77,11 @@ class PieceMemory:
 
         Gradients without any get zeros. Return None if none of the gradients has this part.
         """
-        found = [self._loaded.get(gradient.name + _WHOLE, {}).pop(part, None) for gradient in gradients]
-        if all(array is None for array in found):
+        arrays = [self._loaded.get(gradient.name + _WHOLE, {}).pop(part, None) for gradient in gradients]
+        if all(array is None for array in arrays):
             return None
-        pairs = zip(gradients, found, strict=True)
-        return torch.cat([torch.zeros(each.n) if array is None else torch.from_numpy(array) for each, array in pairs])
+        pairs = zip(gradients, arrays, strict=True)
+        return torch.cat([torch.zeros(spec.n) if array is None else torch.from_numpy(array) for spec, array in pairs])
 
     def put(self, part: str, flat: Tensor, pieces: Sequence[TensorPiece]) -> None:
         """Store these pieces' slices of `flat` as their residual or momentum (`part`), skipping all-zero slices.
@@ -164,8 +164,8 @@ class SavedReducerState(msgspec.Struct):
     def as_dict(self) -> dict[str, Any]:
         """Return a copy of the state in the module's format, which has only plain containers and CPU tensors."""
         parameters = {
-            name: {"shape": [*found.shape], "round": found.round, "cuts": [[*cut] for cut in found.cuts]}
-            for name, found in self.parameters.items()
+            name: {"shape": [*parameter.shape], "round": parameter.round, "cuts": [[*cut] for cut in parameter.cuts]}
+            for name, parameter in self.parameters.items()
         }
 
         fields = msgspec.structs.asdict(self)
@@ -190,15 +190,15 @@ class SavedReducerState(msgspec.Struct):
         self.check_owner(rank, layout.world_size)
 
         # The cuts stay valid only for the same machines, and if all their rails still exist.
-        cuts = [cut for found in self.parameters.values() for cut in found.cuts]
-        same = layout.machines == self.layout.machines and all(cut.rail < layout.rails for cut in cuts)
+        cuts = [cut for parameter in self.parameters.values() for cut in parameter.cuts]
+        is_same_layout = layout.machines == self.layout.machines and all(cut.rail < layout.rails for cut in cuts)
 
         entries = {
-            name: ParameterCuts(tuple(found.shape), found.round, [*found.cuts] if same else [])
-            for name, found in self.parameters.items()
+            name: ParameterCuts(tuple(parameter.shape), parameter.round, [*parameter.cuts] if is_same_layout else [])
+            for name, parameter in self.parameters.items()
         }
         arrays = {key: {name: part.numpy() for name, part in parts.items()} for key, parts in self.memory.items()}
-        return entries, PieceMemory(arrays if same or not arrays else self._whole(arrays))
+        return entries, PieceMemory(arrays if is_same_layout or not arrays else self._whole(arrays))
 
     def _whole(self, arrays: dict[str, dict[str, Array]]) -> dict[str, dict[str, Array]]:
         """Join the residuals and momentum of each parameter's pieces into arrays under 'name/whole'.
@@ -209,10 +209,10 @@ class SavedReducerState(msgspec.Struct):
 
         # A piece's own residual is of a machine's weighted sum, and that of its mean is of the mean over all ranks.
         factors = {"": 1 / self.layout.weight, _MEAN: self.world_size}
-        for name, found in self.parameters.items():
-            n = math.prod(found.shape)
+        for name, parameter in self.parameters.items():
+            n = math.prod(parameter.shape)
             start = 0
-            for place, cut in enumerate(found.cuts):
+            for place, cut in enumerate(parameter.cuts):
                 for (suffix, factor), part in itertools.product(factors.items(), UNSENT):
                     if (values := arrays.get(f"{name}/{place}{suffix}", {}).get(part)) is not None:
                         if part not in (parts := whole.setdefault(name + _WHOLE, {})):
@@ -240,13 +240,13 @@ class SavedReducerState(msgspec.Struct):
 
         # Each parameter's cuts must be valid, and must cover it exactly.
         lengths: dict[str, int] = {}
-        for name, found in self.parameters.items():
-            valid = all(n > 0 and EVERY_RANK <= owner < owners and 0 <= rail < rails for n, owner, rail in found.cuts)
-            if not found.cuts:
-                lengths[name + _WHOLE] = math.prod(found.shape)
-            elif not valid or sum(cut.n for cut in found.cuts) != math.prod(found.shape):
+        for name, saved in self.parameters.items():
+            valid = all(n > 0 and EVERY_RANK <= owner < owners and 0 <= rail < rails for n, owner, rail in saved.cuts)
+            if not saved.cuts:
+                lengths[name + _WHOLE] = math.prod(saved.shape)
+            elif not valid or sum(cut.n for cut in saved.cuts) != math.prod(saved.shape):
                 raise CheckpointError(f"the hook's state is damaged: the chunks of {name!r} are invalid", key=name)
-            lengths |= {f"{name}/{place}": cut.n for place, cut in enumerate(found.cuts)}
+            lengths |= {f"{name}/{place}": cut.n for place, cut in enumerate(saved.cuts)}
 
         # Each entry of the memory must belong to a piece. Loading it into an encoder validates its arrays.
         for key, parts in self.memory.items():

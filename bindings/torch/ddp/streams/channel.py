@@ -90,7 +90,7 @@ class StreamChannel(BaseChannel):
         self, tag: int, messages: Sequence[Tensor], sizes: Sequence[int] | None, most: int
     ) -> Steps[list[Tensor]]:
         """Hand the messages to the background thread, yield the future of the replies, and return them by rank."""
-        own = messages[self.rank]
+        own_message = messages[self.rank]
         arrival = self._send(tag, messages, most)
 
         # Release the messages before the wait.
@@ -98,7 +98,7 @@ class StreamChannel(BaseChannel):
         yield arrival
 
         received = {peer: torch.from_numpy(np.frombuffer(data, np.uint8)) for peer, data in arrival.result().items()}
-        return [own if peer == self.name else received[peer].to(own.device) for peer in self.ranks]
+        return [own_message if peer == self.name else received[peer].to(own_message.device) for peer in self.ranks]
 
     def close(self) -> None:
         """Ask the background thread to write its queued bytes and close the sockets. This returns at once."""

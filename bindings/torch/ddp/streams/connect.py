@@ -180,17 +180,20 @@ def _connect(
     gateways = {peer: gateway for peer in peers if (gateway := offers[peer].gateway)}
 
     # Dial in both directions. The sockets are keyed by (dialing rank, dialed rank).
-    ends: dict[tuple[int, int], socket.socket] = {}
+    sockets: dict[tuple[int, int], socket.socket] = {}
     if tunnel is not None:
-        ends |= {(peer, rank): cleanup.enter_context(tunnel.accept(str(peer))) for peer in peers}
-        ends |= {(rank, peer): cleanup.enter_context(tunnel.open(at, str(rank))) for peer, at in gateways.items()}
+        sockets |= {(peer, rank): cleanup.enter_context(tunnel.accept(str(peer))) for peer in peers}
+        sockets |= {
+            (rank, peer): cleanup.enter_context(tunnel.open(gateway_address, str(rank)))
+            for peer, gateway_address in gateways.items()
+        }
 
     # All-gather the status of the streams, until every pair is connected or some rank's time is up.
     deadline = time.monotonic() + _CONNECT_SECONDS
     while True:
         progress = _Progress({}, expired=True)
         if tunnel is not None:
-            statuses = {peer: tunnel.status(at, str(rank)) for peer, at in gateways.items()}
+            statuses = {peer: tunnel.status(gateway_address, str(rank)) for peer, gateway_address in gateways.items()}
             progress = _Progress(statuses, expired=time.monotonic() > deadline)
         reports = channel.all_gather(progress, "connecting the streams", _Progress).values()
         links = [report.links for report in reports]
@@ -214,8 +217,8 @@ def _connect(
         return None  # The ranks were merely busy.
 
     # A direction is this rank and its peer in either order, so subtracting this rank from its sum gives the peer.
-    streams = {sum(direction) - rank: ends.pop(direction) for direction in directions if rank in direction}
-    for unused in ends.values():
+    streams = {sum(direction) - rank: sockets.pop(direction) for direction in directions if rank in direction}
+    for unused in sockets.values():
         unused.close()
     return streams
 

@@ -44,8 +44,8 @@ class _Stream:
             return len(self.messages[tag])
 
         # The header at the front of the buffer may belong to this tag or to another.
-        arriving, length = HEADER.unpack_from(self.incomplete) if len(self.incomplete) >= HEADER.size else (tag, 0)
-        return length if arriving == tag else 0
+        arriving_tag, length = HEADER.unpack_from(self.incomplete) if len(self.incomplete) >= HEADER.size else (tag, 0)
+        return length if arriving_tag == tag else 0
 
 
 @dataclass
