@@ -8,6 +8,7 @@ from kvstore.config import Config
 from kvstore.errors import ConfigError
 
 TRAINER_FOUND = threading.Event()
+"""Set once `--local-steps` has attached to a Trainer in this process."""
 
 
 def check_attached(config: Config) -> None:

@@ -35,6 +35,7 @@ class CommandFile:
     @classmethod
     def of_worker(cls, config: Config) -> CommandFile:
         """Return the file of this process's command, or a pathless one if `config` is for another job or worker."""
+        # The path is inherited through the environment, so it counts only if that names the same job and worker.
         path = os.environ.get(VARIABLE)
         place = environment_of(root_port=config.root_port, worker_id=config.worker_id)
         if not path or any(os.environ.get(name) != value for name, value in place.items()):
@@ -69,4 +70,5 @@ class CommandFile:
 def note_failure_at_exit() -> None:
     """Register an exit handler that records a refusal, even one that ends this process before it has a store."""
     if path := os.environ.get(VARIABLE):
+        # Python sets `sys.last_value` to the exception that has ended the program.
         atexit.register(lambda: CommandFile(Path(path)).note_failure(getattr(sys, "last_value", None)))

@@ -47,6 +47,7 @@ def outlive_parent_if_loader(patience: float) -> None:
     def install() -> None:
         """Install the SIGTERM handler in place of PyTorch's, in a direct child of the training process."""
         if os.getppid() == parent:  # A later descendant keeps PyTorch's handler.
+            # The worker ends once it has another parent, or its parent has set the shared byte at exit.
             _install_handler(lambda: os.getppid() != parent or bool(_is_exiting[parent][0]), patience)
 
     if parent in _is_exiting:
@@ -105,6 +106,8 @@ def _serve_loaders() -> None:
                 lambda: _install_handler(has_ended, SIGTERM_GRACE_SECONDS) if os.getpid() == own else None
             )
 
+    # Import PyTorch's module here, so that the children inherit it. A handler that does nothing keeps this server
+    # alive.
     import_module(LOADER_SIGNALS)
     server = os.getpid()
     signal.signal(signal.SIGTERM, lambda *_: None)
@@ -144,6 +147,7 @@ def _install_handler(has_ended: Callable[[], bool], patience: float) -> None:
 
 def _end_after_sigterm(signals: int, has_ended: Callable[[], bool], patience: float) -> None:
     """Wait for SIGTERM on the pipe `signals`, then for `has_ended` or `patience` seconds, and exit with code 0."""
+    # Each byte on the pipe is the number of a signal.
     while signal.SIGTERM not in os.read(signals, 4096):
         pass
 

@@ -26,6 +26,7 @@ class PendingDeviceWrites:
     def __init__(self) -> None:
         self.lock = threading.RLock()
         self.pending: dict[DeviceWriteHandle, threading.Thread] = {}
+        """The unwritten pulls in the order of their start, each with the thread that started it."""
 
     def add(self, arrival: Handle, write: Callable[[], Any]) -> DeviceWriteHandle:
         """Register a pull, and return a handle that calls `write` for its result once `arrival` has succeeded."""
@@ -50,6 +51,8 @@ class PendingDeviceWrites:
         """
         with self.lock:
             pending = list(self.pending)
+
+            # A `last` that is no longer pending, because it was claimed or written, has no older pulls to write.
             for delivery in (*(pending[: pending.index(last)] if last in self.pending else ()), last):
                 delivery.write()
 
@@ -61,6 +64,7 @@ class DeviceWriteHandle(Handle):
     """
 
     def __init__(self, arrival: Handle, write: Callable[[], Any], deliveries: PendingDeviceWrites) -> None:
+        """Create a pending handle named like `arrival`. `write` is not called, and nothing is registered here."""
         super().__init__(arrival.what)
         self._arrival = arrival
         self._deliveries = deliveries
@@ -84,6 +88,8 @@ class DeviceWriteHandle(Handle):
         except KVStoreError:
             if not self.done():  # Only `timeout` has passed.
                 raise
+
+        # `done` writes the arrays and completes this handle, so that the last wait returns or raises at once.
         self.done()
         return super().wait(0)
 
@@ -116,6 +122,7 @@ class DeviceWriteHandle(Handle):
             write = self._write
             self._forget()
             try:
+                # `_outcome` raises the transfer's error, if it has one.
                 self._arrival._outcome()
                 result = write()
             except Exception as error:  # `wait` raises it.

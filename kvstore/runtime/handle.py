@@ -63,6 +63,7 @@ class Handle:
         """For a pushpull, the time that its bytes take at the link's best recent rate."""
 
     def __repr__(self) -> str:
+        """Return the call's description and its state: pending, done or failed."""
         state = "pending" if not self.done() else "done" if self.succeeded() else "failed"
         return f"<Handle {self.what}: {state}>"
 
@@ -138,6 +139,7 @@ class Handle:
             Whether the call has completed.
         """
         if not self._is_done:
+            # The gate is a lock that starts as held. The completion releases it, so a second `acquire` waits for that.
             gate = threading.Lock()
             gate.acquire()
 
@@ -149,6 +151,8 @@ class Handle:
             if self._subscribe(open_gate, first=True):
                 if self.before_blocking is not None:
                     self.before_blocking()
+
+                # After a timeout, unsubscribe again. A timeout of -1 means no limit.
                 if not gate.acquire(timeout=-1 if timeout is None else max(timeout, 0)):
                     with self._guard:
                         self._callbacks = tuple(other for other in self._callbacks if other is not open_gate)
@@ -174,9 +178,9 @@ class Handle:
         self._complete(None, without_frames(error))
 
     def _complete(self, result: Any, error: BaseException | None) -> bool:
-        """Store the outcome and run the callbacks outside the lock.
+        """Store the outcome, run the callbacks outside the lock, and return True.
 
-        Return False, and do nothing, if already complete.
+        Return False, and do nothing, if the call is already complete.
         """
         with self._guard:
             if self._is_done:

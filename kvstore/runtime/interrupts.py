@@ -1,6 +1,6 @@
 """Defers Ctrl-C until a critical section is complete. Waits for other processes within it can still be interrupted.
 
-with held():                     # Ctrl-C is raised at the end of this block, of the outermost if there are several
+with defer_interrupts():         # Ctrl-C is raised at the end of this block, of the outermost if there are several
     for chunk in chunks:
         with interruptible():    # here it is raised at once
             wait_for_room()
@@ -28,6 +28,7 @@ class _Held:
     """
 
     def __init__(self, handler: Callable[[int, FrameType | None], Any]) -> None:
+        """Keep the program's `handler`, with no deferred error. Nothing is installed until the block is entered."""
         self.handler = handler
         self.waiting = False
         self.error: BaseException | None = None
@@ -42,6 +43,7 @@ class _Held:
             self.error = error
 
     def __enter__(self) -> None:
+        """Install this object as the SIGINT handler, and record it as the active block."""
         signal(SIGINT, self)
         _holds.append(self)
 
@@ -114,6 +116,8 @@ def report_briefly() -> None:
         """Print where the script was interrupted for a KeyboardInterrupt, and pass other errors to the usual hook."""
         if kind is KeyboardInterrupt and (frames := traceback.extract_tb(trace)):
             script = getattr(sys.modules["__main__"], "__file__", "<string>")  # It is "<string>" under `python -c`.
+
+            # Name the innermost line of the user's script, or else the innermost frame.
             place = next((frame for frame in reversed(frames) if frame.filename == script), frames[-1])
             sys.stderr.write(f"interrupted at {place.filename}, line {place.lineno}\n")
         else:

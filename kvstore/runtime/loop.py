@@ -39,7 +39,10 @@ class Loop:
         clock: Callable[[], float] = time.monotonic,
         tick_every: float = 0.1,
     ) -> None:
-        """`clock` and `tick_every` are in seconds. There should be several ticks per heartbeat."""
+        """Keep the loop's parts, and make the first tick due at once. Nothing runs until `run` or `step`.
+
+        `clock` and `tick_every` are in seconds. There should be several ticks per heartbeat.
+        """
         self.state_machine = state_machine
         self.transport = transport
         self.wire = wire
@@ -48,6 +51,7 @@ class Loop:
         self._next_tick = clock()
 
         self._connected: set[str] = set()
+        """The peers to which this process has connected, as opposed to those that have connected to it."""
         self._refusals = Throttle(1.0, clock)
         self._bugs = Throttle(1.0, clock)
         self.after_refusals: Callable[[], object] = lambda: None
@@ -110,6 +114,7 @@ class Loop:
             elif isinstance(action, Reconnect):
                 self.transport.reconnect(action.to)
             else:
+                # The remaining action is `Adopt`, which sets the job's id in all later messages.
                 self.wire = replace(self.wire, job=action.job)
 
     def send(self, action: Send) -> bool:
@@ -132,6 +137,7 @@ class Loop:
             message, payload = self.wire.decode(frames)
             actions = list(self.state_machine.receive(sender, message, payload, self._clock()))
         except Exception as error:
+            # An error is a bug, an unreadable message, or a request that the state machine has refused.
             kind = type(message).__name__
             if not isinstance(error, KVStoreError):
                 self.report_bug("handling %s from %s failed", kind, sender)
@@ -167,7 +173,7 @@ class Loop:
             self.report_bug("the state machine's actions failed")
 
     def report_bug(self, text: str, *arguments: object) -> None:
-        """Log the current exception. The simulator raises it instead."""
+        """Log the current exception as an error, at most about once a second. The simulator raises it instead."""
         self._bugs.log(text, *arguments, level=logging.ERROR, traceback=True)
 
 

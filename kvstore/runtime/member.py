@@ -149,15 +149,22 @@ class Member:
         self._fingerprints: list[dict[str, list[float]]] = []
         self._events: list[Event] = []
         self._answered = False
+        """Whether the scheduler has ever answered."""
         self.waits_since = math.inf
         """When the timeout for joining began, or was last extended."""
 
         self._silence = 0.0
+        """The seconds since the scheduler's last message, without the time that this process was suspended."""
         self.has_aborted = False
         self._ticked = 0.0
         self._sent = -math.inf
+        """When the last registration, heartbeat or `Leave` was sent."""
         self._progress_sent_at = -math.inf
         self._pause = 1
+        """The number of heartbeat intervals between two periodic messages.
+
+        It doubles while this process tries to return.
+        """
         self.is_leave_acknowledged = False
         self._leave: Leave | None = None
 
@@ -251,12 +258,15 @@ class Member:
         if self.state in (LEFT, FAILED):
             return []
 
+        # Only a first join has a timeout. A process that has a rank keeps trying to return.
         if self._answered and self._silence > silence_limit(self.config):
             self._lose_scheduler()
         elif self.state is JOINING and self.rank is None and now >= self.waits_since + self._join_timeout:
             self.drop_out(self._join_error())
 
         is_due = now - self._sent >= self.config.heartbeat * self._pause
+
+        # A joiner (incarnation above 0) sends its first step without waiting for the interval.
         if self.incarnation and not self._has_sent_step and self.step() is not None:
             is_due = self._has_sent_step = True  # From now on, the others must not finish without this joiner.
         if self.state in (LEFT, FAILED) or not is_due:
@@ -310,6 +320,7 @@ class Member:
             self._events.append(gone)
 
     def _is_self(self, gone: Gone) -> bool:
+        """Return whether `gone` names this process's role and rank."""
         return (gone.role, gone.rank) == (self.role, self.rank)
 
     def leave(self, now: float) -> list[Action]:

@@ -41,6 +41,7 @@ class PeerWait:
     """
 
     def __init__(self, config: Config) -> None:
+        """Start with no stalled call. The limit of a wait is `peer_timeout`, but at least the ordinary timeout."""
         self.stall: Stall | None = None
         self._timeout = config.timeout
         self._limit = max(config.peer_timeout or 0.0, config.timeout)
@@ -49,6 +50,7 @@ class PeerWait:
         self._logged_at = -math.inf
         self._has_default_limit = config.peer_timeout == DEFAULT_PEER_TIMEOUT
         self._extended_at = -math.inf
+        """When the limit was last restarted, because an awaited worker was still starting."""
 
     def activity(self, now: float) -> Activity:
         """Return the activity for the next heartbeat: `BUSY`, `WAITING` or `TIMING_OUT`.
@@ -67,6 +69,7 @@ class PeerWait:
 
         `who` names this worker in the log.
         """
+        # A notice that names no busy worker reports the progress of a transfer.
         if not notice.busy:
             self._transferred_at = now
         elif self.stall is not None:
@@ -75,6 +78,7 @@ class PeerWait:
                 state = "still starting"
                 self._extended_at = now
 
+            # The next pause is as long as the wait was at the last log line, so the pauses double.
             since = self._since(self.stall)
             pause = min(max(self._logged_at - since, FIRST_LOG), MAX_LOG_PAUSE_SECONDS)
             if now >= max(since, self._logged_at) + pause:

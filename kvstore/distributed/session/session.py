@@ -106,7 +106,10 @@ class Session:
     def __init__(
         self, config: Config, rank: int, num_servers: int, timer: Timer | None = None, run: RunTasks = in_order
     ) -> None:
-        """`run` runs the tasks that decode the chunks of one message. `timer` records steps for a trace."""
+        """Create an empty lane for the scheduler and for each server, with no operations and zeroed statistics.
+
+        `run` runs the tasks that decode the chunks of one message. `timer` records steps for a trace.
+        """
         self._rank = rank
         self._run = run
         self._timer = timer
@@ -116,6 +119,7 @@ class Session:
         self._lanes = {address: Lane(config, address, rank, numbers) for address in addresses}
         self._operations: set[Operation] = set()
         self._pushing: set[Lane] = set()
+        """The lanes that have a push in flight."""
         self._has_ended_parts = False
         """Whether lanes still hold parts of operations that have ended."""
 
@@ -137,6 +141,7 @@ class Session:
         self.answered_bytes = 0
         """The total bytes of all answered pulls and requests, by their `size`. It measures a transfer's progress."""
         self._has_progress = False
+        """Whether any progress has been seen since the last tick, which then extends the deadlines."""
         self._heartbeat = config.heartbeat
 
         self._versions: dict[tuple[Key, int], int] = {}
@@ -164,6 +169,8 @@ class Session:
         if not operation.done:
             self._operations.add(operation)
 
+        # A departure marks the start of a measurement of the link's rate. The pushes of this call share one, as do its
+        # pulls.
         push_departure = pull_departure = None
         for part in parts:
             part.operation = operation
@@ -173,6 +180,7 @@ class Session:
                 operation.release(part)
                 continue
 
+            # A push is queued even if its operation has ended, because other workers wait for its round.
             if isinstance(part, PushPart):
                 self._awaited.clear()
                 part.departure = push_departure = push_departure or self._uplink.depart(now, idle=not self._pushing)
@@ -224,6 +232,7 @@ class Session:
                 for operation in lane.operations_of(sequence, message.entries):
                     self.fail(operation, self._explained(message.failure.to_error()))
             case Failed():
+                # A failure without a sequence number means that the peer could not read a message.
                 lane.complaint = message.failure.text
             case _:
                 raise ProtocolError(f"a worker received an unexpected {type(message).__name__} from {sender}")
@@ -237,6 +246,8 @@ class Session:
         """
         if self._has_progress:
             self._extend_deadlines(now)
+
+        # A timeout's error names the lanes that still hold a part of the operation.
         if late := [operation for operation in self._operations if operation.deadline <= now]:
             waiting = {lane: lane.operations() for lane in self._lanes.values()}
             for operation in late:
@@ -277,6 +288,7 @@ class Session:
         self._has_progress = False
         self.extended_at = now
 
+        # An operation counts as notified only as recently as its most silent lane.
         notified: dict[Operation, float] = {}
         for lane in self._lanes.values():
             for operation in lane.operations():
@@ -358,6 +370,9 @@ class Session:
             for pull in lane.take_pulls(value.asked):
                 operation = pull.operation
                 chunk = (value.asked.key, value.asked.chunk)
+
+                # Pulling the same version again is no progress of the job, unless the pull has taken longer than a
+                # heartbeat.
                 if self._versions.get(chunk) != value.version or now - operation.started > self._heartbeat:
                     self.progressed_at = now
                     self._has_progress = True
@@ -381,6 +396,7 @@ class Session:
                 lane.end_pull(pull)
             raise
 
+        # Complete each pull, or queue it again if its receiver wants the value in another form.
         for (pull, _, _), error in zip(fills, errors, strict=True):
             if isinstance(error, PullAgainError):
                 lane.queue_pull(pull)
@@ -441,6 +457,8 @@ class Session:
         """
         if request := lane.requests.pop(sequence, None):
             request.answer = answer
+
+            # Only a request that moves data counts as progress. `answer[1]` is the answer's frames.
             self.answered_bytes += request.size
             if request.size or request.frames or answer[1]:
                 self._progressed(request.operation, now)
@@ -451,6 +469,7 @@ class Session:
             self._uplink.deliver(acknowledged[0].departure, size, now)
             self.link_seconds += self._uplink.seconds_for(size)
 
+        # One message may hold the pushes of several operations.
         for operation, group in itertools.groupby(acknowledged, _OPERATION):
             pushes = list(group)
             self._progressed(operation, now)
@@ -465,6 +484,7 @@ class Session:
 
     def _part_done(self, operation: Operation, now: float, count: int = 1) -> None:
         """Count `count` parts of `operation` as done, and update the statistics if that ends a push with its pull."""
+        # Just before a pushpull's last part is done, give its handle the time that the link needed for it.
         if operation.parts <= count and operation.pushed_bytes and operation.pulled_bytes:
             # The rate of pulls includes the wait for other workers, which is no time of the link.
             pull_seconds = self._downlink.seconds_for(operation.pulled_bytes) - operation.handle.idle_seconds

@@ -50,7 +50,10 @@ class Assigner:
     """
 
     def __init__(self, calls: OperationRunner, config: Config, rank: int, incarnation: int) -> None:
-        """`incarnation` is the number of processes that held this rank before."""
+        """Start with no keys placed. Only an original worker starts as entered into the rounds.
+
+        `incarnation` is the number of processes that held this rank before.
+        """
         self.entered = not incarnation
         """Whether the servers wait for this worker's pushes. It is False at first for a replacement."""
         self.positions: list[Position | None] = []
@@ -88,6 +91,7 @@ class Assigner:
         Rank 0 sends the values, except the chunks that other workers have `supplied`. None means zeros. The other ranks
         declare their keys, which the servers compare with rank 0's.
         """
+        # A table, which is a row-sparse key, is first assigned zeros (None), and gets its rows afterwards.
         tables = {
             key: initial_value(key.template, value, key.key) for key, value in values.items() if isinstance(key, RowKey)
         }
@@ -126,6 +130,7 @@ class Assigner:
 
         A key that is one round behind the latest of `all_keys` is moved up to that round.
         """
+        # `_declare` raises a key's round to the servers' answer. Repeat until a declaration changes no round.
         agreed = not keys
         while not agreed:
             asked = [key.round for key in keys]
@@ -150,6 +155,7 @@ class Assigner:
         ]
         self.place(keys)
 
+        # The progress counts only the bytes that this rank itself sends.
         what = f"value of {listed(keys)}"
         size = sum(key.nbytes for key, flat in flats if flat is not None or key in tables)
         size -= sum(key.chunk_bytes(chunk) for key, chunk in supplied or ())
@@ -174,6 +180,8 @@ class Assigner:
         answers = self._send_declarations(f"worker 0's value of {listed(keys)}", keys, enters=enters)
         self.positions = [declared.position for declared, _ in answers]
 
+        # Adopt rank 0's placement. A replacement also continues from the job's round and epoch, which counts the key's
+        # assignments.
         by_name = {key.key: key for key in keys}
         for entry in (entry for declared, _ in answers for entry in declared.entries):
             key = by_name[entry.definition.key]
@@ -196,6 +204,7 @@ class Assigner:
             try:
                 return self._calls.run(what, requests)
             except PeerLostError as error:
+                # Epoch 1 means that a key is new, so that every server must learn of it.
                 needed = any(key.epoch == 1 or error.rank in key.servers for key in keys)
                 if needed or error.role != Role.SERVER or error.rank is None or server_address(error.rank) in lost:
                     raise

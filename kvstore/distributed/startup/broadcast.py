@@ -88,17 +88,19 @@ class Broadcaster:
     """One rank's part in a broadcast: it compares digests, supplies nearby servers, and pulls differing chunks."""
 
     def __init__(self, calls: OperationRunner, group: Group, config: Config, servers: Sequence[str]) -> None:
-        """`servers` has the servers' endpoints, by rank."""
+        """Find the servers that run on this machine. `servers` has the servers' endpoints, by rank."""
         self._calls = calls
         self._group = group
         self._message_bytes = config.message_bytes
         self._beside = [server for server, endpoint in enumerate(servers) if is_on_this_machine(endpoint)]
+        """The ranks of the servers on this machine."""
 
     def root_dtypes(self, keys: Collection[DistKey]) -> dict[DistKey, DType]:
         """Return the dtype that the root rank has for each key. This is a collective.
 
         If the ranks name different keys, the error is left to `compare`.
         """
+        # Ranks sort the keys in the same way, and send each dtype as its index in `DTYPES`.
         keys = sorted(keys, key=lambda key: repr(key.key))
         known = list(DTYPES.values())
         codes = self._group.all_gather([known.index(key.dtype) for key in keys], "the dtypes of a broadcast", list[int])
@@ -117,6 +119,7 @@ class Broadcaster:
         keys = [key for key in keys if not key.template.row_sparse]  # Rows are sent without comparing them.
         found = Comparison({key: _digests(key, values[key]) for key in keys})
 
+        # Compare in batches that fit into a message. There is at least one, so that the names are always compared.
         for start in range(0, max(len(keys), 1), MAX_ENTRIES):
             batch = keys[start : start + MAX_ENTRIES]
             own = _Holdings(
@@ -180,6 +183,7 @@ class Broadcaster:
         destinations = [destination_of(key, outs[key.key]) for key in keys]
         avoid_overlap(destinations, flats)
 
+        # For this pull, each dense key gets a receiver that offers the digests of this rank's own chunks.
         own = {key.key: OwnValue(key, flat, comparison.digests[key]) for key, flat in flats.items()}
         parts = pull_parts(destinations, priority)
         for part in parts:
@@ -195,6 +199,7 @@ def _plan(keys: Sequence[DistKey], holdings: Gathered[_Holdings], comparison: Co
 
     The keys also adopt rank 0's placement.
     """
+    # For each key, `holders` has the ranks whose value equals rank 0's.
     holders = ranks_like_root(Gathered({rank: held.digests for rank, held in holdings.items()}))
     for index, key in enumerate(keys):
         key.first = holdings[0].first[index]
@@ -221,6 +226,7 @@ class OwnValue(Receiver):
     """
 
     def __init__(self, key: DistKey, flat: NDArray, digests: Sequence[str]) -> None:
+        """Keep this rank's `flat` value without copying it, and the digest of each of its chunks."""
         self._key = key
         self._flat = flat
         self._digests = digests
@@ -230,7 +236,10 @@ class OwnValue(Receiver):
         return structs.replace(self._key.receiver.ask(entry), digest=self._digests[entry.chunk])
 
     def fill(self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8]) -> None:
-        """Pass the chunk to the key's usual receiver. If only a digest has arrived, use the own chunk or zeros."""
+        """Pass the chunk to the key's usual receiver. If only a digest has arrived, use the own chunk or zeros.
+
+        Raise ProtocolError for a digest that is neither the requested one nor that of zeros, or that comes with data.
+        """
         if value.digest:
             if value.digest not in (ZEROS, value.asked.digest) or frame_bytes(frame):
                 text = (

@@ -96,6 +96,7 @@ def steps_to_catch_up(
         rounds_adapt: Rounds lengthen to suit a slow worker, so it enters as soon as its passes stop getting faster. See
             `Participation.catch_up`.
     """
+    # Withdraw from the rounds, so that the servers stop waiting for this worker.
     keys = [destination.key for destination in destinations]
     for key in keys:
         key.entered = False
@@ -115,6 +116,7 @@ def steps_to_catch_up(
         if missed <= 1 or seconds < SHORT_PASS:
             break
 
+        # A pass counts as faster only if it beats the fastest so far by 2%.
         fastest, stalled = (seconds, 0) if seconds < 0.98 * fastest else (fastest, stalled + 1)
         if stalled and rounds_adapt:
             break
@@ -150,6 +152,7 @@ def steps_to_catch_up(
         text = f"rank {keys[0].rank} found no round at which to enter: only LocalSteps may push {listed(keys)}"
         raise JoinError(text, rank=keys[0].rank)
 
+    # The servers now wait for this worker, so a last pull gets the values of exactly the agreed rounds.
     for key in keys:
         key.entered = True
         key.receiver.late = False
@@ -189,7 +192,7 @@ class DistParticipation(Participation):
         replaceable: bool,
         grows: bool,
     ) -> None:
-        """Create the object. A replacement worker starts as behind.
+        """Keep the store's parts, with no position announced yet. A replacement worker starts as behind.
 
         Args:
             locked: Returns a context that holds the store's lock.
@@ -256,6 +259,9 @@ class DistParticipation(Participation):
             self._behind = True  # This stays set if catching up fails.
             destinations = [Destination(self._keys[name], [out]) for name, out in outs.items()]
             keys = [destination.key for destination in destinations]
+
+            # Only a joiner that has never taken part in a growing job is optional: it is refused if its link is too
+            # slow.
             optional = self._grows and self._incarnation > 0 and self._position is None
             steps = steps_to_catch_up(
                 destinations=destinations,

@@ -54,6 +54,7 @@ class KeyCreator:
         counts: UpdateCounts,
         checkpoints: DistCheckpoints,
     ) -> None:
+        """Keep the store's parts that creating keys needs. `common` has the settings that all keys share."""
         self._config = config
         self._common = common
         self._keys = keys
@@ -165,6 +166,7 @@ class KeyCreator:
             trainable=trainable,
         )
 
+        # The key's rounds are counted on from those that the training had before this job.
         new.encoder.earlier = self._checkpoints.round_offset
         new.choose_receiver(self._settings.compression)
         if old := self._keys.get(key):  # A broadcast redefines the key.
