@@ -37,8 +37,8 @@ class CommandFile:
         """Return the file of this process's command, or a pathless one if `config` is for another job or worker."""
         # The path is inherited through the environment, so it counts only if that names the same job and worker.
         path = os.environ.get(VARIABLE)
-        place = environment_of(root_port=config.root_port, worker_id=config.worker_id)
-        if not path or any(os.environ.get(name) != value for name, value in place.items()):
+        expected_env = environment_of(root_port=config.root_port, worker_id=config.worker_id)
+        if not path or any(os.environ.get(name) != value for name, value in expected_env.items()):
             return cls()
         return cls(Path(path))
 

@@ -99,17 +99,17 @@ def _serve_loaders() -> None:
 
     def in_child() -> None:
         """Restore the default SIGTERM action in a child of the server, until it becomes a loader's worker."""
-        if os.getppid() == server:
+        if os.getppid() == server_pid:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            own = os.getpid()
+            child_pid = os.getpid()
             after_loader_sets_handlers(
-                lambda: _install_handler(has_ended, SIGTERM_GRACE_SECONDS) if os.getpid() == own else None
+                lambda: _install_handler(has_ended, SIGTERM_GRACE_SECONDS) if os.getpid() == child_pid else None
             )
 
     # Import PyTorch's module here, so that the children inherit it. A handler that does nothing keeps this server
     # alive.
     import_module(LOADER_SIGNALS)
-    server = os.getpid()
+    server_pid = os.getpid()
     signal.signal(signal.SIGTERM, lambda *_: None)
     os.register_at_fork(after_in_child=in_child)
 

@@ -50,10 +50,10 @@ class PendingDeviceWrites:
         In this order, an older pull cannot overwrite the values of `last` later.
         """
         with self.lock:
-            pending = list(self.pending)
+            in_order = list(self.pending)
 
             # A `last` that is no longer pending, because it was claimed or written, has no older pulls to write.
-            for delivery in (*(pending[: pending.index(last)] if last in self.pending else ()), last):
+            for delivery in (*(in_order[: in_order.index(last)] if last in self.pending else ()), last):
                 delivery.write()
 
 

@@ -245,17 +245,17 @@ def without_frames(error: BaseException) -> BaseException:
         return error.fresh()
 
     try:
-        bare = copy.copy(error)
+        bare_copy = copy.copy(error)
     except Exception:  # The constructor takes other arguments than the error's `args`.
-        bare = type(error).__new__(type(error))
-        vars(bare).update(vars(error))
+        bare_copy = type(error).__new__(type(error))
+        vars(bare_copy).update(vars(error))
 
-    bare.args = error.args
+    bare_copy.args = error.args
     if hasattr(error, "__notes__"):
-        bare.__notes__ = list(error.__notes__)
+        bare_copy.__notes__ = list(error.__notes__)
     if error.__traceback__ is not None:
-        bare.add_note("The asynchronous call failed here:\n" + "".join(traceback.format_exception(error)).rstrip())
-    return bare
+        bare_copy.add_note("The asynchronous call failed here:\n" + "".join(traceback.format_exception(error)).rstrip())
+    return bare_copy
 
 
 def done_at_once(what: str, call: Callable[[], Any]) -> Handle:

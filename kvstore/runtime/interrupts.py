@@ -81,14 +81,14 @@ def interruptible() -> Iterator[None]:
         yield
         return
 
-    within = hold.waiting
+    was_waiting = hold.waiting
     try:
         hold.waiting = True
         if hold.error is not None:
             raise hold.take_error()
         yield
     finally:
-        hold.waiting = within
+        hold.waiting = was_waiting
 
 
 def postpone(error: BaseException) -> None:
@@ -110,7 +110,7 @@ def count_as_uncaught(interrupt: KeyboardInterrupt) -> None:
 @functools.cache
 def report_briefly() -> None:
     """Install an exception hook that prints one line for an uncaught Ctrl-C, in place of each worker's traceback."""
-    usual = sys.excepthook
+    previous_hook = sys.excepthook
 
     def report(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         """Print where the script was interrupted for a KeyboardInterrupt, and pass other errors to the usual hook."""
@@ -121,7 +121,7 @@ def report_briefly() -> None:
             place = next((frame for frame in reversed(frames) if frame.filename == script), frames[-1])
             sys.stderr.write(f"interrupted at {place.filename}, line {place.lineno}\n")
         else:
-            usual(kind, error, trace)
+            previous_hook(kind, error, trace)
 
     sys.excepthook = report
 

@@ -138,17 +138,17 @@ class Loop:
             actions = list(self.state_machine.receive(sender, message, payload, self._clock()))
         except Exception as error:
             # An error is a bug, an unreadable message, or a request that the state machine has refused.
-            kind = type(message).__name__
+            message_type = type(message).__name__
             if not isinstance(error, KVStoreError):
-                self.report_bug("handling %s from %s failed", kind, sender)
+                self.report_bug("handling %s from %s failed", message_type, sender)
             elif message is None:
                 self._has_refused = True
                 self._refusals.log("rejected a message from %s: %s", sender, error.text[:TEXT_LIMIT])
             else:
-                _log.debug("refused %s from %s: %s", kind, sender, error)
+                _log.debug("refused %s from %s: %s", message_type, sender, error)
 
-            silent = sender in self._connected if message is None else isinstance(message, Failed)
-            actions = [] if silent else [failure_of(sender, error, getattr(message, "sequence", None))]
+            stays_silent = sender in self._connected if message is None else isinstance(message, Failed)
+            actions = [] if stays_silent else [failure_of(sender, error, getattr(message, "sequence", None))]
 
         if actions:
             self._perform_safely(actions.copy)

@@ -195,14 +195,14 @@ class Member:
 
     def concerns(self, message: Message) -> bool:
         """Return whether a message from the scheduler is about membership, and not the answer to another request."""
-        leaving = None if self._leave is None else self._leave.sequence
+        leave_sequence = None if self._leave is None else self._leave.sequence
         match message:
             case Waiting() | Start() | Roster() | Probe():
                 return True
             case Failed():
-                return message.sequence is None or message.sequence == leaving
+                return message.sequence is None or message.sequence == leave_sequence
             case Ack():
-                return leaving is not None and leaving in message.sequences
+                return leave_sequence is not None and leave_sequence in message.sequences
             case _:
                 return False
 
@@ -308,11 +308,15 @@ class Member:
 
     def report_progress(self, progressed_at: float, now: float) -> list[Action]:
         """Return a `Progress` notice for the scheduler if data has moved since the last one, and that is old enough."""
-        every = min(self.config.heartbeat, self.config.timeout / 8)
-        if self.state is not ACTIVE or progressed_at <= self._progress_sent_at or now < self._progress_sent_at + every:
+        interval = min(self.config.heartbeat, self.config.timeout / 8)
+        if (
+            self.state is not ACTIVE
+            or progressed_at <= self._progress_sent_at
+            or now < self._progress_sent_at + interval
+        ):
             return []
         self._progress_sent_at = now
-        return [Send(SCHEDULER, Progress(every=every))]
+        return [Send(SCHEDULER, Progress(every=interval))]
 
     def learn_of(self, gone: Gone) -> None:
         """Record that another process is gone. The news may come from a server before the scheduler's roster does."""
@@ -372,7 +376,7 @@ class Member:
 
     def _begin(self, message: Start) -> list[Action]:
         """Become active with the rank, servers and roster of `Start`, and return the `Adopt` action for its job."""
-        first = not self.joined
+        is_first_start = not self.joined
         self.state = ACTIVE
         self.waiting_text = ""
         self._pause = 1
@@ -382,7 +386,7 @@ class Member:
         self.min_workers = message.min_workers
         self.incarnation = message.incarnation
 
-        if first or self.returns:
+        if is_first_start or self.returns:
             self._events.append(message)
         self._update_roster(message.roster)
         return [Adopt(message.job)]
@@ -432,8 +436,8 @@ class Member:
         if error.is_final:  # The whole job restarts or fails, so no scheduler takes this one's place.
             return False
         # Once the scheduler counts as lost, a new one has `timeout` seconds to take its place.
-        awaited = self._silence <= silence_limit(self.config) + self.config.timeout
-        return self.returns or (self.min_workers > 0 and error.role == Role.SCHEDULER and awaited)
+        may_be_replaced = self._silence <= silence_limit(self.config) + self.config.timeout
+        return self.returns or (self.min_workers > 0 and error.role == Role.SCHEDULER and may_be_replaced)
 
     def drop_out(self, error: KVStoreError) -> None:
         """Handle that the job has refused, removed or lost this process: join again if allowed, or else fail.

@@ -248,11 +248,11 @@ class Session:
             self._extend_deadlines(now)
 
         # A timeout's error names the lanes that still hold a part of the operation.
-        if late := [operation for operation in self._operations if operation.deadline <= now]:
-            waiting = {lane: lane.operations() for lane in self._lanes.values()}
-            for operation in late:
-                silent = [lane for lane, operations in waiting.items() if operation in operations]
-                self.fail(operation, self._timed_out(operation, silent, now))
+        if expired := [operation for operation in self._operations if operation.deadline <= now]:
+            operations_by_lane = {lane: lane.operations() for lane in self._lanes.values()}
+            for operation in expired:
+                silent_lanes = [lane for lane, operations in operations_by_lane.items() if operation in operations]
+                self.fail(operation, self._timed_out(operation, silent_lanes, now))
 
         if self._has_ended_parts:
             self._forget_ended()
@@ -267,8 +267,8 @@ class Session:
 
     def transfer(self) -> Transfer | None:
         """Return the progress of the oldest partly finished operation, or None if there is no long transfer."""
-        moving = (operation for operation in self._operations if operation.parts < operation.all_parts)
-        oldest = min(moving, key=lambda operation: operation.started, default=None)
+        partly_done = (operation for operation in self._operations if operation.parts < operation.all_parts)
+        oldest = min(partly_done, key=lambda operation: operation.started, default=None)
         if oldest is None or self.progressed_at < oldest.started + self._heartbeat:  # It only waits for other workers.
             return None
         return Transfer(oldest.what, oldest.started, 1 - oldest.parts / oldest.all_parts, PROGRESS_DELAY_SECONDS)
@@ -289,12 +289,12 @@ class Session:
         self.extended_at = now
 
         # An operation counts as notified only as recently as its most silent lane.
-        notified: dict[Operation, float] = {}
+        notified_at: dict[Operation, float] = {}
         for lane in self._lanes.values():
             for operation in lane.operations():
-                notified[operation] = min(notified.get(operation, now), lane.notified_at)
+                notified_at[operation] = min(notified_at.get(operation, now), lane.notified_at)
         for operation in self._operations:
-            operation.extend(max(self.progressed_at, notified.get(operation, -math.inf)))
+            operation.extend(max(self.progressed_at, notified_at.get(operation, -math.inf)))
 
     def _progressed(self, operation: Operation, now: float) -> None:
         """Record that a transfer of this worker made progress `now`, and restart the timeout of `operation`."""
@@ -313,9 +313,9 @@ class Session:
     def note_link(self, to: str, problem: str) -> bool:
         """Record why a peer cannot be reached, or "" if it can. Return whether this is a new outage of a live peer."""
         lane = self._lanes[to]
-        is_news = bool(problem) and not lane.link_problem and lane.lost is None
+        is_new_outage = bool(problem) and not lane.link_problem and lane.lost is None
         lane.link_problem = problem
-        return is_news
+        return is_new_outage
 
     def note_distance(self, to: str, is_far: bool) -> None:
         """Record whether the link to `to` has a long round trip, which changes how its lane batches messages."""
@@ -363,27 +363,27 @@ class Session:
             if value.asked.bucket is not None and not value.version:
                 lane.split_pull(value.asked)
                 continue
-            waiting = None if value.asked.rows is None else lane.sent_pull(value.asked)
-            if waiting is not None and not waiting.gather(value, frame):
-                self._progressed(waiting.operation, now)
+            row_pull = None if value.asked.rows is None else lane.sent_pull(value.asked)
+            if row_pull is not None and not row_pull.gather(value, frame):
+                self._progressed(row_pull.operation, now)
                 continue
             for pull in lane.take_pulls(value.asked):
                 operation = pull.operation
-                chunk = (value.asked.key, value.asked.chunk)
+                chunk_id = (value.asked.key, value.asked.chunk)
 
                 # Pulling the same version again is no progress of the job, unless the pull has taken longer than a
                 # heartbeat.
-                if self._versions.get(chunk) != value.version or now - operation.started > self._heartbeat:
+                if self._versions.get(chunk_id) != value.version or now - operation.started > self._heartbeat:
                     self.progressed_at = now
                     self._has_progress = True
                 operation.extend(now)
                 operation.note_value(frame_bytes(frame), now)
-                self._versions[chunk] = value.version
+                self._versions[chunk_id] = value.version
                 fills.append((pull, value, frame))
 
         # Update the estimates of the link.
-        if fills and (first := fills[0][0]).operation.pushed_bytes:
-            self._downlink.deliver(first.departure, sum(map(frame_bytes, frames)), now)
+        if fills and (first_pull := fills[0][0]).operation.pushed_bytes:
+            self._downlink.deliver(first_pull.departure, sum(map(frame_bytes, frames)), now)
         if fills and self._remote:
             self._note_transfer(lane, fills, sent_at, now)
 
@@ -415,10 +415,17 @@ class Session:
             self.local_pulled_bytes += sum([frame_bytes(frame) for _, value, frame in fills if value.codec == "none"])
         elif self._link_timer is not None:
             chunks = [(value.asked.key, value.asked.chunk) for pull, value, _ in fills if pull.receiver.times_link]
-            size = sum([frame_bytes(frame) for _, _, frame in fills])
-            saved = sum([max(pull.size - frame_bytes(frame), 0) for pull, value, frame in fills if value.lossless])
+            received_bytes = sum([frame_bytes(frame) for _, _, frame in fills])
+            saved_bytes = sum(
+                [max(pull.size - frame_bytes(frame), 0) for pull, value, frame in fills if value.lossless]
+            )
             self._link_timer.note_values(
-                server=lane.address, sent_at=sent_at, now=now, chunks=chunks, size=size, plain_size=size + saved
+                server=lane.address,
+                sent_at=sent_at,
+                now=now,
+                chunks=chunks,
+                size=received_bytes,
+                plain_size=received_bytes + saved_bytes,
             )
 
     def _fill_all(
@@ -499,8 +506,8 @@ class Session:
             # Operations may overlap, and each moment counts once.
             seconds = max(now - max(operation.started, self._exchanged_at), 0.0)
             size = max(operation.pushed_bytes, operation.pulled_bytes)
-            before = self.exchanges
-            self.exchanges = Exchanges(before.count + 1, before.seconds + seconds, before.bytes + size)
+            totals = self.exchanges
+            self.exchanges = Exchanges(totals.count + 1, totals.seconds + seconds, totals.bytes + size)
             self._exchanged_at = now
 
     def _pump(self, lanes: Iterable[Lane], now: float) -> list[Action]:
@@ -526,8 +533,8 @@ class Session:
 
     def _explained(self, error: KVStoreError) -> KVStoreError:
         """Return `error`, with an explanation added if it is a timeout for a rank that itself waits for this one."""
-        missing = str(error.missing).split() if isinstance(error, OperationTimeoutError) else []
-        rank = next((rank for rank in self._awaited if str(rank) in missing), None)
+        missing_ranks = str(error.missing).split() if isinstance(error, OperationTimeoutError) else []
+        rank = next((rank for rank in self._awaited if str(rank) in missing_ranks), None)
         if rank is None:
             return error
         return OperationTimeoutError(
@@ -542,19 +549,23 @@ class Session:
 
         It names a rejected message or a broken link as the cause, or else a slow link if many bytes are in flight.
         """
-        waited = now - operation.started
-        said = "".join(f"; {lane.address} rejected a message: {lane.complaint}" for lane in silent if lane.complaint)
-        said += "".join(f"; cannot reach {lane.address} at {lane.link_problem}" for lane in silent if lane.link_problem)
+        waited_seconds = now - operation.started
+        problems = "".join(
+            f"; {lane.address} rejected a message: {lane.complaint}" for lane in silent if lane.complaint
+        )
+        problems += "".join(
+            f"; cannot reach {lane.address} at {lane.link_problem}" for lane in silent if lane.link_problem
+        )
         names = ", ".join(lane.address for lane in silent)
-        cause = f"no response yet from {names}{said}"
-        if not said and (in_flight := sum(lane.bytes_in_flight for lane in silent)) >= LARGE_TRANSFER:
+        cause = f"no response yet from {names}{problems}"
+        if not problems and (in_flight := sum(lane.bytes_in_flight for lane in silent)) >= LARGE_TRANSFER:
             cause = (
                 f"up to {in_flight / 1e6:.1f} MB are still on their way between this machine and {names}. Unless that "
                 "is overloaded, this machine's link is too slow: allow more time, or use a faster link"
             )
 
         return OperationTimeoutError(
-            f"{operation.what} did not finish within {waited:.1f} s: {cause} "
+            f"{operation.what} did not finish within {waited_seconds:.1f} s: {cause} "
             "(KVSTORE_TIMEOUT sets the limit; `gradkv status` lists the job's processes)",
             rank=self._rank,
         )

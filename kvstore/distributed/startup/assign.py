@@ -105,8 +105,10 @@ class Assigner:
         if self._sends_values:
             return {}
         answers = self._send_declarations(f"rank 0's value of {listed(keys)}", keys, any_dtype=True)
-        names = {entry.definition.key: entry.definition.dtype for declared, _ in answers for entry in declared.entries}
-        return {key: named_dtype(names[key.key], key.key) for key in keys}
+        dtype_names = {
+            entry.definition.key: entry.definition.dtype for declared, _ in answers for entry in declared.entries
+        }
+        return {key: named_dtype(dtype_names[key.key], key.key) for key in keys}
 
     def enter(self, keys: Collection[DistKey]) -> None:
         """Make the servers wait for this replacement worker's pushes of all `keys`, unless it has already entered.
@@ -133,13 +135,13 @@ class Assigner:
         # `_declare` raises a key's round to the servers' answer. Repeat until a declaration changes no round.
         agreed = not keys
         while not agreed:
-            asked = [key.round for key in keys]
+            proposed_rounds = [key.round for key in keys]
             self._declare(keys, enters=True)
-            latest = max(key.round for key in all_keys)
+            latest_round = max(key.round for key in all_keys)
             for key in keys:
-                if key.round == latest - 1 and key.round:  # A key that is still at round 0 may never be pushed.
-                    key.round = latest
-            agreed = asked == [key.round for key in keys]
+                if key.round == latest_round - 1 and key.round:  # A key that is still at round 0 may never be pushed.
+                    key.round = latest_round
+            agreed = proposed_rounds == [key.round for key in keys]
 
         for key in keys:
             key.entered = True
@@ -157,9 +159,9 @@ class Assigner:
 
         # The progress counts only the bytes that this rank itself sends.
         what = f"value of {listed(keys)}"
-        size = sum(key.nbytes for key, flat in flats if flat is not None or key in tables)
-        size -= sum(key.chunk_bytes(chunk) for key, chunk in supplied or ())
-        with self._calls.reporting_progress("sending values", size):
+        total_bytes = sum(key.nbytes for key, flat in flats if flat is not None or key in tables)
+        total_bytes -= sum(key.chunk_bytes(chunk) for key, chunk in supplied or ())
+        with self._calls.reporting_progress("sending values", total_bytes):
             try:
                 self._calls.run_in_waves(what, assignments(flats, self._message_bytes, supplied))
             except KeyNotInitializedError:  # A supplier has failed, so send all chunks.
@@ -198,17 +200,24 @@ class Assigner:
 
         A lost server is skipped if it holds no chunk of these keys and none of them is new, as in a repeated broadcast.
         """
-        lost: set[str] = set()
+        lost_servers: set[str] = set()
         while True:
-            requests = [request for request in declarations(keys, self._incarnation, **flags) if request.to not in lost]
+            requests = [
+                request for request in declarations(keys, self._incarnation, **flags) if request.to not in lost_servers
+            ]
             try:
                 return self._calls.run(what, requests)
             except PeerLostError as error:
                 # Epoch 1 means that a key is new, so that every server must learn of it.
-                needed = any(key.epoch == 1 or error.rank in key.servers for key in keys)
-                if needed or error.role != Role.SERVER or error.rank is None or server_address(error.rank) in lost:
+                is_needed = any(key.epoch == 1 or error.rank in key.servers for key in keys)
+                if (
+                    is_needed
+                    or error.role != Role.SERVER
+                    or error.rank is None
+                    or server_address(error.rank) in lost_servers
+                ):
                     raise
-                lost.add(server_address(error.rank))
+                lost_servers.add(server_address(error.rank))
 
 
 def assignments(

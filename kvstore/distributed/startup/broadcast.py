@@ -102,9 +102,11 @@ class Broadcaster:
         """
         # Ranks sort the keys in the same way, and send each dtype as its index in `DTYPES`.
         keys = sorted(keys, key=lambda key: repr(key.key))
-        known = list(DTYPES.values())
-        codes = self._group.all_gather([known.index(key.dtype) for key in keys], "the dtypes of a broadcast", list[int])
-        return {key: known[code] for key, code in zip(keys, codes[codes.root], strict=False)}
+        all_dtypes = list(DTYPES.values())
+        codes = self._group.all_gather(
+            [all_dtypes.index(key.dtype) for key in keys], "the dtypes of a broadcast", list[int]
+        )
+        return {key: all_dtypes[code] for key, code in zip(keys, codes[codes.root], strict=False)}
 
     def compare(self, values: Mapping[DistKey, Any], needed: Collection[DistKey]) -> Comparison:
         """Exchange digests of `values` with all ranks, and return which keys are shared and who supplies the others.
@@ -117,26 +119,26 @@ class Broadcaster:
         names = abridged(json.dumps(names_and_types))
 
         keys = [key for key in keys if not key.template.row_sparse]  # Rows are sent without comparing them.
-        found = Comparison({key: _digests(key, values[key]) for key in keys})
+        comparison = Comparison({key: _digests(key, values[key]) for key in keys})
 
         # Compare in batches that fit into a message. There is at least one, so that the names are always compared.
         for start in range(0, max(len(keys), 1), MAX_ENTRIES):
             batch = keys[start : start + MAX_ENTRIES]
-            own = _Holdings(
+            own_holdings = _Holdings(
                 names=names,
-                digests=[combined(found.digests[key]) for key in batch],
+                digests=[combined(comparison.digests[key]) for key in batch],
                 needed=[key in needed for key in batch],
                 first=[key.first for key in batch],
                 beside=self._beside,
             )
-            holdings = self._group.all_gather(own, "broadcast", _Holdings)
+            holdings = self._group.all_gather(own_holdings, "broadcast", _Holdings)
             if any(other.names != names for other in holdings.values()):
                 raise mismatch_error("broadcast", {rank: other.names for rank, other in holdings.items()})
 
             # Without rank 0, either it is gone, or this worker has joined later and pulls the job's values.
             if 0 in holdings:
-                _plan(batch, holdings, found)
-        return found
+                _plan(batch, holdings, comparison)
+        return comparison
 
     def supply(self, values: Mapping[DistKey, Any], comparison: Comparison, rank: int) -> None:
         """Send the chunks that this rank supplies to the servers on its machine, and wait for all other ranks.
@@ -148,14 +150,14 @@ class Broadcaster:
 
         def chunks() -> Iterator[tuple[str, SupplyEntry, Frame]]:
             """Yield the server, the entry and a copy of each non-zero chunk that this rank supplies."""
-            for key in mine:
+            for key in supplied_keys:
                 flat = flat_value(key, values[key])
                 for chunk, digest in enumerate(comparison.digests[key]):
                     if comparison.suppliers[key].get(key.server(chunk)) == rank and digest != ZEROS:
                         frame = as_bytes_view(flat[key.part(chunk)].copy())
                         yield server_address(key.server(chunk)), SupplyEntry(key.key, chunk), frame
 
-        mine = [key for key, suppliers in comparison.suppliers.items() if rank in suppliers.values()]
+        supplied_keys = [key for key, suppliers in comparison.suppliers.items() if rank in suppliers.values()]
         requests = (
             Request(server, Supply(sequence=0, rank=rank, entries=entries), frames)
             for server, entries, frames in batched(chunks(), self._message_bytes)
@@ -163,7 +165,7 @@ class Broadcaster:
 
         # Errors are left to rank 0, which sends the chunks that the servers lack, and reports a lost server.
         with contextlib.suppress(KVStoreError):
-            self._calls.run_in_waves(f"value of {listed(mine)}", requests)
+            self._calls.run_in_waves(f"value of {listed(supplied_keys)}", requests)
         self._group.all_gather(None, "supplied values")
 
     def receive(
@@ -184,10 +186,10 @@ class Broadcaster:
         avoid_overlap(destinations, flats)
 
         # For this pull, each dense key gets a receiver that offers the digests of this rank's own chunks.
-        own = {key.key: OwnValue(key, flat, comparison.digests[key]) for key, flat in flats.items()}
+        receivers = {key.key: OwnValue(key, flat, comparison.digests[key]) for key, flat in flats.items()}
         parts = pull_parts(destinations, priority)
         for part in parts:
-            part.receiver = own.get(part.entry.key, part.receiver)
+            part.receiver = receivers.get(part.entry.key, part.receiver)
 
         with self._calls.reporting_progress("receiving values", sum(key.nbytes for key in keys)):
             self._calls.wait(rounds.pull(keys, parts, lambda: None))

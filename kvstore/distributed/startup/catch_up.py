@@ -73,7 +73,13 @@ def position_of(
     It has the rounds of all `keys`. Its number is that of `previous` plus the number of starting keys.
     """
     number = (previous.number if previous else 0) + len(starting)
-    return Position(number, step, [key.key for key in keys], [k.round + (k.key in starting) for k in keys], final)
+    return Position(
+        number,
+        step,
+        [key.key for key in keys],
+        [dist_key.round + (dist_key.key in starting) for dist_key in keys],
+        final,
+    )
 
 
 def steps_to_catch_up(
@@ -104,25 +110,27 @@ def steps_to_catch_up(
     answers = yield from _ask(keys, incarnation, withdraws=True)
 
     # Pull until a pass misses at most one round, or is short.
-    fastest = math.inf
-    stalled = 0
+    fastest_seconds = math.inf
+    stalled_passes = 0
     while True:
-        before = answers.rounds
-        began = clock()
+        rounds_before = answers.rounds
+        began_at = clock()
         yield pull_parts(destinations, 0)
-        seconds = clock() - began
+        seconds = clock() - began_at
         answers = yield from _ask(keys, incarnation)
-        missed = max(answers.rounds[name] - number for name, number in before.items())
-        if missed <= 1 or seconds < SHORT_PASS:
+        missed_rounds = max(answers.rounds[name] - number for name, number in rounds_before.items())
+        if missed_rounds <= 1 or seconds < SHORT_PASS:
             break
 
         # A pass counts as faster only if it beats the fastest so far by 2%.
-        fastest, stalled = (seconds, 0) if seconds < 0.98 * fastest else (fastest, stalled + 1)
-        if stalled and rounds_adapt:
+        fastest_seconds, stalled_passes = (
+            (seconds, 0) if seconds < 0.98 * fastest_seconds else (fastest_seconds, stalled_passes + 1)
+        )
+        if stalled_passes and rounds_adapt:
             break
-        if stalled == STALLED_PASSES:
+        if stalled_passes == STALLED_PASSES:
             text = (
-                f"the link of worker {keys[0].rank} is too slow to catch up: {missed} more rounds completed in the "
+                f"the link of worker {keys[0].rank} is too slow to catch up: {missed_rounds} more rounds completed in the "
                 f"{seconds:.0f} s that it took to receive the missed ones. Use a faster link, or longer rounds, as "
                 f"with {setting('sync_every', 'auto')}"
             )
@@ -132,8 +140,8 @@ def steps_to_catch_up(
             break
 
     # Wait until the next round completes.
-    seen = answers.position
-    while seen is not None and not seen.final and answers.position == seen and answers.wait:
+    seen_position = answers.position
+    while seen_position is not None and not seen_position.final and answers.position == seen_position and answers.wait:
         yield max(answers.wait / POLLS_PER_ROUND, MIN_POLL_SECONDS)
         answers = yield from _ask(keys[:1], incarnation)
 
@@ -227,10 +235,10 @@ class DistParticipation(Participation):
         if not keys or (deadline is None and not self._replaceable):
             return
         with self._locked():
-            known = [self._keys[name] for name in keys]
-            self._position = position_of(known, set(starting), self._position, step, final)
-            message = AnnouncePosition(sequence=0, rank=known[0].rank, position=self._position, deadline=deadline)
-            self._calls.start("announcing a round", to_all_servers(known[0].num_servers, message))
+            dist_keys = [self._keys[name] for name in keys]
+            self._position = position_of(dist_keys, set(starting), self._position, step, final)
+            message = AnnouncePosition(sequence=0, rank=dist_keys[0].rank, position=self._position, deadline=deadline)
+            self._calls.start("announcing a round", to_all_servers(dist_keys[0].num_servers, message))
 
     def is_behind(self, keys: Collection[Key]) -> bool:
         """Return whether this worker must catch up: it has not entered yet, or rounds of `keys` continue without it."""

@@ -84,13 +84,13 @@ class KeyCreator:
         ranks are not sent and get no destination.
         """
         values = {self._new_key(name, array, trainable): array for name, array in pairs}
-        check_outs(outs, {new.key: new.template for new in values})
-        saved = self._resumed_values(values)
-        values |= saved
+        check_outs(outs, {new_key.key: new_key.template for new_key in values})
+        resumed_values = self._resumed_values(values)
+        values |= resumed_values
         self._assigner.place(values)
 
         # All ranks wait for each other here, because none may see the new value before its own call.
-        comparison = self._comparer.compare(values, values if needed else saved)
+        comparison = self._comparer.compare(values, values if needed else resumed_values)
         self._comparer.supply(values, comparison, self._common.rank)
         self._assign(values, comparison)
 
@@ -122,8 +122,8 @@ class KeyCreator:
 
         With a `comparison`, shared keys get zeros on the servers, and supplied chunks are not sent again.
         """
-        new = [key for key in values if key.key not in self._keys]
-        self._assigner.check_new(new)
+        new_keys = [key for key in values if key.key not in self._keys]
+        self._assigner.check_new(new_keys)
 
         if comparison is None:
             self._assigner.assign(values)
@@ -133,7 +133,7 @@ class KeyCreator:
         self._keys.update((key.key, key) for key in values)
         self._counts.forget(key.key for key in values)
         if (resumption := self._checkpoints.resumption) is not None:
-            resumption.restore({key: values[key] for key in new})
+            resumption.restore({key: values[key] for key in new_keys})
 
     def _new_key(self, key: Key, array: Any, trainable: bool | None = None) -> DistKey:
         """Return a new `DistKey` or `RowKey` for `array`, without adding it to the store.
@@ -148,7 +148,7 @@ class KeyCreator:
         on_one_server = self._settings.needs_one_server(key, template, config.chunk_elements, trainable)
         average = common.average and not is_piggyback_key(key)  # A mean of integers would be rounded.
 
-        new = (RowKey if template.row_sparse else DistKey)(
+        new_key = (RowKey if template.row_sparse else DistKey)(
             key=key,
             template=template,
             chunk_elements=config.chunk_elements,
@@ -167,8 +167,8 @@ class KeyCreator:
         )
 
         # The key's rounds are counted on from those that the training had before this job.
-        new.encoder.earlier = self._checkpoints.round_offset
-        new.choose_receiver(self._settings.compression)
-        if old := self._keys.get(key):  # A broadcast redefines the key.
-            new.continue_from(old)
-        return new
+        new_key.encoder.earlier = self._checkpoints.round_offset
+        new_key.choose_receiver(self._settings.compression)
+        if old_key := self._keys.get(key):  # A broadcast redefines the key.
+            new_key.continue_from(old_key)
+        return new_key
