@@ -41,6 +41,7 @@ def attempt_name(store: Any, topic: str, rank: int, size: int, timeout: float) -
             _Announcer(store, name, size - 1).start()
         return name
 
+    # A published name belongs to this attempt only if rank 0 had seen this rank's ticket when it published it.
     ticket = store.add("tickets", 1)
     deadline = time.monotonic() + timeout
     while True:
@@ -63,6 +64,7 @@ class _Announcer(threading.Thread):
     """
 
     def __init__(self, store: Any, name: str, others: int) -> None:
+        """Prepare the daemon thread without starting it, and register `_end` to stop it at the interpreter's exit."""
         super().__init__(name="gradkv-attempt", daemon=True)
         # A store serves one call at a time, and the main thread may block in it. Older PyTorch cannot clone one.
         self._store = store.clone() if hasattr(store, "clone") else store
@@ -81,6 +83,7 @@ class _Announcer(threading.Thread):
         del self._store  # The store is then closed when the thread ends.
 
         with contextlib.suppress(RuntimeError):  # The store is gone, which the other ranks notice themselves.
+            # Adding 0 reads a counter. The pause between polls grows to a twentieth of the time waited so far.
             while store.add(f"informed/{self._attempt}", 0) < self._others:
                 if (tickets := store.add("tickets", 0)) > seen:
                     seen = tickets

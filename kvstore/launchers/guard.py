@@ -18,12 +18,14 @@ import time
 from collections.abc import Callable, Iterable
 
 MARK = "KVSTORE_JOB"
+"""The environment variable by whose value the processes of a job are recognized."""
 REMOTE_MARK = f"GUEST_OF_{MARK}"
 """The variable that marks the processes of `gradkv join` without setting a job id.
 
 Its name ends with `MARK`, so a search for that matches it too.
 """
 DONE = "done"
+"""The line by which the launcher dismisses the guard."""
 _PROC = "/proc"  # Importing pathlib would take a third of the guard's start.
 _PAUSE = 0.02
 """Seconds between checks on processes that were asked to exit."""
@@ -76,6 +78,8 @@ def end(
         now = time.monotonic()
         if now >= kill_at + _LIMIT:
             break
+
+        # Each process gets SIGTERM only once, whereas SIGKILL is repeated.
         kills = now >= kill_at or hurries()
         for pid in left if kills else left - signalled:
             send(pid, signal.SIGKILL if kills else signal.SIGTERM)
@@ -147,6 +151,7 @@ class Guard:
 
 
 def _has_proc() -> bool:
+    """Return whether this system has a /proc in which the environments of processes can be read."""
     return os.access(f"{_PROC}/self/environ", os.F_OK)
 
 

@@ -25,7 +25,7 @@ from kvstore.torch_internals import new_groups_meet_in, store_of, timeout_of
 
 _MIN_LEADER_TIMEOUT = timedelta(hours=6)
 _MEETINGS: Counter[str] = Counter()
-"""The number of `StoreExchange` that this process has held on each topic."""
+"""The number of exchanges (`StoreExchange`) that this process has held on each topic."""
 _ATTEMPT: list[str] = []  # The name of this attempt, once it is known.
 
 
@@ -60,6 +60,8 @@ class StoreExchange:
 
         _MEETINGS[topic] += 1
         self._topic = topic
+
+        # An attempt is one start of the workers by torchrun, whose store still has the keys of earlier attempts.
         store = PrefixStore("gradkv/process_group", store_of(group.WORLD))
         if not _ATTEMPT:
             timeout = start_timeout(read_config(os.environ, ())) if timeout is None else timeout
@@ -133,7 +135,7 @@ def leader_timeout() -> timedelta:
 
 
 class ProcessGroupAdapter:
-    """The `Adapter` for workers that share a PyTorch process group, and agree on the job through its store.
+    """The `LauncherAdapter` for workers that share a PyTorch process group, and agree on the job through its store.
 
     The job's workers are the processes with the given `ranks`, in that order.
     """
@@ -145,6 +147,8 @@ class ProcessGroupAdapter:
         """
         from torch.distributed import get_rank
 
+        # Each process has published its machine and its host name. Machines are numbered in the order of their first
+        # workers.
         self._meeting = introduction
         nodes, names = zip(*self._meeting.values(ranks, timeout), strict=True)
         rank = ranks.index(get_rank())

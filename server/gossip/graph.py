@@ -34,6 +34,8 @@ def connected_components(adjacent: NDArray[np.bool_]) -> NDArray[np.intp]:
     """
     labels = np.full(len(adjacent), -1)
     part = 0
+
+    # Search breadth-first from the first unlabelled vertex, until its component is complete.
     while (left := np.flatnonzero(labels < 0)).size:
         front = left[:1]
         while front.size:
@@ -55,6 +57,7 @@ def spanning_forest(weights: NDArray[np.float64]) -> list[tuple[int, int]]:
     outside = np.ones(len(weights), bool)
     edges = []
 
+    # Add the vertex with the heaviest edge into the forest. One without such an edge starts a new tree.
     for _ in range(len(weights)):
         new = int(np.where(outside, best, -1).argmax())
         outside[new] = False
@@ -73,6 +76,8 @@ def fast_tree(speeds: NDArray[np.float64]) -> dict[int, int]:
     give a binary tree, so that noise in the speeds makes neither a chain nor a star.
     """
     parents: dict[int, int] = {}
+
+    # `best` is each vertex's fastest link into the tree, and `fast_enough` half of the fastest among them.
     best = speeds[0]
     children = np.zeros(len(speeds), np.intp)
     outside = np.arange(len(speeds)) > 0

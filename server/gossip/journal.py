@@ -102,8 +102,8 @@ class JournalFile:
         self._path = path
         self._note = note
         self._final = final
-        self._next = 0.0
-        self._written: Result | None = None
+        self._next = 0.0  # The monotonic time of the next periodic write.
+        self._written: Result | None = None  # The final model as of the last write.
 
     def update(self) -> None:
         """Write the journal if `JOURNAL_INTERVAL_SECONDS` have passed, or if the final model has changed.
@@ -126,5 +126,6 @@ class JournalFile:
                 _log.warning("%s; a restarted coordinator would recover an outdated state", error)
 
     def remove(self) -> None:
+        """Delete the journal's file, ignoring errors."""
         with contextlib.suppress(OSError):
             self._path.unlink()

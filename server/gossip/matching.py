@@ -67,7 +67,7 @@ class Matcher:
         self._joined: dict[int, int] = {}  # The round in which each worker joined.
         self._idled: dict[int, int] = {}  # The round in which each worker last idled, or joined.
         self._met: dict[tuple[int, int], int] = {}  # The round in which each pair last met.
-        self._last = 0
+        self._last = 0  # The last round that was paired.
 
     def join(self, rank: int, round: int) -> None:
         """Let a worker take part after `round`. In its first `t_thres` rounds, it causes no reconnect round."""
@@ -102,6 +102,8 @@ class Matcher:
         self._met = {pair: met for pair, met in self._met.items() if met > round - self._t_thres}
         labels = connected_components(speeds > 0)
         groups = connected_components(self._recent(ranks))
+
+        # A worker is settled once it has taken part for `t_thres` rounds. Until then it causes no reconnect round.
         settled = np.array([self._joined[rank] <= round - self._t_thres for rank in ranks.tolist()], bool)
 
         # Match each block of a connected part separately. A block whose settled workers are in several groups
@@ -119,6 +121,7 @@ class Matcher:
                 chosen = heaviest_matching(self._weights(ranks[block], links > 0, preferred))
                 pairs += [(min(pair), max(pair)) for pair in ranks[block][chosen].tolist()]
 
+        # Record who has met and who has idled, for the next rounds.
         taken = {rank for pair in pairs for rank in pair}
         idle = tuple(rank for rank in ranks.tolist() if rank not in taken)
         self._met |= dict.fromkeys(pairs, round)
@@ -149,6 +152,8 @@ class Matcher:
         """
         if self._variant == "paper":
             return across.astype(np.int64)
+
+        # Links within a group count as infinitely fast, so the forest crosses between groups only where it must.
         for edge in spanning_forest(np.where(across, speeds, np.inf)):
             if across[edge]:
                 preferred[edge] = preferred[edge[::-1]] = len(speeds)  # A bridge outweighs all fast links together.
@@ -165,6 +170,9 @@ class Matcher:
         """
         count = len(ranks)
         idled = np.array([self._idled[rank] for rank in ranks.tolist()])
+
+        # `needs` is how much each worker needs a peer: most if it idled in the last round, and least if it has not
+        # idled for the longest time.
         needs = np.where(idled == self._last, count**4, 1)
         needs[idled.argmin()] = 0
         return usable * (needs[:, None] + needs + count**2 * preferred + 1)
@@ -221,6 +229,8 @@ class PairingPlanner:
 
         # Pairs do not follow probes: a round would wait for each slow link, while nobody waits for a probe.
         probes = self._speeds.probes(members, round)
+
+        # Probes bring new speeds, so the threshold is chosen again in the next round.
         self._changed = bool(probes)
         return replace(self._matcher.pair(round, members, speeds, self.threshold), probes=probes)
 

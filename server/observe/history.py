@@ -18,6 +18,7 @@ from kvstore.values.magnitude import LeftOut
 WINDOW = 30.0
 """Current figures are means over this many seconds, or over `ROUNDS` rounds if those take longer."""
 ROUNDS = 3
+"""The minimum number of rounds that `WINDOW` and `LATE` cover."""
 LATE = 5.0
 """A push is late after this many seconds, or after `ROUNDS` rounds if those take longer."""
 SILENT = 10.0
@@ -58,6 +59,7 @@ class Curve:
         Samples are buffered until they make up a point. If the curve grows beyond `MAX_CURVE_POINTS` points, its
         resolution is halved.
         """
+        # A NaN or infinity shows in the mean, but is left out of the range.
         finite = [value for value in values if math.isfinite(value)] or [math.nan]
         self._latest.append(Point(seconds, sum(values) / len(values), min(finite), max(finite)))
         if len(self._latest) < self._merged:
@@ -129,6 +131,8 @@ class JobHistory:
         self.curves: dict[str, Curve] = {}
         self.logged: dict[int, dict[str, float]] = {}
         self.reports: dict[int, Report] = {}
+
+        # One sample for each time that the round advanced, within the recent window.
         self._samples: deque[_Sample] = deque()
 
     def add(self, status: Status, now: float) -> None:
@@ -138,6 +142,7 @@ class JobHistory:
         self.status = status
         self.now = now
 
+        # A report is fresh if it has changed since the last status. A worker has moved if its round has changed.
         before = self.reports
         self.reports = {process.rank: process.report for process in self.workers if process.report is not None}
         fresh = {rank: report for rank, report in self.reports.items() if report != before.get(rank)}
@@ -163,7 +168,9 @@ class JobHistory:
         if round <= self.round:
             return
 
-        if self._samples:  # The time before the first round does not count.
+        # Several rounds may have passed between two statuses, and each then counts with their mean duration. The time
+        # before the first round does not count.
+        if self._samples:
             seconds = self.now - self._samples[-1].now
             rounds = round - self.round
             self.round_times[bisect_left(BUCKETS, seconds / rounds)] += rounds
@@ -171,6 +178,8 @@ class JobHistory:
 
         self.round = round
         self._samples.append(_Sample(self.now, round, self.reports))
+
+        # Drop the oldest sample only if the rest still span both `ROUNDS` rounds and `WINDOW` seconds.
         while len(self._samples) > ROUNDS + 1 and self.now - self._samples[1].now >= WINDOW:
             self._samples.popleft()
 

@@ -28,6 +28,8 @@ def metrics_text(history: JobHistory) -> bytes:
     release = _gauge("gradkv_build_info", "Version of gradkv", "version", {__version__: 1})
     metrics = [release, *_of_rounds(history), *_of_workers(history), *_of_compression(history.reports)]
     metrics += _of_script(history)
+
+    # `generate_latest` needs only an object with a `collect` method.
     registry: Any = SimpleNamespace(collect=lambda: metrics)
     return bytes(generate_latest(registry))
 
@@ -40,6 +42,7 @@ def _of_rounds(history: JobHistory) -> Iterator[Metric]:
     text = "Workers that pushed in a recent round"
     yield GaugeMetricFamily("gradkv_round_contributors", text, history.contributors)
 
+    # The servers report the staleness of asynchronous pushes as pairs of an age and a count.
     counts = [0] * (len(STALE) + 1)
     total = 0
     for process in history.status.processes:
@@ -67,6 +70,8 @@ def _of_workers(history: JobHistory) -> Iterator[Metric]:
     yield _counter("gradkv_wait_seconds", "Time that the training script was blocked", "worker", waited)
     busy = {rank: 1 - min(waited[rank] / max(report.seconds, 1e-9), 1) for rank, report in history.reports.items()}
     yield _gauge("gradkv_compute_ratio", "Fraction of time not blocked, since the worker joined", "worker", busy)
+
+    # `history.moved` has monotonic times, which are converted to Unix time.
     began = {rank: time.time() - time.monotonic() + moved for rank, moved in sorted(history.moved.items())}
     yield _gauge("gradkv_last_contribution_timestamp_seconds", "Start of a worker's latest round", "worker", began)
 

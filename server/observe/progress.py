@@ -37,10 +37,10 @@ class ProgressReporter:
     """Decides which progress lines and warnings to print, and remembers which it has printed already."""
 
     def __init__(self) -> None:
-        self._due = 0.0
+        self._due = 0.0  # The time of the next progress line, or 0 before the first round.
         self._pause = FIRST_PAUSE_SECONDS
-        self._named: set[int] = set()
-        self._alerted: set[str] = set()
+        self._named: set[int] = set()  # The workers that had a remark at the last progress line.
+        self._alerted: set[str] = set()  # The logged names whose NaN has been announced.
         self._left_out: dict[int, int] = {}
         self._first_steps: dict[int, int | None] = {}
         self._has_named_link = False
@@ -58,6 +58,7 @@ class ProgressReporter:
         alerts = [] if names <= self._alerted else [f"warning: {plain(text)}" for text in history.non_finite_values()]
         self._alerted |= names
 
+        # The bit length of a count changes whenever the count has doubled.
         faulty = history.left_out
         counts = {rank: left_out.times.bit_length() for rank, left_out in faulty.items()}
         news = [rank for rank, count in counts.items() if count != self._left_out.get(rank)]

@@ -31,8 +31,8 @@ class PullNote:
     """Watches the workers' reports period by period, and suggests compressed pulls at most once."""
 
     def __init__(self) -> None:
-        self._since: Mapping[int, Report] = {}
-        self._periods = 0
+        self._since: Mapping[int, Report] = {}  # The reports at the start of the current period.
+        self._periods = 0  # The number of consecutive periods with large pulls.
 
     def take(self, reports: Mapping[int, Report]) -> str | None:
         """Process the live workers' latest reports, and return the suggestion if it has just become due, or else None.
@@ -40,6 +40,7 @@ class PullNote:
         It is due after `PERIODS` consecutive periods in which all workers waited long, and some would gain from lossy
         pulls. A change of the workers restarts the count.
         """
+        # The suggestion is made only once.
         if self._periods >= PERIODS:
             return None
         if reports.keys() != self._since.keys():
@@ -49,6 +50,7 @@ class PullNote:
         if not pairs or not all(_spans_period(*pair) for pair in pairs):
             return None
 
+        # A period has ended. It counts if some worker would gain from lossy pulls, and all have waited long.
         self._since = reports
         limited = [pair for pair in pairs if _gains_from_lossy_pulls(*pair)]
         share = min(_waiting_share(*pair) for pair in pairs)
@@ -72,6 +74,8 @@ def _gains_from_lossy_pulls(first: Report, last: Report) -> bool:
     pulled, raw_pulled = _remote_pulls(first, last)
     sent = last.sent_bytes - first.sent_bytes
     raw_sent = last.raw_bytes - first.raw_bytes
+
+    # Only a remote worker with compressed pushes and large pulls can gain.
     if not last.is_remote or not 0 < sent < MAX_PUSH_SIZE * raw_sent:
         return False
     if raw_pulled <= 0 or pulled < max(MIN_PULL_SIZE * raw_pulled, MIN_PULL_BYTES * (last.round - first.round)):

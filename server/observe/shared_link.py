@@ -46,6 +46,7 @@ def shared_link_warning(before: Mapping[int, Report], now: Mapping[int, Report])
         if last.server_link_suffices:
             return None
 
+        # A single worker with too few or too short exchanges rules the warning out.
         first = before.get(rank, Report())
         exchanges = last.exchanges.count - first.exchanges.count
         if exchanges < MIN_EXCHANGES:
@@ -55,6 +56,7 @@ def shared_link_warning(before: Mapping[int, Report], now: Mapping[int, Report])
         if seconds < max(MIN_EXCHANGE_SECONDS * exchanges, MIN_EXCHANGE_SHARE * (last.seconds - first.seconds)):
             return None
 
+        # A slowdown is the worker's peak bandwidth divided by the rate that it has achieved.
         throughputs.append(size / seconds)
         durations.append(seconds / exchanges)
         exchange_slowdowns.append(last.peak_bandwidth * seconds / size)

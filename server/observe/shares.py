@@ -39,6 +39,8 @@ def spent(before: Mapping[int, Report], now: Mapping[int, Report], *, together: 
     A worker without two different reports is omitted. `together` means that training is synchronous. Otherwise workers
     do not wait for each other, and all blocked time counts as network time.
     """
+    # First get each worker's shares of encoding, of being blocked, and of pushing. `network_share` becomes the smallest
+    # wait that neither pushes nor stragglers explain.
     waits: dict[int, tuple[float, float, float]] = {}
     network = 1.0
     for rank, last in now.items():
@@ -56,6 +58,7 @@ def spent(before: Mapping[int, Report], now: Mapping[int, Report], *, together: 
         for_others = max(last.straggler_seconds - first.straggler_seconds, 0.0) / seconds
         network = min(network, max(waited - pushed - for_others, 0.0))
 
+    # Any wait beyond the worker's own pushes and the network's share is a wait for other workers.
     shares = {}
     for rank, (encoded, waited, pushed) in waits.items():
         waiting = waited - pushed - network if together else 0.0

@@ -26,7 +26,9 @@ EVERY = 2.0
 MAX_LISTED_WORKERS = 16
 """The maximum number of workers that are listed. Workers with a remark are chosen first, then the lowest ranks."""
 LEVELS = "▁▂▃▄▅▆▇█"
+"""The characters of a sparkline, from the lowest value to the highest."""
 SPARK_WIDTH = 40
+"""The maximum number of characters in a sparkline."""
 
 
 def screen(view: JobView) -> Group:
@@ -44,6 +46,7 @@ def screen(view: JobView) -> Group:
     remarks = [f"Warning: {plain(text)}" for text in view.alerts[:3]]
     remarks += [f"Worker {rank}: {text}" for rank, text in view.remarks[:5]]
 
+    # If there are too many workers, list those with a remark first. The rows are in the order of rank.
     first = sorted(view.workers, key=lambda worker: (worker.rank not in named, worker.rank))[:MAX_LISTED_WORKERS]
     shown = table("", ("worker", "state"), ("round", "computing", "encoding", "network", "waiting", "sent/s"))
     for worker in sorted(first, key=lambda worker: worker.rank):
@@ -58,6 +61,7 @@ def screen(view: JobView) -> Group:
 
 def spark(points: Sequence[Point]) -> str:
     """Return a sparkline of the points' finite means, of at most `SPARK_WIDTH` block characters."""
+    # Take every `step`-th point, where `step` is rounded up so that the line fits.
     step = max(-(-len(points) // SPARK_WIDTH), 1)
     values = [point.mean for point in points[::step] if math.isfinite(point.mean)]
     least = min(values, default=0.0)

@@ -34,16 +34,18 @@ class TrafficNote:
     """
 
     def __init__(self) -> None:
-        self._since: dict[int, Report] = {}
-        self._counts: dict[int, int] = {}
+        self._since: dict[int, Report] = {}  # The report at which each worker's measurement began.
+        self._counts: dict[int, int] = {}  # Each worker's number of exchanges at the last call.
         self._reported_rate: float | None = None
 
     def take(self, reports: Mapping[int, Report]) -> str | None:
         """Process the live workers' latest reports, and return the note if it is due, or else None."""
+        # Only a remote worker reports a peak bandwidth.
         remote = {rank: report for rank, report in reports.items() if report.peak_bandwidth}
         counts_before = self._counts
         self._counts = {rank: report.exchanges.count for rank, report in remote.items()}
 
+        # A measurement begins and ends at a report in which the worker's count of exchanges has just changed.
         for rank, last in remote.items():
             if last.exchanges.count < FIRST_EXCHANGES:
                 self._since.pop(rank, None)  # The entry may be from an earlier worker with this rank.

@@ -71,12 +71,14 @@ class DashboardAddress:
 
     @property
     def url(self) -> str:
+        """The dashboard's URL on the loopback address, including the token."""
         return f"http://{LOOPBACK}:{self.listener.getsockname()[1]}/?token={self.token}"
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:
+        """Close the listening socket."""
         self.listener.close()
 
 
@@ -97,6 +99,8 @@ class Observer:
         self._history = JobHistory()
         self._guard = threading.Lock()
         """Guards the history, since each request has a thread of its own."""
+
+        # Has one permit for each request that may still be answered concurrently.
         self._room = threading.Semaphore(MAX_CONCURRENT_REQUESTS)
         self._closed = threading.Event()
 

@@ -92,6 +92,9 @@ def ask_status(endpoint: str, timeout: float = 5.0, *, keys: bool = False, confi
     transport = ZmqTransport(config)
     try:
         transport.connect("peer", endpoint)
+
+        # Send the request once, and wait for its answer. Without one, a known fault of the link explains more than a
+        # timeout.
         transport.send("peer", wire.encode(AskStatus(sequence=1, keys=keys)))
         while (left := deadline - time.monotonic()) > 0:
             for _, frames in transport.receive(left):
@@ -119,6 +122,7 @@ def ask_job(config: Config, timeout: float = 5.0, *, keys: bool = False) -> JobS
     deadline = time.monotonic() + timeout
     scheduler = ask_status(scheduler_endpoint(config), timeout, config=config)
 
+    # The servers get the rest of the time, but at least half a second.
     servers = [process for process in scheduler.processes if process.role is Role.SERVER and process.state not in GONE]
     left = max(deadline - time.monotonic(), 0.5)
     calls = [partial(ask_status, server.endpoint, left, keys=keys, config=config) for server in servers]
@@ -148,6 +152,7 @@ def check_job(config: Config, timeout: float = 5.0) -> list[Finding]:
         text = f"{config.root_uri}:{config.root_port} is {name(job.role, job.rank)} of job {job.job!r}"
         return [Finding(Role.SCHEDULER, 0, False, text, f"set {where} to the scheduler's address")]
 
+    # The scheduler is reachable, so check each process that it lists, and add those that it lacks.
     checks = [(process, _Check(deadline)) for process in job.processes]
     calls = [partial(_check_process, process, job, check, config) for process, check in checks]
     results = zip(checks, run_in_parallel(end - time.monotonic(), calls), strict=True)
@@ -162,6 +167,7 @@ def run_in_parallel(seconds: float, calls: Sequence[Callable[[], T]]) -> list[T 
     A call that raises a `KVStoreError` gives that error, and an unfinished one gives an `OperationTimeoutError`. Name
     resolution cannot be given a deadline, so a thread that hangs in it is left behind, and ends with the process.
     """
+    # Each result starts as a timeout, which a call replaces when it ends.
     hint = "the time ran out before a cause was found; raise --timeout"
     results: list[T | KVStoreError] = [OperationTimeoutError("no answer in time (--timeout)", hint=hint)] * len(calls)
 
@@ -263,6 +269,7 @@ def _check_process(process: ProcessStatus, job: Status, check: _Check, config: C
         )
         raise KVStoreError(f"lost: {where}", hint=f"see its log; {others}")
 
+    # A server must answer, and belong to this job.
     if process.role is Role.SERVER and process.state not in GONE:
         try:
             answer = _reach(process.endpoint, check, config)

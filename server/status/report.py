@@ -108,10 +108,13 @@ def print_codecs() -> None:
     special = table("Codec-specific parameters", ("type", "parameter", "default", "allowed"))
     common = table("Common parameters", ("parameter", "default", "allowed"))
 
+    # The parameters of the codec `none` are those that all codecs share.
     shared = _parameters(codec_named("none").params)
     for row in shared:
         common.add_row(*row)
 
+    # The bits per element are those of a float32 matrix of 1024 x 1024. A codec is named only in its first row of
+    # parameters.
     for codec_name in known_names():
         codec = codec_named(codec_name)
         bits = 8 * codec.key_bytes((1024, 1024), np.dtype(np.float32)) / 1024**2
@@ -165,6 +168,7 @@ def _processes(status: Status) -> Table:
         endpoint = process.endpoint.partition("|")[0]  # what follows is a socket for processes of the same host
         shown.add_row(name(process.role, process.rank), *map(plain, (process.state, seen, process.host, pid, endpoint)))
 
+    # The processes that the job expects, but that have not registered, get one row per role.
     for role, count in counts.items():
         if missing := count - sum(process.role == role for process in processes):
             shown.add_row(counted(missing, role), "missing")
@@ -221,6 +225,7 @@ def _staleness(job: JobStatus) -> Table:
     shown = table("Staleness of asynchronous pushes", ("age in updates",), ("pushes", "share"))
     counts: Counter[int] = Counter()
     for old, pushes in (pair for answer in job.answers.values() for pair in answer.staleness):
+        # Round each age up to a power of two, which is its bin's upper bound.
         counts[1 << (old - 1).bit_length() if old else 0] += pushes
 
     total = counts.total()
@@ -254,12 +259,16 @@ def _gossip_workers(status: Status, gossip: GossipStatus) -> Table:
     """
     links = "links" if len(gossip.ranks) <= _SHOWN else "fast links"
     shown = table(f"Gossip job {plain(status.job)}", ("worker", "state", "last seen", "peer", "MB/s", links))
+
+    # Look up each worker's current peer, and its speeds to all others by rank.
     peers = {rank: peer for pair in gossip.pairs for rank, peer in (pair, pair[::-1])}
     rows = zip(gossip.ranks, gossip.speeds, strict=False)  # The status of a large job has no speeds.
     speeds = {rank: dict(zip(gossip.ranks, row, strict=True)) for rank, row in rows}
 
     for process in sorted(status.processes, key=lambda process: process.rank):
         rank = process.rank
+
+        # A peer of -1 means none, and a negative speed means that the link has not been measured.
         peer = peers.get(process.rank, -1)
         to_others = speeds.get(process.rank, {})
         to_peer = f"{to_others[peer] / 1e6:.3g}" if to_others.get(peer, -1) >= 0 else "?" if peer in to_others else ""
