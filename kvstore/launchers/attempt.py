@@ -45,8 +45,8 @@ def attempt_name(store: Any, topic: str, rank: int, size: int, timeout: float) -
     ticket = store.add("tickets", 1)
     deadline = time.monotonic() + timeout
     while True:
-        seen, name = store.get("name").decode().split() if store.check(["name"]) else ("0", "")
-        if int(seen) >= ticket:
+        seen_ticket, name = store.get("name").decode().split() if store.check(["name"]) else ("0", "")
+        if int(seen_ticket) >= ticket:
             store.add(f"informed/{name}", 1)
             return name
         if time.monotonic() >= deadline:
@@ -78,16 +78,16 @@ class _Announcer(threading.Thread):
     def run(self) -> None:
         """Poll the store ever more slowly, and publish the name with each new ticket, until all ranks know it."""
         store = self._store
-        seen = 0
+        seen_ticket = 0
         began = time.monotonic()
         del self._store  # The store is then closed when the thread ends.
 
         with contextlib.suppress(RuntimeError):  # The store is gone, which the other ranks notice themselves.
             # Adding 0 reads a counter. The pause between polls grows to a twentieth of the time waited so far.
             while store.add(f"informed/{self._attempt}", 0) < self._others:
-                if (tickets := store.add("tickets", 0)) > seen:
-                    seen = tickets
-                    store.set("name", f"{seen} {self._attempt}")
+                if (tickets := store.add("tickets", 0)) > seen_ticket:
+                    seen_ticket = tickets
+                    store.set("name", f"{seen_ticket} {self._attempt}")
                 if self._exiting.wait(min(max(POLL, (time.monotonic() - began) / 20), MAX_POLL_INTERVAL)):
                     return
 

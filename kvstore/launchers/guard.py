@@ -72,20 +72,20 @@ def end(
     groups = list(groups)
     signalled = set[int]()
     kill_at = time.monotonic() + patience
-    left = set[int]()
+    remaining = set[int]()
     # An exiting process loses its environment, and with it the mark, before it has closed its files and ports.
-    while left := survivors(job, groups) | set(filter(_lives, left)):
+    while remaining := survivors(job, groups) | set(filter(_lives, remaining)):
         now = time.monotonic()
         if now >= kill_at + _LIMIT:
             break
 
         # Each process gets SIGTERM only once, whereas SIGKILL is repeated.
-        kills = now >= kill_at or hurries()
-        for pid in left if kills else left - signalled:
-            send(pid, signal.SIGKILL if kills else signal.SIGTERM)
-        signalled |= left
+        must_kill = now >= kill_at or hurries()
+        for pid in remaining if must_kill else remaining - signalled:
+            send(pid, signal.SIGKILL if must_kill else signal.SIGTERM)
+        signalled |= remaining
         pause(_PAUSE)
-    return left
+    return remaining
 
 
 def send(target: int, number: int) -> None:

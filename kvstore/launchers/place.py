@@ -55,8 +55,8 @@ def read_place(environment: Mapping[str, str], names: tuple[str, ...]) -> Worker
         raise ConfigError(f"this worker's launcher did not set {', '.join(missing)}: start it with torchrun or srun")
 
     *numbers, root = (environment[name] for name in names)
-    if wrong := [f"{name}={text!r}" for name, text in zip(names, numbers, strict=False) if not text.isdecimal()]:
-        raise ConfigError(f"{', '.join(wrong)}: expected integers, as torchrun and srun set them")
+    if malformed := [f"{name}={text!r}" for name, text in zip(names, numbers, strict=False) if not text.isdecimal()]:
+        raise ConfigError(f"{', '.join(malformed)}: expected integers, as torchrun and srun set them")
 
     rank, workers, local_rank, host, hosts = map(int, numbers)
     return WorkerPlace(rank=rank, workers=workers, local_rank=local_rank, host=host, hosts=hosts, root=root)

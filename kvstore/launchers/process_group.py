@@ -150,13 +150,13 @@ class ProcessGroupAdapter:
         # Each process has published its machine and its host name. Machines are numbered in the order of their first
         # workers.
         self._meeting = introduction
-        nodes, names = zip(*self._meeting.values(ranks, timeout), strict=True)
+        nodes, host_names = zip(*self._meeting.values(ranks, timeout), strict=True)
         rank = ranks.index(get_rank())
         hosts = list(dict.fromkeys(nodes))
 
         # MASTER_ADDR names the machine of the group's rank 0, so it serves only if the first worker runs there.
         beside_master = self._meeting.values([0], timeout)[0][0] == nodes[0]
-        root = (beside_master and os.environ.get("MASTER_ADDR")) or names[0]
+        root = (beside_master and os.environ.get("MASTER_ADDR")) or host_names[0]
 
         local_rank = nodes[:rank].count(nodes[rank])
         self.place = WorkerPlace(

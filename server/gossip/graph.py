@@ -33,15 +33,15 @@ def connected_components(adjacent: NDArray[np.bool_]) -> NDArray[np.intp]:
     The result has shape (n,). Components are numbered 0, 1, ... in the order of their first vertices.
     """
     labels = np.full(len(adjacent), -1)
-    part = 0
+    component = 0
 
     # Search breadth-first from the first unlabelled vertex, until its component is complete.
-    while (left := np.flatnonzero(labels < 0)).size:
-        front = left[:1]
-        while front.size:
-            labels[front] = part
-            front = np.flatnonzero(adjacent[front].any(axis=0) & (labels < 0))
-        part += 1
+    while (unlabelled := np.flatnonzero(labels < 0)).size:
+        frontier = unlabelled[:1]
+        while frontier.size:
+            labels[frontier] = component
+            frontier = np.flatnonzero(adjacent[frontier].any(axis=0) & (labels < 0))
+        component += 1
     return labels
 
 
@@ -53,19 +53,19 @@ def spanning_forest(weights: NDArray[np.float64]) -> list[tuple[int, int]]:
     """
     # For each vertex outside the forest: the weight of its heaviest edge into the forest, and that edge's other end.
     best = np.zeros(len(weights))
-    near = np.zeros(len(weights), np.intp)
+    nearest = np.zeros(len(weights), np.intp)
     outside = np.ones(len(weights), bool)
     edges = []
 
     # Add the vertex with the heaviest edge into the forest. One without such an edge starts a new tree.
     for _ in range(len(weights)):
-        new = int(np.where(outside, best, -1).argmax())
-        outside[new] = False
-        if best[new] > 0:
-            edges.append((int(near[new]), new))
-        closer = outside & (weights[new] > best)
-        best[closer] = weights[new, closer]
-        near[closer] = new
+        vertex = int(np.where(outside, best, -1).argmax())
+        outside[vertex] = False
+        if best[vertex] > 0:
+            edges.append((int(nearest[vertex]), vertex))
+        closer = outside & (weights[vertex] > best)
+        best[closer] = weights[vertex, closer]
+        nearest[closer] = vertex
     return edges
 
 
@@ -83,16 +83,16 @@ def fast_tree(speeds: NDArray[np.float64]) -> dict[int, int]:
     outside = np.arange(len(speeds)) > 0
 
     while outside.any():
-        enough = best[outside].max() / 2
-        new = int((outside & (best >= enough)).argmax())
+        fast_enough = best[outside].max() / 2
+        vertex = int((outside & (best >= fast_enough)).argmax())
 
         # Among the parents with a fast enough link, take the first that has fewer than two children, if there is one.
         inside = np.array([0, *parents])
-        near = inside[speeds[new, inside] >= enough]
-        parents[new] = int(near[(children[near] // 2).argmin()])
-        children[parents[new]] += 1
-        outside[new] = False
-        best = np.maximum(best, speeds[new])
+        candidates = inside[speeds[vertex, inside] >= fast_enough]
+        parents[vertex] = int(candidates[(children[candidates] // 2).argmin()])
+        children[parents[vertex]] += 1
+        outside[vertex] = False
+        best = np.maximum(best, speeds[vertex])
     return parents
 
 
@@ -115,8 +115,8 @@ def heaviest_matching(weights: NDArray[np.int64]) -> NDArray[np.intp]:
         weights: A symmetric matrix, with 0 where there is no edge.
     """
     graph = rustworkx.PyGraph.from_adjacency_matrix(weights.astype(np.float64), null_value=0.0)
-    found = rustworkx.max_weight_matching(graph, max_cardinality=True, weight_fn=int)
+    matching = rustworkx.max_weight_matching(graph, max_cardinality=True, weight_fn=int)
 
     # The library returns a set, whose edges may point either way.
-    ordered = sorted((min(edge), max(edge)) for edge in found)
+    ordered = sorted((min(edge), max(edge)) for edge in matching)
     return np.array(ordered, np.intp).reshape(-1, 2)

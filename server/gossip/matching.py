@@ -113,17 +113,17 @@ class Matcher:
         for part in range(labels.max(initial=-1) + 1):
             for block in blocks(np.flatnonzero(labels == part)):
                 links = speeds[np.ix_(block, block)]
-                apart = len(np.unique(groups[block][settled[block]])) > 1
-                reconnect |= apart
+                has_split = len(np.unique(groups[block][settled[block]])) > 1
+                reconnect |= has_split
                 preferred = (links > max(threshold, _UNKNOWN)).astype(np.int64)
-                if apart:
+                if has_split:
                     preferred = self._reconnecting(links, preferred, groups[block][:, None] != groups[block])
                 chosen = heaviest_matching(self._weights(ranks[block], links > 0, preferred))
                 pairs += [(min(pair), max(pair)) for pair in ranks[block][chosen].tolist()]
 
         # Record who has met and who has idled, for the next rounds.
-        taken = {rank for pair in pairs for rank in pair}
-        idle = tuple(rank for rank in ranks.tolist() if rank not in taken)
+        paired = {rank for pair in pairs for rank in pair}
+        idle = tuple(rank for rank in ranks.tolist() if rank not in paired)
         self._met |= dict.fromkeys(pairs, round)
         self._idled |= dict.fromkeys(idle, round)
         self._last = round
@@ -210,9 +210,9 @@ class PairingPlanner:
 
     def report(self, ends: Iterable[RoundEnd], round: int) -> None:
         """Record the link speeds that workers have reported in their `RoundEnd` messages."""
-        for end in ends:
-            for found in end.speeds:
-                self._speeds.report(end.rank, found.rank, found.speed, round)
+        for round_end in ends:
+            for measured in round_end.speeds:
+                self._speeds.report(round_end.rank, measured.rank, measured.speed, round)
 
     def forget(self, pair: tuple[int, int]) -> None:
         """Forget that `pair` has met, because its exchange failed."""

@@ -331,19 +331,19 @@ def verdict(figures: Sequence[CodecMeasurement], bandwidth: float, workers: int 
     If that codec's NMSE exceeds `MAX_ACCURATE_NMSE`, the best accurate codec is named too. `figures` must include
     "none".
     """
-    raw_seconds = next(figure for figure in figures if figure.name == "none").round_seconds(bandwidth, workers)
+    raw = next(figure for figure in figures if figure.name == "none").round_seconds(bandwidth, workers)
     ordered = best_first(figures, bandwidth, workers)
     best = ordered[0]
     accurate = next(figure for figure in ordered if figure.usable and figure.round_nmse <= MAX_ACCURATE_NMSE)
-    share, accurate_share = (figure.round_seconds(bandwidth, workers) / raw_seconds for figure in (best, accurate))
+    share, accurate_share = (figure.round_seconds(bandwidth, workers) / raw for figure in (best, accurate))
 
     if share > MAX_PAYING_TIME_SHARE:
         return (
-            f"Compression does not help at this bandwidth: a round takes {raw_seconds * 1e3:.1f} ms uncompressed, and "
+            f"Compression does not help at this bandwidth: a round takes {raw * 1e3:.1f} ms uncompressed, and "
             f"{best.round_seconds(bandwidth, workers) * 1e3:.1f} ms with the best codec."
         )
 
-    text = f"Compression helps at this bandwidth: {best.name} takes {share:.0%} of the uncompressed {raw_seconds * 1e3:.1f} ms"
+    text = f"Compression helps at this bandwidth: {best.name} takes {share:.0%} of the uncompressed {raw * 1e3:.1f} ms"
     if accurate is best:
         return f"{text}."
     of_accurate = (

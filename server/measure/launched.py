@@ -136,25 +136,25 @@ def launch_verdict(job: PlannedJob, name: str, push: CodecCost, pull: CodecCost)
     They give the utilization, the exchange's time, whether the first machine's link limits it, the round length and the
     traffic. For the default codec they also give the speed-up.
     """
-    method = LocalStepsMethod(name, push, pull)
-    seconds = method.round_seconds(job)
-    length = method.length(job)
+    way = LocalStepsMethod(name, push, pull)
+    seconds = way.round_seconds(job)
+    length = way.length(job)
     text = (
-        f"With local steps and the codec {name}, workers compute {percent(job.step / method.seconds(job))} of the time. "
+        f"With local steps and the codec {name}, workers compute {percent(job.step / way.seconds(job))} of the time. "
         f"An exchange takes {seconds:.1f} s in the background, and all traffic crosses the first machine's link."
     )
 
     # Mention the first machine's link if a faster one would save more than a quarter of the exchange's time.
-    ample_bandwidth = (job.machines - 1) * job.bandwidth
-    faster = launched_round(replace(job, first_bandwidth=ample_bandwidth), push, pull)
+    enough = (job.machines - 1) * job.bandwidth
+    faster = launched_round(replace(job, first_bandwidth=enough), push, pull)
     if faster < 0.75 * seconds:
-        text += f" That link is the limit: with {ample_bandwidth * 8 / 1e6:g} Mbit/s there, an exchange takes {faster:.1f} s."
+        text += f" That link is the limit: with {enough * 8 / 1e6:g} Mbit/s there, an exchange takes {faster:.1f} s."
 
     # Multiplying by a condition leaves the clause out if it is false.
     divided = f", each with {round(job.accumulation / job.parts)} of the {job.accumulation} batches" * (job.parts > 1)
     text += (
         f" sync_every='auto' chooses rounds of about {length} steps{divided}. Each joined machine then sends "
-        f"{gigabytes_per_hour(4 * job.elements * push.share, method.period(job))}, and the first one {method.traffic(job)}."
+        f"{gigabytes_per_hour(4 * job.elements * push.share, way.period(job))}, and the first one {way.traffic(job)}."
     )
 
     if name != DEFAULT_CODEC:  # No other codec was timed, and error feedback turns the scaling off.

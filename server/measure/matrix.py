@@ -181,34 +181,34 @@ def _symmetric(rows: list[_Row]) -> Matrix:
 
     # Find the block of numbers, which must be square.
     rows = _without_ranks(rows)
-    data_rows = [row for row in rows if any(map(_is_number, row.cells))]
-    columns = sorted({n for row in data_rows for n, cell in enumerate(row.cells) if _is_number(cell)})
-    for row in data_rows:
+    data = [row for row in rows if any(map(_is_number, row.cells))]
+    columns = sorted({n for row in data for n, cell in enumerate(row.cells) if _is_number(cell)})
+    for row in data:
         if summary := next((cell for cell in row.cells if cell.lower() in _SUMMARIES), None):
             raise ValueError(f"line {row.line}: the row {summary!r} is not a worker; remove all totals")
-    if len(data_rows) != len(columns):
+    if len(data) != len(columns):
         raise ValueError(
-            f"lines {data_rows[0].line} to {data_rows[-1].line} have {len(data_rows)} rows and {len(columns)} columns of numbers; "
+            f"lines {data[0].line} to {data[-1].line} have {len(data)} rows and {len(columns)} columns of numbers; "
             "expected one row and one column for each worker"
         )
 
     # Read the values in the file's unit. A worker's name that consists only of letters must not be taken for a unit.
-    header, row_names, column_names = _names(rows, data_rows, columns)
-    complete_names = [names for names in (row_names, column_names) if len(set(names) - {""}) == len(data_rows)]
+    header, row_names, column_names = _names(rows, data, columns)
+    complete_names = [names for names in (row_names, column_names) if len(set(names) - {""}) == len(data)]
     bare_names = {name for names in complete_names for name in names if name.isalpha()}
-    speeds = _values(data_rows, columns, _unit(rows, data_rows, bare_names))
+    speeds = _values(data, columns, _unit(rows, data, bare_names))
 
     # Match the columns to the rows by their names. Otherwise the block may be a triangle without its diagonal.
-    if sorted(row_names) == sorted(column_names) and len(set(row_names)) == len(data_rows) > 1:
+    if sorted(row_names) == sorted(column_names) and len(set(row_names)) == len(data) > 1:
         order = [column_names.index(name) for name in row_names]
         speeds = speeds[:, order]
         columns = [columns[n] for n in order]
-    elif (triangle := _without_diagonal(speeds, data_rows, columns, row_names, column_names)) is not None:
-        _check_no_worker_is_dropped(rows, data_rows, header, len(triangle))
+    elif (triangle := _without_diagonal(speeds, data, columns, row_names, column_names)) is not None:
+        _check_no_worker_is_dropped(rows, data, header, len(triangle))
         return triangle
     else:
-        _check_order(speeds, data_rows, row_names, column_names)
-    _check_no_worker_is_dropped(rows, data_rows, header, len(speeds))
+        _check_order(speeds, data, row_names, column_names)
+    _check_no_worker_is_dropped(rows, data, header, len(speeds))
 
     # If one triangle is empty or zero, mirror the other.
     np.fill_diagonal(speeds, 0)
@@ -219,7 +219,7 @@ def _symmetric(rows: list[_Row]) -> Matrix:
 
     # Report the first cell that is still empty.
     for row, column in np.argwhere(np.isnan(speeds))[:1]:
-        place = f"line {data_rows[row].line}, column {columns[column] + 1}"
+        place = f"line {data[row].line}, column {columns[column] + 1}"
         raise ValueError(f"{place} is empty; write the bandwidth, or 0 if there is no link")
     speeds = np.minimum(speeds, speeds.T)
     if not speeds.any():

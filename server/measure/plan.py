@@ -209,12 +209,12 @@ def verdict(found: Sequence[Method], job: PlannedJob) -> str:
         return f"{text} Use local steps, described below, only if machines may come and go."
 
     text = f"Recommended: local steps: {way.code}."
-    every_step = _best_for_every_step(found, job)
-    utilization = job.step / every_step.seconds(job)
-    if utilization >= BUSY:
-        method = "codec_hook" if every_step.name.startswith("codec_hook") else "DistributedOptimizer"
+    fastest = _best_for_every_step(found, job)
+    busy = job.step / fastest.seconds(job)
+    if busy >= BUSY:
+        method = "codec_hook" if fastest.name.startswith("codec_hook") else "DistributedOptimizer"
         return f"{text} {method} would keep the workers busy too, but every step would depend on all distant machines."
-    return f"{text} Synchronizing every step, {_bottleneck(every_step, job)} would limit utilization to {percent(utilization)}."
+    return f"{text} Synchronizing every step, {_bottleneck(fastest, job)} would limit utilization to {percent(busy)}."
 
 
 def _bottleneck(way: EveryStepMethod, job: PlannedJob) -> str:

@@ -68,7 +68,7 @@ class Curve:
         self.points.append(_as_one(self._latest))
         self._latest.clear()
         if len(self.points) > MAX_CURVE_POINTS:
-            self.points = [_as_one(self.points[place : place + 2]) for place in range(0, len(self.points), 2)]
+            self.points = [_as_one(self.points[start : start + 2]) for start in range(0, len(self.points), 2)]
             self._merged *= 2
 
 
@@ -143,11 +143,11 @@ class JobHistory:
         self.now = now
 
         # A report is fresh if it has changed since the last status. A worker has moved if its round has changed.
-        before = self.reports
+        previous_reports = self.reports
         self.reports = {process.rank: process.report for process in self.workers if process.report is not None}
-        fresh = {rank: report for rank, report in self.reports.items() if report != before.get(rank)}
+        fresh = {rank: report for rank, report in self.reports.items() if report != previous_reports.get(rank)}
         for rank, report in fresh.items():
-            if rank not in before or report.round != before[rank].round:
+            if rank not in previous_reports or report.round != previous_reports[rank].round:
                 self.moved[rank] = now
 
         self._log(fresh)
@@ -211,8 +211,8 @@ class JobHistory:
 
         Reports are too far apart to count the workers of a single round.
         """
-        began = [self.moved[rank] for rank, report in self.reports.items() if report.round]
-        return sum(self.now - moved <= self._late_after_seconds for moved in began)
+        start_times = [self.moved[rank] for rank, report in self.reports.items() if report.round]
+        return sum(self.now - moved <= self._late_after_seconds for moved in start_times)
 
     @property
     def _late_after_seconds(self) -> float:
@@ -227,8 +227,8 @@ class JobHistory:
         """Return how each live worker has divided its time during the recent window of rounds, by rank."""
         if not self._samples:
             return {}
-        there = {worker.rank for worker in self.workers if worker.state not in GONE_STATES}
-        latest = {rank: report for rank, report in self._samples[-1].reports.items() if rank in there}
+        live_ranks = {worker.rank for worker in self.workers if worker.state not in GONE_STATES}
+        latest = {rank: report for rank, report in self._samples[-1].reports.items() if rank in live_ranks}
         return spent(self._samples[0].reports, latest, together=self.is_synchronous)
 
     def shared_link_warning(self) -> str | None:
@@ -267,9 +267,9 @@ class JobHistory:
         alerts = []
         for name in sorted({name for report in self.reports.values() for name in report.non_finite}):
             ranks = sorted(rank for rank, report in self.reports.items() if name in report.non_finite)
-            now = [rank for rank in ranks if not math.isfinite(self.logged[rank].get(name, 0.0))]
-            if now:
-                alerts.append(f"{name} is NaN or infinite on {_listed(now)}")
+            current_ranks = [rank for rank in ranks if not math.isfinite(self.logged[rank].get(name, 0.0))]
+            if current_ranks:
+                alerts.append(f"{name} is NaN or infinite on {_listed(current_ranks)}")
             else:
                 alerts.append(f"{name} was NaN or infinite earlier on {_listed(ranks)}")
         return alerts
@@ -283,15 +283,15 @@ class JobHistory:
         balanced = {rank for rank, report in self.reports.items() if report.takes_fewer_steps}
         shares = {rank: share for rank, share in self.spent().items() if rank not in balanced}
         remarks = {}
-        for rank, lost in find_stragglers(shares).items():
+        for rank, lost_share in find_stragglers(shares).items():
             first = self._samples[0].reports[rank]
             last = self._samples[-1].reports[rank]
-            cause = "slow link" if has_slow_link(rank, shares, lost, first, last) else "straggler"
-            remarks[rank] = f"{cause}; the others wait {100 * lost:.0f} % of their time for it"
+            cause = "slow link" if has_slow_link(rank, shares, lost_share, first, last) else "straggler"
+            remarks[rank] = f"{cause}; the others wait {100 * lost_share:.0f} % of their time for it"
 
         # A remark about a worker's current state replaces one about its speed.
-        newest = max(self.moved.values(), default=self.now)
-        patience = self._late_after_seconds
+        latest_move = max(self.moved.values(), default=self.now)
+        late_after = self._late_after_seconds
         for worker in self.workers:
             rank = worker.rank
             report = worker.report
@@ -307,8 +307,10 @@ class JobHistory:
                 remarks[rank] = "on standby, since its steps would delay the rounds"
             elif report.only_zeros:
                 remarks[rank] = "contributes nothing: its gradients are all zero"
-            elif self.is_synchronous and report.round < self.round and self.now - newest > patience:
-                remarks[rank] = f"the others have waited {self.now - newest:.0f} s for its push of round {self.round}"
-            elif report.round < self.round and self.now - self.moved[rank] > max(WINDOW, 10 * patience):
+            elif self.is_synchronous and report.round < self.round and self.now - latest_move > late_after:
+                remarks[rank] = (
+                    f"the others have waited {self.now - latest_move:.0f} s for its push of round {self.round}"
+                )
+            elif report.round < self.round and self.now - self.moved[rank] > max(WINDOW, 10 * late_after):
                 remarks[rank] = f"contributes nothing: no push for {self.now - self.moved[rank]:.0f} s"
         return [Remark(rank, text) for rank, text in sorted(remarks.items())]

@@ -37,10 +37,10 @@ def metrics_text(history: JobHistory) -> bytes:
 def _of_rounds(history: JobHistory) -> Iterator[Metric]:
     """Yield the metrics about rounds: their count, durations and contributors, and the staleness of pushes."""
     yield CounterMetricFamily("gradkv_rounds", "Rounds started", history.round)
-    text = "Time between consecutive rounds"
-    yield _histogram("gradkv_round_seconds", text, BUCKETS, history.round_times, history.round_seconds)
-    text = "Workers that pushed in a recent round"
-    yield GaugeMetricFamily("gradkv_round_contributors", text, history.contributors)
+    help_text = "Time between consecutive rounds"
+    yield _histogram("gradkv_round_seconds", help_text, BUCKETS, history.round_times, history.round_seconds)
+    help_text = "Workers that pushed in a recent round"
+    yield GaugeMetricFamily("gradkv_round_contributors", help_text, history.contributors)
 
     # The servers report the staleness of asynchronous pushes as pairs of an age and a count.
     counts = [0] * (len(STALE) + 1)
@@ -72,8 +72,10 @@ def _of_workers(history: JobHistory) -> Iterator[Metric]:
     yield _gauge("gradkv_compute_ratio", "Fraction of time not blocked, since the worker joined", "worker", busy)
 
     # `history.moved` has monotonic times, which are converted to Unix time.
-    began = {rank: time.time() - time.monotonic() + moved for rank, moved in sorted(history.moved.items())}
-    yield _gauge("gradkv_last_contribution_timestamp_seconds", "Start of a worker's latest round", "worker", began)
+    round_starts = {rank: time.time() - time.monotonic() + moved for rank, moved in sorted(history.moved.items())}
+    yield _gauge(
+        "gradkv_last_contribution_timestamp_seconds", "Start of a worker's latest round", "worker", round_starts
+    )
 
     shares = GaugeMetricFamily("gradkv_time_ratio", "Recent time shares", labels=["worker", "activity"])
     for rank, spent in history.spent().items():

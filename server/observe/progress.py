@@ -61,8 +61,8 @@ class ProgressReporter:
         # The bit length of a count changes whenever the count has doubled.
         faulty = history.left_out
         counts = {rank: left_out.times.bit_length() for rank, left_out in faulty.items()}
-        news = [rank for rank, count in counts.items() if count != self._left_out.get(rank)]
-        alerts += [f"warning: {faulty[rank].describe(rank)}" for rank in news]
+        newly_faulty = [rank for rank, count in counts.items() if count != self._left_out.get(rank)]
+        alerts += [f"warning: {faulty[rank].describe(rank)}" for rank in newly_faulty]
         self._left_out = counts
 
         if not self._has_named_link and (text := history.shared_link_warning()):
@@ -102,6 +102,10 @@ class ProgressReporter:
         self._pause = min(2 * self._pause, MAX_PAUSE_SECONDS)
         self._due = history.now + self._pause
         view = view_of(history)
-        news = [f"worker {rank}: {text}" for rank, text in view.remarks if rank not in self._named]
+        new_remarks = [f"worker {rank}: {text}" for rank, text in view.remarks if rank not in self._named]
         self._named = {rank for rank, _ in view.remarks}
-        return [progress(view), *news[:3], *([f"and {len(news) - 3} more workers"] if len(news) > 3 else [])]
+        return [
+            progress(view),
+            *new_remarks[:3],
+            *([f"and {len(new_remarks) - 3} more workers"] if len(new_remarks) > 3 else []),
+        ]

@@ -52,10 +52,10 @@ class PullNote:
 
         # A period has ended. It counts if some worker would gain from lossy pulls, and all have waited long.
         self._since = reports
-        limited = [pair for pair in pairs if _gains_from_lossy_pulls(*pair)]
-        share = min(_waiting_share(*pair) for pair in pairs)
-        self._periods = self._periods + 1 if limited and share >= MIN_WAITING_SHARE else 0
-        return _describe(*limited[0], share) if self._periods == PERIODS else None
+        would_gain = [pair for pair in pairs if _gains_from_lossy_pulls(*pair)]
+        waiting_share = min(_waiting_share(*pair) for pair in pairs)
+        self._periods = self._periods + 1 if would_gain and waiting_share >= MIN_WAITING_SHARE else 0
+        return _describe(*would_gain[0], waiting_share) if self._periods == PERIODS else None
 
 
 def _spans_period(first: Report, last: Report) -> bool:

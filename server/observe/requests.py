@@ -34,22 +34,22 @@ def respond(history: JobHistory, path: str, token: str) -> HttpResponse:
     `/metrics` needs `token` in the query, and gets status 403 without it.
     """
     try:
-        asked = urlsplit(path)
+        url = urlsplit(path)
     except ValueError as error:
         return HttpResponse(f"Invalid URL: {error}".encode(), status=HTTPStatus.BAD_REQUEST)
 
-    if asked.path == "/metrics":
+    if url.path == "/metrics":
         from kvstore.server.observe.metrics import metrics_text
 
         return HttpResponse(metrics_text(history), "text/plain; version=0.0.4; charset=utf-8")
 
-    shown_token = parse_qs(asked.query).get("token", [""])[0]
-    if not secrets.compare_digest(shown_token.encode(), token.encode()):
+    given_token = parse_qs(url.query).get("token", [""])[0]
+    if not secrets.compare_digest(given_token.encode(), token.encode()):
         return HttpResponse(
             b"Missing or wrong token. Open the full URL that the launcher printed.", status=HTTPStatus.FORBIDDEN
         )
 
-    match asked.path:
+    match url.path:
         case "/":
             return HttpResponse(PAGE.read_bytes(), "text/html; charset=utf-8")
         case "/data":

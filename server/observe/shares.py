@@ -41,8 +41,8 @@ def spent(before: Mapping[int, Report], now: Mapping[int, Report], *, together: 
     """
     # First get each worker's shares of encoding, of being blocked, and of pushing. `network_share` becomes the smallest
     # wait that neither pushes nor stragglers explain.
-    waits: dict[int, tuple[float, float, float]] = {}
-    network = 1.0
+    fractions: dict[int, tuple[float, float, float]] = {}
+    network_share = 1.0
     for rank, last in now.items():
         first = before.get(rank)
         if first is None or last.seconds <= first.seconds:
@@ -53,15 +53,15 @@ def spent(before: Mapping[int, Report], now: Mapping[int, Report], *, together: 
         encoded = min(working / seconds, 1.0)
         waited = min((last.wait_seconds - first.wait_seconds) / seconds, 1.0 - encoded)
         pushed = min((last.push_seconds - first.push_seconds) / seconds, waited)
-        waits[rank] = encoded, waited, pushed
+        fractions[rank] = encoded, waited, pushed
         # Under `balance`, workers take turns at being the last. Local steps measure that in each round.
         for_others = max(last.straggler_seconds - first.straggler_seconds, 0.0) / seconds
-        network = min(network, max(waited - pushed - for_others, 0.0))
+        network_share = min(network_share, max(waited - pushed - for_others, 0.0))
 
     # Any wait beyond the worker's own pushes and the network's share is a wait for other workers.
     shares = {}
-    for rank, (encoded, waited, pushed) in waits.items():
-        waiting = waited - pushed - network if together else 0.0
+    for rank, (encoded, waited, pushed) in fractions.items():
+        waiting = waited - pushed - network_share if together else 0.0
         shares[rank] = TimeShares(1.0 - encoded - waited, encoded, waited - waiting, waiting)
     return shares
 
@@ -74,15 +74,15 @@ def find_stragglers(shares: Mapping[int, TimeShares]) -> dict[int, float]:
     if len(shares) < 2:
         return {}
 
-    total = sum(share.waiting for share in shares.values())
-    slow = {}
+    total_waiting = sum(share.waiting for share in shares.values())
+    stragglers = {}
     for rank, share in shares.items():
-        lost = (total - share.waiting) / (len(shares) - 1)
-        if lost >= NOTABLE_SHARE and share.waiting < lost / 4:
-            slow[rank] = lost
+        others_wait = (total_waiting - share.waiting) / (len(shares) - 1)
+        if others_wait >= NOTABLE_SHARE and share.waiting < others_wait / 4:
+            stragglers[rank] = others_wait
 
     # If over a quarter of the workers look like stragglers, none stands out.
-    return slow if len(slow) <= max(len(shares) // 4, 1) else {}
+    return stragglers if len(stragglers) <= max(len(shares) // 4, 1) else {}
 
 
 def has_slow_link(rank: int, shares: Mapping[int, TimeShares], lost: float, first: Report, last: Report) -> bool:

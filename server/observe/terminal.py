@@ -42,21 +42,23 @@ def screen(view: JobView) -> Group:
         for name, points in view.curves.items()
     ]
 
-    named = dict(view.remarks)
+    remark_by_rank = dict(view.remarks)
     remarks = [f"Warning: {plain(text)}" for text in view.alerts[:3]]
     remarks += [f"Worker {rank}: {text}" for rank, text in view.remarks[:5]]
 
     # If there are too many workers, list those with a remark first. The rows are in the order of rank.
-    first = sorted(view.workers, key=lambda worker: (worker.rank not in named, worker.rank))[:MAX_LISTED_WORKERS]
-    shown = table("", ("worker", "state"), ("round", "computing", "encoding", "network", "waiting", "sent/s"))
-    for worker in sorted(first, key=lambda worker: worker.rank):
+    listed = sorted(view.workers, key=lambda worker: (worker.rank not in remark_by_rank, worker.rank))[
+        :MAX_LISTED_WORKERS
+    ]
+    rich_table = table("", ("worker", "state"), ("round", "computing", "encoding", "network", "waiting", "sent/s"))
+    for worker in sorted(listed, key=lambda worker: worker.rank):
         shares = [f"{100 * share:.0f} %" for share in worker.spent or ()] or ["-"] * 4
-        shown.add_row(str(worker.rank), worker.state, str(worker.round), *shares, size(round(worker.sent)))
-    left = len(view.workers) - len(first)
-    more = [f"and {left} more workers"] if left else []
+        rich_table.add_row(str(worker.rank), worker.state, str(worker.round), *shares, size(round(worker.sent)))
+    unlisted = len(view.workers) - len(listed)
+    more = [f"and {unlisted} more workers"] if unlisted else []
 
     lines = [Text(line, overflow="ellipsis", no_wrap=True) for line in (head, progress(view), traffic, *curves[:6])]
-    return Group(*lines, *(Text(remark, "bold") for remark in remarks), shown, *map(Text, more))
+    return Group(*lines, *(Text(remark, "bold") for remark in remarks), rich_table, *map(Text, more))
 
 
 def spark(points: Sequence[Point]) -> str:
@@ -75,23 +77,23 @@ def watch(config: Config, timeout: float) -> int:
     On a terminal the screen is redrawn every `EVERY` seconds; otherwise a progress line is printed each time. If the
     first request fails within `timeout` seconds, its `KVStoreError` is raised.
     """
-    to = console()
+    terminal = console()
     history = JobHistory()
-    with suppress(KeyboardInterrupt), Live(console=to, auto_refresh=False) as live:
+    with suppress(KeyboardInterrupt), Live(console=terminal, auto_refresh=False) as live:
         while True:
             try:
                 status = ask_status(scheduler_endpoint(config), timeout, config=config)
             except KVStoreError:
                 if history.status is NO_STATUS:
                     raise
-                to.print("The job has ended, or its scheduler no longer responds.")
+                terminal.print("The job has ended, or its scheduler no longer responds.")
                 break
 
             history.add(status, time.monotonic())
-            if to.is_terminal:
+            if terminal.is_terminal:
                 live.update(screen(view_of(history)), refresh=True)
             else:
                 view = view_of(history)
-                to.print(progress(view), *(f"warning: {plain(text)}" for text in view.alerts), sep="\n")
+                terminal.print(progress(view), *(f"warning: {plain(text)}" for text in view.alerts), sep="\n")
             time.sleep(EVERY)
     return 0

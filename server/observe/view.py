@@ -93,9 +93,9 @@ def view_of(history: JobHistory) -> JobView:
     ]
 
     reports = history.reports.values()
-    codecs: Counter[str] = Counter()
+    bytes_by_codec: Counter[str] = Counter()
     for report in reports:
-        codecs.update(report.sent)
+        bytes_by_codec.update(report.sent)
 
     return JobView(
         job=status.job,
@@ -113,7 +113,7 @@ def view_of(history: JobHistory) -> JobView:
         pulled=TrafficTotals(
             sum(report.pulled_bytes for report in reports), sum(report.raw_pulled_bytes for report in reports)
         ),
-        codecs=[codec for codec, _ in codecs.most_common()],
+        codecs=[codec for codec, _ in bytes_by_codec.most_common()],
         groups=next((report.groups for report in reports if report.groups), []),
         curves={name: curve.points for name, curve in history.curves.items()},
         gossip=status.gossip,

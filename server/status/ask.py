@@ -96,8 +96,8 @@ def ask_status(endpoint: str, timeout: float = 5.0, *, keys: bool = False, confi
         # Send the request once, and wait for its answer. Without one, a known fault of the link explains more than a
         # timeout.
         transport.send("peer", wire.encode(AskStatus(sequence=1, keys=keys)))
-        while (left := deadline - time.monotonic()) > 0:
-            for _, frames in transport.receive(left):
+        while (seconds_left := deadline - time.monotonic()) > 0:
+            for _, frames in transport.receive(seconds_left):
                 match wire.decode(frames)[0]:
                     case Status(sequence=1) as status:
                         return status
@@ -124,9 +124,9 @@ def ask_job(config: Config, timeout: float = 5.0, *, keys: bool = False) -> JobS
 
     # The servers get the rest of the time, but at least half a second.
     servers = [process for process in scheduler.processes if process.role is Role.SERVER and process.state not in GONE]
-    left = max(deadline - time.monotonic(), 0.5)
-    calls = [partial(ask_status, server.endpoint, left, keys=keys, config=config) for server in servers]
-    answers = run_in_parallel(left + 0.5, calls)
+    seconds_left = max(deadline - time.monotonic(), 0.5)
+    calls = [partial(ask_status, server.endpoint, seconds_left, keys=keys, config=config) for server in servers]
+    answers = run_in_parallel(seconds_left + 0.5, calls)
     return JobStatus(scheduler, {server.rank: answer for server, answer in zip(servers, answers, strict=True)})
 
 
@@ -144,8 +144,10 @@ def check_job(config: Config, timeout: float = 5.0) -> list[Finding]:
     # Leave some slack, because a check that times out on its own can say why, unlike one that is cut off.
     deadline = end - timeout / 10
     where = f"{ENVIRONMENT['root_uri']} {config.root_uri!r}, {ENVIRONMENT['root_port']} {config.root_port}"
-    first = _Check(deadline)
-    job: Status | KVStoreError = first.explain(run_in_parallel(timeout, [partial(_reach, None, first, config)])[0])
+    scheduler_check = _Check(deadline)
+    job: Status | KVStoreError = scheduler_check.explain(
+        run_in_parallel(timeout, [partial(_reach, None, scheduler_check, config)])[0]
+    )
     if isinstance(job, KVStoreError):
         return [_finding(Role.SCHEDULER, 0, KVStoreError(f"{job} ({where})", **job.facts))]
     if job.role is not Role.SCHEDULER:
@@ -229,15 +231,15 @@ def _connect(advertised: str | None, check: _Check, config: Config) -> str:
     if endpoint.startswith(GATEWAY):  # A tunnel does report why it fails.
         return endpoint
 
-    left = max(check.deadline - time.monotonic(), 0.1) * 0.8  # Some time must remain for the answer.
+    connect_timeout = max(check.deadline - time.monotonic(), 0.1) * 0.8  # Some time must remain for the answer.
     try:
         if endpoint.startswith("ipc://"):
             with socket.socket(socket.AF_UNIX) as unix:
-                unix.settimeout(left)
+                unix.settimeout(connect_timeout)
                 unix.connect(endpoint.removeprefix("ipc://"))
         else:
             host, port = split_tcp(endpoint)
-            socket.create_connection((host, int(port)), left).close()
+            socket.create_connection((host, int(port)), connect_timeout).close()
         return endpoint
     except ConnectionRefusedError:
         text = f"nothing listens at {endpoint}"

@@ -40,28 +40,28 @@ def print_status(job: JobStatus, *, keys: bool) -> None:
 
     A gossip job gets a table of its workers and links instead.
     """
-    to = console()
+    terminal = console()
     if job.scheduler.gossip is not None:
-        to.print(_gossip_workers(job.scheduler, job.scheduler.gossip))
-        to.print("\n".join(_gossip_summary(job.scheduler.gossip)))
+        terminal.print(_gossip_workers(job.scheduler, job.scheduler.gossip))
+        terminal.print("\n".join(_gossip_summary(job.scheduler.gossip)))
         return
 
-    to.print(_processes(job.scheduler))
+    terminal.print(_processes(job.scheduler))
     for process in sorted(job.scheduler.processes, key=lambda process: process.rank):
         if process.report and process.report.left_out:
-            to.print(f"warning: {process.report.left_out.describe(process.rank)}")
+            terminal.print(f"warning: {process.report.left_out.describe(process.rank)}")
 
     if not job.servers:
         return
-    to.print("")
-    to.print(_servers(job))
-    to.print("\n".join([*_remarks(job), "", *_settings(job)]))
+    terminal.print("")
+    terminal.print(_servers(job))
+    terminal.print("\n".join([*_remarks(job), "", *_settings(job)]))
     if any(answer.staleness for answer in job.answers.values()):
-        to.print("")
-        to.print(_staleness(job))
+        terminal.print("")
+        terminal.print(_staleness(job))
     if keys:
-        to.print("")
-        to.print(_keys(job))
+        terminal.print("")
+        terminal.print(_keys(job))
 
 
 def status_json(job: JobStatus) -> str:
@@ -93,13 +93,13 @@ def _named(value: Any) -> Any:
 
 def print_findings(findings: Sequence[Finding]) -> None:
     """Print an "ok" or "FAIL" line for each finding, followed by its hint if it has one."""
-    to = console()
+    terminal = console()
     for finding in findings:
         mark = "[green]ok  [/]" if finding.ok else "[red]FAIL[/]"
-        to.print(mark, end=" ", markup=True)
-        to.print(f"{name(finding.role, finding.rank)}: {plain(finding.text)}", soft_wrap=True)
+        terminal.print(mark, end=" ", markup=True)
+        terminal.print(f"{name(finding.role, finding.rank)}: {plain(finding.text)}", soft_wrap=True)
         if finding.hint:
-            to.print(f"     {plain(finding.hint)}", soft_wrap=True)
+            terminal.print(f"     {plain(finding.hint)}", soft_wrap=True)
 
 
 def print_codecs() -> None:
@@ -140,7 +140,7 @@ def _parameters(defaults: Params) -> list[tuple[str, str, str]]:
 
 def _properties(codec: Codec) -> str:
     """Return the codec's properties as a comma-separated text, such as "biased, error feedback"."""
-    named = {
+    properties = {
         "unbiased": codec.unbiased,
         "biased": not codec.unbiased,
         "contraction": codec.contraction,
@@ -149,7 +149,7 @@ def _properties(codec: Codec) -> str:
         "error feedback": codec.feedback,
         "accumulates what it sends": codec.accumulates,
     }
-    return ", ".join(text for text, holds in named.items() if holds)
+    return ", ".join(text for text, holds in properties.items() if holds)
 
 
 def _processes(status: Status) -> Table:
@@ -222,17 +222,17 @@ def _staleness(job: JobStatus) -> Table:
 
     The bins end at powers of two: 0, 1, 2, 3 to 4, 5 to 8, and so on.
     """
-    shown = table("Staleness of asynchronous pushes", ("age in updates",), ("pushes", "share"))
+    rich_table = table("Staleness of asynchronous pushes", ("age in updates",), ("pushes", "share"))
     counts: Counter[int] = Counter()
-    for old, pushes in (pair for answer in job.answers.values() for pair in answer.staleness):
+    for age, pushes in (pair for answer in job.answers.values() for pair in answer.staleness):
         # Round each age up to a power of two, which is its bin's upper bound.
-        counts[1 << (old - 1).bit_length() if old else 0] += pushes
+        counts[1 << (age - 1).bit_length() if age else 0] += pushes
 
     total = counts.total()
     for bound, pushes in sorted(counts.items()):
         label = str(bound) if bound < 3 else f"{bound // 2 + 1} to {bound}"
-        shown.add_row(label, str(pushes), f"{pushes / total:.1%}")
-    return shown
+        rich_table.add_row(label, str(pushes), f"{pushes / total:.1%}")
+    return rich_table
 
 
 def _key_rows(status: Status) -> list[dict[str, Any]]:
@@ -271,7 +271,9 @@ def _gossip_workers(status: Status, gossip: GossipStatus) -> Table:
         # A peer of -1 means none, and a negative speed means that the link has not been measured.
         peer = peers.get(process.rank, -1)
         to_others = speeds.get(process.rank, {})
-        to_peer = f"{to_others[peer] / 1e6:.3g}" if to_others.get(peer, -1) >= 0 else "?" if peer in to_others else ""
+        peer_speed = (
+            f"{to_others[peer] / 1e6:.3g}" if to_others.get(peer, -1) >= 0 else "?" if peer in to_others else ""
+        )
         if len(to_others) <= _SHOWN:
             signs = (_SELF if to == rank else _mark(speed, gossip.threshold) for to, speed in to_others.items())
             shown_links = "".join(signs)
@@ -279,8 +281,8 @@ def _gossip_workers(status: Status, gossip: GossipStatus) -> Table:
             shown_links = str(sum(speed > gossip.threshold for speed in to_others.values()))
 
         seen = f"{process.age:.1f} s ago"
-        met = "" if peer < 0 else str(peer)
-        shown.add_row(str(rank), process.state, seen, met, to_peer, shown_links)
+        peer_text = "" if peer < 0 else str(peer)
+        shown.add_row(str(rank), process.state, seen, peer_text, peer_speed, shown_links)
     return shown
 
 
