@@ -37,6 +37,7 @@ Save: TypeAlias = Callable[[str], str]
 """Writes the model into a folder, and returns the words with which `gradkv export` describes the files."""
 
 _OF_SCRIPT = "the files that the script has saved with its own method"
+"""The description that `gradkv export` gives of files that the script's own save method has written."""
 _NOT_SENT = "the model was not sent to the first machine for `gradkv export`: %s"
 _MAX_RETRIES = 2
 """How often an upload is repeated because the script's files changed while they were read."""
@@ -84,6 +85,7 @@ class FinalModelUploader:
     def __init__(
         self, layout: Layout, link: WorkerLink, parameters: Parameters, steps: ReplicaSteps, group_spans_replicas: bool
     ) -> None:
+        """Start with no save function and nothing uploaded. No save method is watched until `send`."""
         self.registered: Save | None = None
         self.framework_save: Save | None = None
         self.is_deferred = False
@@ -97,6 +99,8 @@ class FinalModelUploader:
 
         self._floor_steps: int | None = None
         """The steps that this process had taken at the last `send`."""
+
+        # The round and the save function of the last final files.
         self._last_sent: tuple[int, Save | None] | None = None
         self._is_uploader = False
         """Whether this worker was the last one to be elected. Only that worker uploads the files of `script_saves`."""
@@ -123,11 +127,15 @@ class FinalModelUploader:
         if not self.is_enabled:
             return
 
+        # New training outdates the earlier final files. If the script has overridden `save_pretrained`, record its
+        # calls.
         if has_trained:
             self._last_sent = None
         model = pretrained_model(self._parameters)
         if model is not None and is_overridden(model, "save_pretrained"):
             self.script_saves.watch(model, "save_pretrained")
+
+        # The floor is sent first, so that a model exists even if the final files fail.
         self._upload_in_turn(self._send_floor, is_needed=has_trained, needs_whole_group=False)
 
         # A script's way to save may have collectives over the whole process group.
@@ -166,6 +174,7 @@ class FinalModelUploader:
         worker = self._link.worker
         offer = _Offer.READY if worker is not None and self._is_first and is_needed else _Offer.NONE
 
+        # Each pass elects the lowest ready rank. A replica that fails withdraws its offer, so the next one is tried.
         while (sender := self._layout.replica.leader_value(worker and _next_sender(worker, offer))) is not None:
             is_sender = sender == self._layout.index
             self._is_uploader = is_sender and worker is not None
@@ -182,6 +191,7 @@ class FinalModelUploader:
         lasts. The second is skipped if it has the same tensors. Failures are logged. Every process of the replica must
         call this.
         """
+        # `sent_names` has the tensor names by file after a successful pass, and is None after a failed one.
         sent: dict[str, set[str]] | None = None
         for is_first_pass in (True, False):
             earlier = sent
@@ -218,6 +228,7 @@ class FinalModelUploader:
         if sender is None:
             return
 
+        # The description lists the weight and configuration files. The manifest's first argument is its format version.
         source = ", ".join(path for path in contents if path.endswith((".safetensors", "config.json")))
         steps = sender.kvstore.checkpoints.steps
         values = steps.global_weights()
@@ -244,6 +255,7 @@ class FinalModelUploader:
         if uses_override and saves_frozen_base(self._parameters) and not self.script_saves.files_of_present_model():
             return False
 
+        # The upload is repeated only for another round, another save function, or weights that the script has changed.
         current = worker.kvstore.round, self.registered or self.framework_save
         if current == self._last_sent and not self.weights.have_changed():
             return False
@@ -267,6 +279,9 @@ class FinalModelUploader:
         with ExitStack() as stack, _logging_failure(sender):
             files = self.script_saves.files_of_present_model()
             source = _OF_SCRIPT
+
+            # The leader decides for all processes whether the script's files serve. Otherwise each saves into a
+            # temporary folder, which lives until the upload has ended.
             if not replica.leader_value(bool(files) and self.registered is None):
                 try:
                     make = partial(tempfile.TemporaryDirectory, prefix="gradkv-model-", ignore_cleanup_errors=True)
@@ -337,6 +352,8 @@ def _send_as_they_are(files: Files, send: Callable[[Files], None]) -> None:
     for _ in range(_MAX_RETRIES):
         with suppress(FileChangedError, ValueError):  # A file that is being written may lack its header.
             return send(with_current_spans(files))
+
+    # The last attempt lets its error through.
     return send(with_current_spans(files))
 
 

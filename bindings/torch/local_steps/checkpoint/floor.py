@@ -89,6 +89,7 @@ def as_files(contents: Contents, parameters: Parameters, values: Mapping[Key, ND
             files[path] = [span_of(content.encode())]
             continue
 
+        # `parameters.names` maps a trained tensor's id to its key on the servers. Other tensors are used as they are.
         arrays = {name: values.get(parameters.names.get(id(tensor), ""), tensor) for name, tensor in content.items()}
         forms = {name: _shape_placeholder(array, name) for name, array in arrays.items()}
         header, ordered = safetensors_layout(forms, {"format": "pt"})
@@ -119,6 +120,8 @@ def _adapter_contents(model: Any, state: Mapping[str, Tensor], with_frozen: bool
     """Return the configuration and weights of each adapter, at the paths where `save_pretrained` puts them."""
     is_peft = is_peft_model(model)
     contents: Contents = {}
+
+    # A PEFT model saves all its adapters, and one of transformers only the first active adapter.
     for name in model.peft_config if is_peft else model.active_adapters()[:1]:
         folder = f"{name}/" if is_peft and name != "default" else ""
 

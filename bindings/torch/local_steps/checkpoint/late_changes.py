@@ -27,14 +27,15 @@ class LateChanges(StepObserver):
     """
 
     def __init__(self, state: RegisteredState, frozen: FrozenState) -> None:
+        """Start without watching. No optimizer is hooked until `watch`."""
         self._state = state
         self._frozen = frozen
         self.is_watching = False
         self._hooks = StepHooks(self)
-        self._has_compared = False
+        self._has_compared = False  # Whether `before_step` has run since `watch`.
         self._copied_schedulers: list[bytes] = []
         self._copied_teachers: list[int] = []
-        self._are_teachers_late = False
+        self._are_teachers_late = False  # Whether teachers have changed, and still have to be copied again.
         self._were_teachers_late: bool | None = None
         """Whether the teachers changed late at the previous checkpoint, or None before the first."""
 
@@ -45,6 +46,7 @@ class LateChanges(StepObserver):
         self._copied_teachers = self._teacher_checksums()
         self.is_watching = True
 
+        # Hooks are needed only if there is something to compare.
         if self._copied_schedulers or self._copied_teachers:
             for stateful in map(represented, self._state.objects):
                 with contextlib.suppress(ParameterError):  # The object has no optimizer with hooks.
@@ -123,5 +125,7 @@ class LateChanges(StepObserver):
         """Return checksums of the modified frozen parameters, and of the parameters of untrained registered modules."""
         modules = map(represented, self._state.untrained_modules().values())
         parameters = [tensor for module in modules for tensor in module.parameters()]
+
+        # Only plain tensors that hold their elements can be summed.
         readable = [tensor for tensor in parameters if has_elements(tensor) and type(as_stored(tensor)) is Tensor]
         return [*self._frozen.modified.summary(), *checksums(readable)]

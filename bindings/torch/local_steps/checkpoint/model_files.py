@@ -22,6 +22,8 @@ def pretrained_model(parameters: Parameters) -> Any:
     modeling = sys.modules.get("transformers.modeling_utils")
     if modeling is None or parameters.module is None:
         return None
+
+    # `parameters.names` is keyed by the ids of the trained tensors.
     for module in parameters.module.modules():
         is_pretrained = isinstance(module, modeling.PreTrainedModel) or is_peft_model(module)
         if is_pretrained and parameters.names.keys() <= set(map(id, module.parameters())):
@@ -77,6 +79,7 @@ def trained_state(parameters: Parameters, modified: Collection[str]) -> dict[str
 
 def without_ties(state: Mapping[str, Any]) -> dict[str, Tensor]:
     """Return the tensors of a state dict, each only under its first name. Loading ties the other names to it."""
+    # In reverse order, a tensor's first name is written last, and so remains.
     first_names = {id(value): name for name, value in reversed(list(state.items())) if isinstance(value, Tensor)}
     return {name: value for name, value in state.items() if first_names.get(id(value)) == name}
 
@@ -100,6 +103,7 @@ def has_adapters(model: Any) -> bool:
 
 
 def is_peft_model(module: nn.Module) -> bool:
+    """Return whether `module` is a `PeftModel`, without importing PEFT."""
     return "peft" in sys.modules and isinstance(module, sys.modules["peft"].PeftModel)
 
 
@@ -109,6 +113,7 @@ def on_host(tensors: Mapping[str, Tensor], keeps: bool) -> dict[str, Tensor]:
     All processes that hold shards must call this. A process for which `keeps` is False only sends its shards, and gets
     an empty dict.
     """
+    # Tied tensors are gathered only once, by their id.
     copies = {}
     for key, tensor in {id(tensor): tensor for tensor in tensors.values()}.items():
         [(_, whole)] = all_gather([("", tensor, local_part(tensor).detach())])

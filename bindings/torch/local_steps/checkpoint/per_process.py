@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("kvstore")
 
 _SOURCE = "the checkpoint of its replica"
+"""How error messages name the origin of a state that comes from another process of the replica."""
 _MODIFIED_EXCLUDED: WeakKeyDictionary[Parameters, ModifiedFrozen] = WeakKeyDictionary()
 """Tracks the modified frozen tensors among each model's excluded ones.
 
@@ -49,6 +50,10 @@ class ExcludedState:
     """
 
     def __init__(self, parameters: Parameters) -> None:
+        """Share the tracker of modified frozen tensors among all instances for `parameters`.
+
+        The first instance creates it, and records the present values of the excluded frozen tensors.
+        """
         self._parameters = parameters
         if parameters not in _MODIFIED_EXCLUDED:
             frozen = {name: tensor for name, tensor in parameters.excluded.items() if not tensor.requires_grad}
@@ -120,6 +125,8 @@ class PerProcess:
         saved = state["processes"]
         if not saved:
             return
+
+        # Shards fit only a replica that is sharded over the same number of processes.
         if state.get("sharded", False) != self._sharded or (self._sharded and len(saved) != self._replica.size):
             warn_of_other_replica(self.stands_for)
             return
@@ -145,7 +152,7 @@ class PerProcess:
         """Serialize this process's object, and gather all states into the leader's `_states`. Runs in every process."""
         own: list[NDArray] = []
 
-        # If one fails, all fail before any sends.
+        # If serializing fails in one process, all raise before any of them sends.
         self._replica.run_on_all_ranks(lambda: own.append(serialize(self.own)))
         others = self._replica.gather_bytes(own[0], _SOURCE)
         if self._replica.position == 0:
@@ -201,6 +208,7 @@ def distribute(objects: Iterable[Any], replica: Replica, parameters: Parameters)
             tensors = (*stateful.parameters(), *stateful.buffers())
             replica.broadcast(tensor for tensor in tensors if id(tensor) not in excluded and not is_sharded(tensor))
         else:
+            # Position 0 is the leader, which sends its state. The followers load it.
             data = replica.leader_bytes(None if replica.position else serialize(stateful))
             if replica.position:
                 deserialize_into(stateful, data, _SOURCE)

@@ -17,6 +17,7 @@ class PeriodicEntry:
     """
 
     def __init__(self, link: WorkerLink, replica: Replica, name: str, collect: Callable[[], NDArray | None]) -> None:
+        """Keep the arguments. The entry is in no checkpoint until `register` is called."""
         self._link = link
         self._replica = replica
         self._name = name

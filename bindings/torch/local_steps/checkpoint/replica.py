@@ -29,6 +29,10 @@ class ReplicaCheckpoints:
     """
 
     def __init__(self, layout: Layout, link: WorkerLink, parameters: Parameters, optimizers: InnerOptimizers) -> None:
+        """Start with no registered objects, but register the state of the excluded tensors if there are any.
+
+        In a replica with followers, it also arranges that modules which the leader gets from another worker reach them.
+        """
         self.registered: list[Any] = []
         self._layout = layout
         self._link = link
@@ -92,6 +96,8 @@ class ReplicaCheckpoints:
         for stateful in stateful_objects or self.registered:
             if stateful is self._parameters.source:
                 continue
+
+            # A wrapper is saved by the object that it wraps.
             unwrapped = getattr(stateful, "wrapped", stateful)
             if not hasattr(unwrapped, "state_dict"):
                 allowed = "objects with state_dict and load_state_dict"
@@ -121,6 +127,8 @@ class ReplicaCheckpoints:
         """Return `stateful` itself, or a new `PerProcess` proxy if the leader must save every process's state of it."""
         if not per_process.needs_all_processes(stateful, self._parameters):
             return stateful
+
+        # All processes count alike, so the number gives the proxy the same name in each.
         self._per_process += 1
         name = f"registered {self._per_process}"
         layout = self._layout

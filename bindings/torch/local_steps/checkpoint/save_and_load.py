@@ -131,6 +131,7 @@ class CheckpointWriter(_Participant):
         worker = self._worker
         directory = directory.absolute()
 
+        # The other workers must learn of a failure, or a later checkpoint would confirm this one too.
         try:
             retention = self._remove_unneeded(directory)
             self._write(directory)
@@ -139,6 +140,7 @@ class CheckpointWriter(_Participant):
                 worker.checkpoints.completeness.note_failure()
             raise
 
+        # The worker decides which previous files to keep, once it knows whether all replicas have saved.
         if worker is None:
             return
         retention.note_saved(self._own.save, worker.kvstore.round)
@@ -168,6 +170,8 @@ class CheckpointWriter(_Participant):
         Rank 0 gets all of them.
         """
         layout = self._layout
+
+        # Use the process group as far as it reaches, and the store for the replicas beyond it.
         if layout.nested or layout.group_spans_job:
             for others in gather_states(files, self._device):
                 files = files | others
@@ -223,6 +227,7 @@ class CheckpointWriter(_Participant):
 
         All processes of the replica must call this. They get the same checkpoint id and save id.
         """
+        # Only a worker can compute the checkpoint id, so the other processes take it from theirs.
         own_id = self._link.run(lambda worker: self._save_worker_state(worker, outer))
         checkpoint_id = self._replica.run_on_all_ranks(lambda: own_id)[self._layout.worker_position]
         self._own.save = self._replica.leader_value(new_save())
@@ -251,6 +256,7 @@ class CheckpointWriter(_Participant):
         layout = self._layout
         worker = self._worker
 
+        # Buffers may differ between the processes, so every process saves its own.
         for name, stateful in self._objects.items():
             if self._is_in_leader(stateful):
                 continue
@@ -296,13 +302,15 @@ class CheckpointReader(_Participant):
             if not isinstance(state, Mapping) or state.get("version") != VERSION or "files" not in state:
                 raise CheckpointError(f"this is not version {VERSION} of what LocalSteps.checkpoint_dict returns")
 
+            # Every replica needs replica 0's file for a fallback, and replica 0 needs the outer file.
             owners = (0, OUTER) if self._layout.index == 0 else (0, self._layout.index)
             patterns = [self._file(directory, owner).name for owner in owners]
 
-            # Another replica has saved the checkpoint.
+            # Another replica has saved the checkpoint, so replica 0 takes any file of its position.
             if self._layout.index == 0 and patterns[0] not in state["files"]:
                 patterns = [self._file(directory, "*").name]
 
+            # A name with a folder in it is ignored, so that nothing is written outside `directory`.
             for name, data in state["files"].items():
                 if Path(name).name == name and any(fnmatchcase(name, pattern) for pattern in patterns):
                     data.cpu().numpy().tofile(directory / name)
@@ -317,10 +325,13 @@ class CheckpointReader(_Participant):
         """
         self._directory = directory
         self._choose_files(strict)
+
+        # Replica 0's workers read the metadata, and pass it to the other workers and from there to all processes.
         self._run_on_all_replicas(self._read_metadata)
         metadata = self._replica.run_on_all_ranks(self._broadcast_metadata)[self._layout.worker_position]
         self._metadata = msgspec.convert(metadata, Metadata)
 
+        # Decide whether the replicas can continue from their own files.
         saved = self._metadata.replicas
         now = self._layout.count
         if saved != now:
@@ -328,6 +339,7 @@ class CheckpointReader(_Participant):
         if not self._metadata.outer_summary:
             self._fallback_reason = f"{directory} was saved by another replica, so the outer momentum is reset"
 
+        # An unreadable file raises in all processes, so all repeat the read together, as a fallback.
         try:
             self._read_own_file()
         except CheckpointError as error:
@@ -373,6 +385,7 @@ class CheckpointReader(_Participant):
         if index == 0 and not strict:
             index = self._replica.leader_value(min(replicas_in(directory, self._replica.position), default=0))
 
+        # Replica 0 can use a version only together with its outer file.
         found = saved_versions(directory, index, self._replica.position)
         if worker is not None and index == 0:
             found = [saved for saved in found if saved.outer is not None]
@@ -413,6 +426,7 @@ class CheckpointReader(_Participant):
             # In a replica of another size, the followers get their leader's state.
             needed = ids_by_process if size == self._replica.size else ids_by_process[:1]
             if all(save in of_process for of_process in needed):
+                # With a job per shard, each shard has an id of its own, and the key joins them.
                 of_workers = needed[: self._layout.shards]
                 whole.setdefault(", ".join(of_process[save] for of_process in of_workers), save)
         return whole
@@ -518,6 +532,7 @@ class CheckpointReader(_Participant):
             text = f"{file} belongs to another model: only one of them trains {name!r}. {remedy}"
             raise CheckpointError(text, path=str(file), key=name)
 
+        # Count the script's objects, without the entries that every checkpoint has.
         saved, given = (
             len(names.keys() - {PROGRESS, BUFFERS, EXCLUDED}) for names in (self._own.registered, self._objects)
         )
@@ -536,6 +551,7 @@ class CheckpointReader(_Participant):
         if self._worker is None:
             return
 
+        # Drop this worker's own arrays, and look for replica 0's file on this machine.
         self._own.arrays = {}
         for saved in saved_versions(self._directory, 0, self._replica.position) if self._layout.index else ():
             if saved.metadata.outer_summary == self._metadata.outer_summary:
@@ -557,6 +573,7 @@ class CheckpointReader(_Participant):
             self._run_on_all_replicas(partial(self._restore_shards, name, state, source))
             return
 
+        # If any process lacks its own state, the whole replica takes part in a broadcast of the leader's.
         if self._layout.has_followers and not all(self._replica.run_on_all_ranks(partial(bool, state is not None))):
             leader_state = self._replica.leader_bytes(state)
             state = leader_state if state is None else state
@@ -595,6 +612,8 @@ class CheckpointReader(_Participant):
             worker.checkpoints.restart_from(progress, self._metadata.user_state, worker.restart)
             return
 
+        # The outer file must hold every key that is in use: not those that are no longer trained, nor those of
+        # broadcasts.
         store = worker.kvstore
         retired = worker.engine.release_keys()
         needed = {key for key in store.stats()["keys"] if key not in retired and not str(key).startswith(BROADCAST)}

@@ -93,8 +93,10 @@ class ScriptSaves:
         """
         present = fingerprints_on_host(changing_tensors(self._parameters)) if self._saves else {}
         for files, saved in reversed(self._saves.values()):
+            # Compare the weights with each save's, the latest first.
             if present and saved.keys() == present.keys() and all(saved[name].equal(present[name]) for name in saved):
                 with suppress(OSError):  # The script has moved or changed a file.
+                    # Reading no bytes checks that each file is still the one that was recorded.
                     for spans in files.values():
                         read_span(spans[0][:0])
                     return files
@@ -123,6 +125,7 @@ class ScriptSaves:
         finally:
             self._is_recording = False
 
+        # Record the save as the latest one, and forget the folders that the script has deleted.
         try:
             if files := _written_files(folder, before):
                 files = {**(self.tokenizer_files() if adds_tokenizer else {}), **files}

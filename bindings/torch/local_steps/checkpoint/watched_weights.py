@@ -43,6 +43,7 @@ class WatchedWeights:
 
         A script may delete its Trainer, and keep its model.
         """
+        # Replace the finalizer that drops the tensors when their owner is freed.
         if self._finalizer is not None:
             self._finalizer.detach()
         self._finalizer = weakref.finalize(owner, self.close)
@@ -60,6 +61,8 @@ class WatchedWeights:
         """
         for name, current in fingerprints_on_host(self._tensors).items():
             initial = self._initial.get(name, current)
+
+            # After a cast, allow for the rounding of the coarser dtype.
             dtypes = {self._dtypes[name], self._tensors[name].dtype}
             tolerance = max(map(rounding_of, dtypes)) if len(dtypes) > 1 else ROUNDING
             if current.shape != initial.shape or (current - initial).norm() > 2 * tolerance * initial.norm():

@@ -75,6 +75,7 @@ class WorkerCheckpoints:
         self.completeness = CheckpointCheck(store, facts)
         self.has_loaded_state = bool(store.joined_at)
 
+        # Registering the entry returns its saved value, if the job resumes from a save that has one.
         progress = registered.add_to_save(PROGRESS, self._trained_progress)
         if progress is not None:
             self._restore_progress(progress)
@@ -170,6 +171,7 @@ class WorkerCheckpoints:
         restart(progress["counts"]["steps"])
         self.restore_user_state({name: value for name, value in user_state.items() if name != LAST_ROUND})
 
+        # Restore from the restarted engine's own state. "riders" has the states of the piggybacks.
         counts = self._engine.state_dict()
         # The weights lack the others' steps since the last round, where the user state has the position in the data.
         counts["riders"] = {} if user_state else progress["counts"].get("riders", {})  # gradkv 0.6 saved only these.
@@ -206,4 +208,5 @@ class WorkerCheckpoints:
 
 
 def _as_tensor(array: NDArray) -> Tensor:
+    """Return a NumPy array as a CPU tensor of the same shape and dtype."""
     return like(Template(array.shape, array.dtype, "torch", "cpu"), array)
