@@ -175,8 +175,8 @@ class FinalModelUploader:
         offer = _Offer.READY if worker is not None and self._is_first and is_needed else _Offer.NONE
 
         # Each pass elects the lowest ready rank. A replica that fails withdraws its offer, so the next one is tried.
-        while (sender := self._layout.replica.leader_value(worker and _next_sender(worker, offer))) is not None:
-            is_sender = sender == self._layout.index
+        while (sender_index := self._layout.replica.leader_value(worker and _next_sender(worker, offer))) is not None:
+            is_sender = sender_index == self._layout.index
             self._is_uploader = is_sender and worker is not None
             if worker is not None and not is_sender:
                 with suppress(KVStoreError), worker.kvstore.checkpoints.steps.final_upload() as final_upload:
@@ -192,20 +192,20 @@ class FinalModelUploader:
         call this.
         """
         # `sent_names` has the tensor names by file after a successful pass, and is None after a failed one.
-        sent: dict[str, set[str]] | None = None
+        sent_names: dict[str, set[str]] | None = None
         for is_first_pass in (True, False):
-            earlier = sent
-            sent = None
+            earlier_names = sent_names
+            sent_names = None
             with _logging_failure():
                 contents = self._floor_contents(is_first_pass)
                 names = {path: set(tensors) for path, tensors in contents.items() if not isinstance(tensors, str)}
-                if names != earlier:
+                if names != earlier_names:
                     gather_untrained(contents, self._parameters, sender is not None)
                     # The followers must learn of a failure, or they would skip a gather that the leader repeats.
                     self._layout.replica.run_on_all_ranks(partial(self._upload_floor, sender, contents))
-                sent = names
+                sent_names = names
 
-        return sent is not None
+        return sent_names is not None
 
     def _floor_contents(self, is_first_pass: bool) -> Contents:
         """Return the floor's files for the first pass, without frozen parameters, or for the second pass.
@@ -230,10 +230,14 @@ class FinalModelUploader:
 
         # The description lists the weight and configuration files. The manifest's first argument is its format version.
         source = ", ".join(path for path in contents if path.endswith((".safetensors", "config.json")))
-        steps = sender.kvstore.checkpoints.steps
-        values = steps.global_weights()
-        with steps.final_upload() as upload:
-            upload.send(values, as_files(contents, self._parameters, values), Manifest(3, source=source, is_floor=True))
+        checkpoints = sender.kvstore.checkpoints.steps
+        global_weights = checkpoints.global_weights()
+        with checkpoints.final_upload() as upload:
+            upload.send(
+                global_weights,
+                as_files(contents, self._parameters, global_weights),
+                Manifest(3, source=source, is_floor=True),
+            )
 
     def _modified_frozen(self) -> list[str]:
         """Return the names of the frozen parameters that training has changed. The whole replica must call this."""
@@ -284,15 +288,17 @@ class FinalModelUploader:
             # temporary folder, which lives until the upload has ended.
             if not replica.leader_value(bool(files) and self.registered is None):
                 try:
-                    make = partial(tempfile.TemporaryDirectory, prefix="gradkv-model-", ignore_cleanup_errors=True)
-                    folder = replica.run_on_all_ranks(lambda: stack.enter_context(make()))[replica.position]
+                    make_folder = partial(
+                        tempfile.TemporaryDirectory, prefix="gradkv-model-", ignore_cleanup_errors=True
+                    )
+                    folder = replica.run_on_all_ranks(lambda: stack.enter_context(make_folder()))[replica.position]
                     source = (self.registered or self.framework_save or self.save_by_default)(folder)
                     files = files_on_disk(Path(folder), stamps_in(Path(folder)))
                     if sender is not None and not files:
                         raise FileNotFoundError("no file was written there")
                 except Exception as error:
-                    text = f"worker {self._layout.index} could not save it under TMPDIR: {error!r:.400}"
-                    raise KVStoreError(text) from error
+                    message = f"worker {self._layout.index} could not save it under TMPDIR: {error!r:.400}"
+                    raise KVStoreError(message) from error
 
             if sender is not None:
                 self._upload_final_files(sender, files, source)
@@ -304,10 +310,10 @@ class FinalModelUploader:
 
         `source` describes the files for `gradkv export`.
         """
-        steps = sender.kvstore.checkpoints.steps
-        values = steps.global_weights()
-        with steps.final_upload() as upload:
-            upload.send(values, files, Manifest(3, source=source))
+        checkpoints = sender.kvstore.checkpoints.steps
+        global_weights = checkpoints.global_weights()
+        with checkpoints.final_upload() as upload:
+            upload.send(global_weights, files, Manifest(3, source=source))
             upload.before_leaving(partial(_report_change, self.weights))
 
     def _send_script_files(self, files: Files) -> None:

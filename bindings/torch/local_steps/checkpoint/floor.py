@@ -74,7 +74,11 @@ def gather_untrained(contents: Contents, parameters: Parameters, is_sender: bool
     """
     for tensors in contents.values():
         if not isinstance(tensors, str):
-            shards = {name: one for name, one in tensors.items() if is_sharded(one) and id(one) not in parameters.names}
+            shards = {
+                name: shard
+                for name, shard in tensors.items()
+                if is_sharded(shard) and id(shard) not in parameters.names
+            }
             tensors |= on_host(shards, is_sender)
 
 
@@ -91,8 +95,8 @@ def as_files(contents: Contents, parameters: Parameters, values: Mapping[Key, ND
 
         # `parameters.names` maps a trained tensor's id to its key on the servers. Other tensors are used as they are.
         arrays = {name: values.get(parameters.names.get(id(tensor), ""), tensor) for name, tensor in content.items()}
-        forms = {name: _shape_placeholder(array, name) for name, array in arrays.items()}
-        header, ordered = safetensors_layout(forms, {"format": "pt"})
+        placeholders = {name: _shape_placeholder(array, name) for name, array in arrays.items()}
+        header, ordered = safetensors_layout(placeholders, {"format": "pt"})
         files[path] = [span_of(header), *(_bytes_of(arrays[name]) for name, _ in ordered)]
     return files
 
@@ -108,8 +112,8 @@ def _configuration(model: Any) -> Contents:
 
     # The configuration of a model with remote code names the files that define its classes.
     classes = (*type(model).__mro__, type(config))
-    for kind in (one for one in classes if one.__module__.startswith("transformers_modules.")):
-        source = inspect.getfile(kind)
+    for remote_class in (cls for cls in classes if cls.__module__.startswith("transformers_modules.")):
+        source = inspect.getfile(remote_class)
         imported = sys.modules["transformers.dynamic_module_utils"].get_relative_import_files(source)
         for path in map(Path, [source, *imported]):
             contents[path.name] = path.read_text(encoding="utf-8")
@@ -132,8 +136,8 @@ def _adapter_contents(model: Any, state: Mapping[str, Tensor], with_frozen: bool
         contents[f"{folder}adapter_config.json"] = json.dumps(config, indent=2, sort_keys=True, default=list)
 
         # With "auto", PEFT asks the Hub whether the embeddings were resized.
-        embeddings = "auto" if with_frozen else False
-        tensors = sys.modules["peft"].get_peft_model_state_dict(model, dict(state), name, False, embeddings)
+        save_embeddings = "auto" if with_frozen else False
+        tensors = sys.modules["peft"].get_peft_model_state_dict(model, dict(state), name, False, save_embeddings)
         prefix = "" if is_peft else "base_model.model."
         contents[f"{folder}adapter_model.safetensors"] = {prefix + key: tensor for key, tensor in tensors.items()}
     return contents

@@ -81,7 +81,11 @@ class LateChanges(StepObserver):
         self._are_teachers_late = self._teacher_checksums() != self._copied_teachers
         if self._copied_schedulers and self._schedulers() != self._copied_schedulers:
             # The optimizers hold the learning rate.
-            changed = [one for one in self._state.objects if is_scheduler(one) or isinstance(one, Optimizer)]
+            changed = [
+                stateful
+                for stateful in self._state.objects
+                if is_scheduler(stateful) or isinstance(stateful, Optimizer)
+            ]
             self._state.copy_again(changed)
 
     def after_equalize(self) -> None:

@@ -115,8 +115,8 @@ def on_host(tensors: Mapping[str, Tensor], keeps: bool) -> dict[str, Tensor]:
     """
     # Tied tensors are gathered only once, by their id.
     copies = {}
-    for key, tensor in {id(tensor): tensor for tensor in tensors.values()}.items():
+    for tensor_id, tensor in {id(tensor): tensor for tensor in tensors.values()}.items():
         [(_, whole)] = all_gather([("", tensor, local_part(tensor).detach())])
         if keeps:
-            copies[key] = whole.cpu().contiguous()
+            copies[tensor_id] = whole.cpu().contiguous()
     return {name: copies[id(tensor)] for name, tensor in tensors.items() if keeps}

@@ -64,7 +64,11 @@ class ExcludedState:
     def state_dict(self) -> dict[str, Any]:
         """Return the excluded tensors that are trained, modified, or persistent buffers."""
         untrained = {*persistent_buffers(self._parameters.source), *self._modified.find()}
-        tensors = {name: t for name, t in self._parameters.excluded.items() if t.requires_grad or name in untrained}
+        tensors = {
+            name: tensor
+            for name, tensor in self._parameters.excluded.items()
+            if tensor.requires_grad or name in untrained
+        }
         return NamedTensors(lambda: tensors).state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -150,30 +154,34 @@ class PerProcess:
 
     def _send_own(self) -> None:
         """Serialize this process's object, and gather all states into the leader's `_states`. Runs in every process."""
-        own: list[NDArray] = []
+        own_state: list[NDArray] = []
 
         # If serializing fails in one process, all raise before any of them sends.
-        self._replica.run_on_all_ranks(lambda: own.append(serialize(self.own)))
-        others = self._replica.gather_bytes(own[0], _SOURCE)
+        self._replica.run_on_all_ranks(lambda: own_state.append(serialize(self.own)))
+        other_states = self._replica.gather_bytes(own_state[0], _SOURCE)
         if self._replica.position == 0:
-            self._states = [own[0], *others.values()]
+            self._states = [own_state[0], *other_states.values()]
 
     def _receive_own(self, count: int) -> None:
         """Broadcast the leader's first `count` states, and load the one at this process's position, if any."""
-        own = None
+        own_state = None
         for position in range(count):
             data = self._replica.leader_bytes(None if self._replica.position else self._states[position])
             if position == self._replica.position:
-                own = data
+                own_state = data
 
         # Load only after all transfers, since loading may fail.
-        if own is not None:
-            deserialize_into(self.own, own, _SOURCE)
+        if own_state is not None:
+            deserialize_into(self.own, own_state, _SOURCE)
 
 
 def shared_buffers(parameters: Parameters) -> dict[str, torch.Tensor]:
     """Return the model's persistent buffers that are not excluded."""
-    return {name: b for name, b in persistent_buffers(parameters.source).items() if name not in parameters.excluded}
+    return {
+        name: buffer
+        for name, buffer in persistent_buffers(parameters.source).items()
+        if name not in parameters.excluded
+    }
 
 
 def is_equal_in_replica(stateful: Any, parameters: Parameters) -> bool:

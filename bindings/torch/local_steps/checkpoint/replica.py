@@ -118,10 +118,10 @@ class ReplicaCheckpoints:
         self._link.run(lambda worker: worker.checkpoints.register(objects, is_excluded_state))
 
         if self._layout.has_followers:
-            equal = [stateful for stateful in objects if not isinstance(stateful, per_process.PerProcess)]
+            equal_objects = [stateful for stateful in objects if not isinstance(stateful, per_process.PerProcess)]
             if replica.leader_value(worker is not None and worker.checkpoints.has_loaded_state):
-                per_process.distribute(equal, replica, self._parameters)
-            self._equal_in_replica += equal
+                per_process.distribute(equal_objects, replica, self._parameters)
+            self._equal_in_replica += equal_objects
 
     def _for_leader(self, stateful: Any) -> Any:
         """Return `stateful` itself, or a new `PerProcess` proxy if the leader must save every process's state of it."""

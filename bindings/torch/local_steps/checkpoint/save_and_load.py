@@ -205,22 +205,22 @@ class CheckpointWriter(_Participant):
         No file gets its final name before all processes of the replica have written theirs.
         """
         self._replica.run_on_all_ranks(partial(_make_directory, directory))
-        own = self._file(directory)
-        new_own = staged(own)
-        new_outer = staged(own.with_suffix(f".{OUTER}"))
+        own_path = self._file(directory)
+        staged_own = staged(own_path)
+        staged_outer = staged(own_path.with_suffix(f".{OUTER}"))
 
         def commit() -> None:
             """Give the staged files their final names, and keep the files that they replace as previous versions."""
             if self._worker is not None and self._layout.index == 0:
-                supersede(new_outer, self._file(directory, OUTER))
-            supersede(new_own, own)
+                supersede(staged_outer, self._file(directory, OUTER))
+            supersede(staged_own, own_path)
 
-        discard([new_own, new_outer])  # A process that was killed may have left them.
+        discard([staged_own, staged_outer])  # A process that was killed may have left them.
         try:
-            self._stage(new_own, new_outer)
+            self._stage(staged_own, staged_outer)
             self._replica.run_on_all_ranks(commit)
         finally:
-            discard([new_own, new_outer])
+            discard([staged_own, staged_outer])
 
     def _stage(self, own: Path, outer: Path) -> None:
         """Collect the worker's and the objects' state, and write it to the temporary paths `own` and `outer`.
@@ -332,10 +332,10 @@ class CheckpointReader(_Participant):
         self._metadata = msgspec.convert(metadata, Metadata)
 
         # Decide whether the replicas can continue from their own files.
-        saved = self._metadata.replicas
-        now = self._layout.count
-        if saved != now:
-            self._fallback_reason = f"the checkpoint has {saved} replicas, and this job has {now}"
+        saved_replicas = self._metadata.replicas
+        replicas = self._layout.count
+        if saved_replicas != replicas:
+            self._fallback_reason = f"the checkpoint has {saved_replicas} replicas, and this job has {replicas}"
         if not self._metadata.outer_summary:
             self._fallback_reason = f"{directory} was saved by another replica, so the outer momentum is reset"
 
@@ -357,8 +357,8 @@ class CheckpointReader(_Participant):
         """
         if self._fallback_reason:
             if self._layout.rank == 0:
-                text = "all replicas continue from the weights and optimizer state of replica 0: %s"
-                log.warning(text, self._fallback_reason)
+                message = "all replicas continue from the weights and optimizer state of replica 0: %s"
+                log.warning(message, self._fallback_reason)
             self._replica.run_on_all_ranks(self._adopt_first_replica)
 
         for name in self._objects:
@@ -386,10 +386,10 @@ class CheckpointReader(_Participant):
             index = self._replica.leader_value(min(replicas_in(directory, self._replica.position), default=0))
 
         # Replica 0 can use a version only together with its outer file.
-        found = saved_versions(directory, index, self._replica.position)
+        versions = saved_versions(directory, index, self._replica.position)
         if worker is not None and index == 0:
-            found = [saved for saved in found if saved.outer is not None]
-        whole = self._whole_in_replica(found)
+            versions = [saved for saved in versions if saved.outer is not None]
+        complete_saves = self._whole_in_replica(versions)
 
         def agree() -> str | None:
             """Gather the replicas' complete checkpoints, and return this replica's save id of the chosen one.
@@ -398,17 +398,17 @@ class CheckpointReader(_Participant):
             """
             if worker is None:
                 return None
-            by_replica = worker.kvstore.group.all_gather(list(whole), "the saved checkpoints", list[str])
+            by_replica = worker.kvstore.group.all_gather(list(complete_saves), "the saved checkpoints", list[str])
             candidates = by_replica.get(0, [])
             common = [name for name in candidates if all(name in names for names in by_replica.values())]
             if common and common[0] != candidates[0] and self._layout.rank == 0:
                 log.warning("the latest checkpoint in %s lacks a replica's part: loading the one before it", directory)
-            return whole.get((common or candidates or [""])[0])
+            return complete_saves.get((common or candidates or [""])[0])
 
         self._chosen_save = self._replica.run_on_all_ranks(agree)[0]
         self._own_file = self._file(directory, index)
         self._outer_file = self._file(directory, OUTER)
-        if chosen := next((saved for saved in found if saved.save == self._chosen_save), None):
+        if chosen := next((saved for saved in versions if saved.save == self._chosen_save), None):
             self._own_file = chosen.path
             self._outer_file = chosen.outer or self._outer_file
 
@@ -421,15 +421,15 @@ class CheckpointReader(_Participant):
         sizes = {saved.save: saved.metadata.replica_size for saved in found}
         ids_by_process = self._replica.run_on_all_ranks(lambda: ids)
 
-        whole: dict[str, str] = {}
+        complete_saves: dict[str, str] = {}
         for save, size in self._replica.leader_value(sizes).items():
             # In a replica of another size, the followers get their leader's state.
             needed = ids_by_process if size == self._replica.size else ids_by_process[:1]
-            if all(save in of_process for of_process in needed):
+            if all(save in process_ids for process_ids in needed):
                 # With a job per shard, each shard has an id of its own, and the key joins them.
-                of_workers = needed[: self._layout.shards]
-                whole.setdefault(", ".join(of_process[save] for of_process in of_workers), save)
-        return whole
+                worker_ids = needed[: self._layout.shards]
+                complete_saves.setdefault(", ".join(process_ids[save] for process_ids in worker_ids), save)
+        return complete_saves
 
     def _run_on_all_replicas(self, action: Callable[[], None]) -> None:
         """Run `action` in every process of the job. If it fails in one, the others raise `CheckpointError`."""
@@ -445,11 +445,11 @@ class CheckpointReader(_Participant):
         # gradkv 0.6 did not save the names.
         self._metadata.trained_names = self._metadata.trained_names or self._worker.trained_names
 
-        saved = self._metadata.replica_size if self._metadata.sharded else 1
-        now = self._layout.shards
-        if saved != now:
+        saved_shards = self._metadata.replica_size if self._metadata.sharded else 1
+        shards = self._layout.shards
+        if saved_shards != shards:
             reason = (
-                f"{self._directory} has the model in {saved} shards, and this job has {now}: shard and launch it as "
+                f"{self._directory} has the model in {saved_shards} shards, and this job has {shards}: shard and launch it as "
                 "before. Under gradkv launch, the shards of a machine count as one"
             )
             raise CheckpointError(reason, path=str(self._directory))
@@ -529,8 +529,8 @@ class CheckpointReader(_Participant):
             remedy = "Wrap and freeze the model as when saving"
             if name in self._parameters.excluded:
                 remedy = "It is excluded now. Pass the same `exclude` as when saving; exclude=() shares all parameters"
-            text = f"{file} belongs to another model: only one of them trains {name!r}. {remedy}"
-            raise CheckpointError(text, path=str(file), key=name)
+            message = f"{file} belongs to another model: only one of them trains {name!r}. {remedy}"
+            raise CheckpointError(message, path=str(file), key=name)
 
         # Count the script's objects, without the entries that every checkpoint has.
         saved, given = (

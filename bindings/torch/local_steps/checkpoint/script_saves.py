@@ -91,10 +91,14 @@ class ScriptSaves:
 
         That may be the call for the last checkpoint, or for the best one once the framework has loaded it.
         """
-        present = fingerprints_on_host(changing_tensors(self._parameters)) if self._saves else {}
-        for files, saved in reversed(self._saves.values()):
+        fingerprints = fingerprints_on_host(changing_tensors(self._parameters)) if self._saves else {}
+        for files, saved_prints in reversed(self._saves.values()):
             # Compare the weights with each save's, the latest first.
-            if present and saved.keys() == present.keys() and all(saved[name].equal(present[name]) for name in saved):
+            if (
+                fingerprints
+                and saved_prints.keys() == fingerprints.keys()
+                and all(saved_prints[name].equal(fingerprints[name]) for name in saved_prints)
+            ):
                 with suppress(OSError):  # The script has moved or changed a file.
                     # Reading no bytes checks that each file is still the one that was recorded.
                     for spans in files.values():

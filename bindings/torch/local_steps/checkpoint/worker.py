@@ -172,10 +172,12 @@ class WorkerCheckpoints:
         self.restore_user_state({name: value for name, value in user_state.items() if name != LAST_ROUND})
 
         # Restore from the restarted engine's own state. "riders" has the states of the piggybacks.
-        counts = self._engine.state_dict()
+        engine_state = self._engine.state_dict()
         # The weights lack the others' steps since the last round, where the user state has the position in the data.
-        counts["riders"] = {} if user_state else progress["counts"].get("riders", {})  # gradkv 0.6 saved only these.
-        self.restore({**progress, **self._progress_of(counts)})
+        engine_state["riders"] = (
+            {} if user_state else progress["counts"].get("riders", {})
+        )  # gradkv 0.6 saved only these.
+        self.restore({**progress, **self._progress_of(engine_state)})
 
     def _restore_progress(self, progress: Mapping[str, Any]) -> None:
         """Load the engine's state and the trained weights from `progress`, and correct those of another dtype."""
@@ -197,7 +199,7 @@ class WorkerCheckpoints:
         store = self._store
         names = list(self._parameters.tensors)
         pulled = zip(names, store.pull(names), strict=True)
-        weights = with_unsent_progress({name: host_view(one, name) for name, one in pulled}, checkpoint.registered)
+        weights = with_unsent_progress({name: host_view(value, name) for name, value in pulled}, checkpoint.registered)
 
         return {
             "counts": {"steps": steps_after(store, store.round, self._engine.status().sync_every)},
