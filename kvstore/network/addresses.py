@@ -29,7 +29,8 @@ from kvstore.validation import wrong_parameter
 IPC_ANYWHERE = "ipc://*"
 """The endpoint that binds an ipc socket in a new folder of mode 0700."""
 GATEWAY = "gateway://"
-SCHEDULER_ROUTE, SERVER_ROUTE = "scheduler", "server"
+SCHEDULER_ROUTE = "scheduler"
+SERVER_ROUTE = "server"
 """The names of the scheduler at a launcher's gateway, and of a server at its own."""
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _NETWORK_NAMESPACE = Path("/proc/self/ns/net")
@@ -59,6 +60,7 @@ def bind_endpoints(config: Config) -> list[str]:
             hosts.append("127.0.0.1")
         return [join_tcp(host, str(config.root_port)) for host in hosts]
 
+    # A server's ports are parsed here only to validate them.
     endpoints = []
     if config.transport is not TransportName.IPC:
         ports = config.port or "0"
@@ -176,11 +178,13 @@ def choose_endpoint(advertised: str, config: Config) -> str:
     ipc = offers.get("ipc")
     gateway = offers.get("gateway", "")
 
+    # An ipc path is valid only on the host, and for the user, that its fingerprint names.
     if ipc and (tcp is None or config.transport is not TransportName.TCP):
         path, _, fingerprint = ipc.removeprefix("ipc://").partition("#")
         if fingerprint in ("", host_fingerprint()) and Path(path).exists():
             return f"ipc://{path}"
 
+    # A gateway offer without a host is a route at the launcher's gateway, which is at the scheduler's address.
     if gateway.startswith(f"{GATEWAY}/") and (config.gateway or not is_loopback(config.root_uri)):
         return join_gateway(config.root_uri, config.root_port, gateway.rpartition("/")[2])
     if gateway and tcp is None:
@@ -225,6 +229,7 @@ def is_on_another_host(advertised: str, config: Config) -> bool:
     Its fingerprint decides, if it has one: behind a gateway or an ssh tunnel, a distant server has a loopback address.
     Otherwise its address decides, and an unreachable server counts as remote.
     """
+    # A fingerprint that starts with '?' is unknown, so two of those cannot be compared.
     ours = host_fingerprint()
     theirs = _offers(advertised).get("ipc", "").partition("#")[2]
     if theirs and not (theirs.startswith("?") and ours.startswith("?")):
@@ -235,6 +240,8 @@ def is_on_another_host(advertised: str, config: Config) -> bool:
         if not endpoint.startswith("tcp://"):
             return endpoint.startswith(GATEWAY)
         host, port = split_tcp(endpoint)
+
+        # If the local end of the route to a host is that host, it is this machine.
         return not is_loopback(host) and _local_address_towards(host, int(port)) != host
     except (AddressError, OSError):  # The link reports this error later.
         return True
@@ -254,6 +261,8 @@ def resolve(host: str, role: Role, variable: str = "") -> str:
             address=host,
             role=role.value,
         ) from error
+
+    # Each entry begins with its family, and ends with the socket address, whose first item is the host.
     return str(min(found, key=lambda entry: entry[0] != socket.AF_INET)[4][0])
 
 
@@ -380,6 +389,7 @@ def interfaces() -> dict[str, list[str]]:
         for _, name in socket.if_nameindex():
             by_name[name] = []
             with contextlib.suppress(OSError):  # It has no IPv4 address, or this is not Linux.
+                # The request is a struct ifreq that holds the interface's name, of at most 15 bytes.
                 answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", name.encode()[:15]))
                 by_name[name].append(socket.inet_ntoa(answer[20:24]))
 

@@ -44,8 +44,8 @@ class LinkEstimate:
         """The highest `bandwidth` so far."""
         self._delivered = 0
         self._delivered_at = 0.0
-        self._rate = self._previous_rate = 0.0
-        self._busy = 0.0
+        self._rate = self._previous_rate = 0.0  # The highest delivery rates of the current and the previous window.
+        self._busy = 0.0  # The seconds of bulk transfer in the current window.
 
     @property
     def bandwidth(self) -> float:
@@ -72,6 +72,7 @@ class LinkEstimate:
         return size / self.bandwidth if self.bandwidth else 0.0
 
     def observe_round_trip(self, seconds: float) -> None:
+        """Lower `round_trip` to `seconds`, if that is shorter."""
         self.round_trip = min(self.round_trip, seconds)
 
     def depart(self, now: float, idle: bool) -> SendRecord:

@@ -50,6 +50,7 @@ def separated(message: list[Frame], most_frames: int) -> list[Frame]:
     if len(message) != 2 or message[0][: len(MARK)] != MARK:
         return message
 
+    # The first frame has the mark, the count and the sizes, and then the original header.
     first = message[0]
     data = memoryview(message[1])
     start = len(MARK) + _COUNT.size

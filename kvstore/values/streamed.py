@@ -81,6 +81,7 @@ def dealt(start: int, stop: int, part: int, parts: int) -> tuple[slice, int, int
     Row r of the table is row r // parts of part r % parts. Return the slice of these rows within the range, and their
     start and stop within the part.
     """
+    # The part's first row at or after a table row is ceil((row - part) / parts), written here with floor division.
     first, end = (-((part - row) // parts) for row in (start, stop))
     return slice(first * parts + part - start, None, parts), first, end
 

@@ -63,12 +63,14 @@ class _Durations:
         self.sums: defaultdict[int, float] = defaultdict(float)
 
     def add(self, seconds: float) -> None:
+        """Count one step of `seconds`, which must be positive, in its bin, and add it to that bin's sum."""
         index = math.floor(BINS_PER_DOUBLING * math.log2(seconds))
         self.counts[index] += 1
         self.sums[index] += seconds
 
     def usual(self) -> float:
         """Return the mean duration of the steps without a pause: those at most `PAUSE_BINS` bins above the median."""
+        # Find the bin that holds the median step.
         above_median = self.counts.total() / 2
         for median in sorted(self.counts):
             above_median -= self.counts[median]
@@ -87,6 +89,7 @@ class ThroughputMeter:
     """
 
     def __init__(self) -> None:
+        # The step durations, by the step's samples and whether the worker was alone.
         self._kinds: defaultdict[tuple[float, bool], _Durations] = defaultdict(_Durations)
         self._first_step = 0
         self._first_samples = 0.0
@@ -100,6 +103,7 @@ class ThroughputMeter:
 
         The first step only starts the clock. It includes the start-up, so `read` counts it as a usual step.
         """
+        # A further step means that the job has not finished after all.
         self._job_samples = 0
         if self._began is None:
             self._began = now
@@ -131,6 +135,7 @@ class ThroughputMeter:
         if self._began is None:
             return None
 
+        # Take the best rate of any kind of step. All time beyond the usual duration counts as pauses.
         rate = pauses = 0.0
         for (samples, _), durations in self._kinds.items():
             if (count := durations.counts.total()) >= MIN_STEPS_FOR_RATE:
@@ -140,5 +145,7 @@ class ThroughputMeter:
 
         if not (rate and self._job_samples):
             return Throughput(self._first_step, rate, pauses)
+
+        # The clock started after the first step, so add the usual time for that step's samples.
         seconds = self._job_seconds + self._first_samples / rate
         return Throughput(self._first_step, rate, pauses, self._job_samples, seconds)

@@ -23,6 +23,8 @@ def _write_through(method: Callable[..., Any]) -> Any:
         if self.store is not None:
             self.store.user_state = edited
 
+        # Call the methods of `dict` itself, which do not write through. `|=` returns the edited dict, which must be
+        # this one.
         dict.clear(self)
         dict.update(self, edited)
         return self if result is edited else result
@@ -86,12 +88,14 @@ class _Entry:
         self._name = name
 
     def __get__(self, state: LibraryState, owner: type) -> str:
+        """Return the entry as a string, or "" if it is absent."""
         return str(state.stored.get(self._name, ""))
 
     def __set__(self, state: LibraryState, text: str) -> None:
         state.stored[self._name] = text
 
     def __delete__(self, state: LibraryState) -> None:
+        """Remove the entry. An absent entry is not an error."""
         state.stored.pop(self._name, None)
 
 

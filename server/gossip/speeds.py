@@ -60,6 +60,7 @@ class SpeedBook:
 
     def join(self, rank: int) -> None:
         """Give `rank` the lowest free row and column of the matrix, with all its links unmeasured."""
+        # If no index is free, grow the matrix to more than twice its size.
         place = min(set(range(len(self._places) + 1)) - set(self._places.values()))
         if place == len(self._links):
             grown = np.zeros((2 * place + 8,) * 2, _LINK)
@@ -69,6 +70,7 @@ class SpeedBook:
         self._links[place] = self._links[:, place] = np.zeros((), _LINK)
 
     def leave(self, rank: int) -> None:
+        """Free the row and column of `rank` for another worker, and forget its probe. It must have joined."""
         del self._places[rank]
         self._probing.pop(rank, None)
 
@@ -80,9 +82,12 @@ class SpeedBook:
         """
         if reporter == other or not {reporter, other} <= self._places.keys():
             return
+
+        # This report ends the reporter's probe, if that measured the same link.
         if self._probing.get(reporter, (None, 0))[0] == other:
             del self._probing[reporter]
 
+        # `link` is a view, so assigning to its fields updates the table.
         link = self._links[self._places[reporter], self._places[other]]
         if speed <= 0:
             link["until"] = round + (RETRY_AFTER << min(int(link["failures"]), _MAX_BACKOFF_DOUBLINGS))
@@ -90,6 +95,7 @@ class SpeedBook:
             link["samples"] = link["speed"] = 0
             return
 
+        # Move the speed towards the median of the latest samples, in which zeros are unused places.
         samples = [min(speed, MAX_BYTES_PER_SECOND), *link["samples"].tolist()][:_SAMPLES]
         known = sorted(sample for sample in samples if sample)
         median = known[(len(known) - 1) // 2]
@@ -129,6 +135,8 @@ class SpeedBook:
         if round % PROBE_EVERY:
             known = self._links["until"][self._square(ranks)] > 0
             known |= known.T
+
+            # A worker is new until it has measured all links, or in a large job a logarithmic number of them.
             enough = len(ranks) - 1 if len(ranks) <= MEASURE_ALL else 2 * math.ceil(math.log2(len(ranks)))
             new = known.sum(axis=0) < enough
             wanted &= ~known & (new | new[:, None])
@@ -162,11 +170,13 @@ def choose_threshold(b_thres: float | Literal["auto"], speeds: NDArray[np.float6
     if b_thres != "auto":
         return b_thres * 1e6
 
+    # Each worker needs a quarter of its measured links, rounded up and at least three, as far as it has usable ones.
     known = np.nan_to_num(speeds)
     measured = len(speeds) - np.isnan(speeds).sum(axis=0)
     usable = (known > 0).sum(axis=0)
     needed = np.minimum(np.maximum(3, -(-measured // 4)), usable)
 
+    # Collect each worker's slowest needed link, and the links of the fastest tree that connects all workers.
     ascending = np.sort(known, axis=0)
     lowest = [ascending[-count, worker] for worker, count in enumerate(needed) if count]
     lowest += [known[edge] for edge in spanning_forest(known)]

@@ -56,6 +56,7 @@ class GossipRoundCoordinator:
     """
 
     def __init__(self, config: Config, settings: str, workers: GossipWorkerSlots) -> None:
+        """Parse the job's JSON `settings`, and start at round 0 with no round in progress."""
         self.settings_text = settings
         self.settings = msgspec.json.decode(settings, type=GossipSettings)
         self.schema = ""
@@ -68,9 +69,9 @@ class GossipRoundCoordinator:
 
         self._config = config
         self._workers = workers
-        self._ends: dict[int, RoundEnd] = {}
+        self._ends: dict[int, RoundEnd] = {}  # The reports on this round so far, by rank.
         self._begun = 0.0
-        self._peers: dict[int, int] = {}
+        self._peers: dict[int, int] = {}  # Each worker's peer in this round.
         self._deadlines: dict[int, float] = {}  # By rank, the deadline of this round as it was planned.
         self._extended: dict[int, float] = {}
         """By rank, a later deadline, which the worker has asked for because its values are in flight."""
@@ -112,6 +113,7 @@ class GossipRoundCoordinator:
         if self.schema:
             return [worker] if schema != self.schema else []
 
+        # The job has no schema yet, so adopt that of the lowest rank, which is still '' if that worker is not ready.
         ready = self._workers.live()
         self.schema = ready[0].schema
         return [other for other in ready if self.schema and other.schema not in ("", self.schema)]
@@ -135,6 +137,8 @@ class GossipRoundCoordinator:
         """Mark `worker` as done, record its loss, and pass its `Finish` on to `gathering`. Return the replies."""
         worker.phase = GossipWorkerPhase.DONE
         worker.loss = worker.loss if message.loss is None else message.loss
+
+        # A worker that already holds a final model has no exchange left to undo.
         worker.undo = worker.undo and message.result is None
         return self._answer(self.gathering.finish(message, now))
 
@@ -193,6 +197,7 @@ class GossipRoundCoordinator:
         if now - worker.sent_at < 2 * self._config.heartbeat:
             return []
 
+        # A worker that is still awaited gets its remaining time.
         peer = worker.open_round.peer
         if worker.rank in self.waiting and not (peer and self._is_disconnected(peer.rank, now)):
             left = max(0.0, self._deadlines[worker.rank] - self._config.heartbeat - now)
@@ -211,6 +216,7 @@ class GossipRoundCoordinator:
             self._conclude(now)
         sends = [] if self.in_progress else self._begin(now)
 
+        # The final model is made only if a worker has asked for it. It needs to know whether any worker still trains.
         if not (self.gathering.calls or self.gathering.tree):
             return sends
         having = [worker for worker in self._workers.live() if worker.has_model]
@@ -241,6 +247,7 @@ class GossipRoundCoordinator:
 
         This also updates the link speeds and the statistics, and warns of groups of workers that do not mix.
         """
+        # Only a round in which all workers reported in time counts towards the usual duration.
         for rank in self.waiting:
             if self._workers[rank].phase is GossipWorkerPhase.TRAINING:
                 self._workers[rank].phase = GossipWorkerPhase.SUSPECT
@@ -292,6 +299,7 @@ class GossipRoundCoordinator:
             for worker in members
         ]
 
+        # The coordinator waits one heartbeat interval longer than the workers, for their reports to arrive.
         beat = self._config.heartbeat
         self._wait({worker.rank: worker.open_round.timeout + beat for worker in members if worker.open_round}, now)
         return sends
