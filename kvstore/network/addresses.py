@@ -54,8 +54,12 @@ def bind_endpoints(config: Config) -> list[str]:
     if config.role is Role.SCHEDULER:
         host = resolve(config.bind_host, config.role) if config.bind_host else scheduler_host(config)
         hosts = [_allowed(host, config)]
-        named_itself = _bare(config.root_uri).lower() == socket.gethostname().lower()
-        if named_itself and not _has_ip_property(host, "is_loopback") and not _has_ip_property(host, "is_unspecified"):
+        names_this_host = _bare(config.root_uri).lower() == socket.gethostname().lower()
+        if (
+            names_this_host
+            and not _has_ip_property(host, "is_loopback")
+            and not _has_ip_property(host, "is_unspecified")
+        ):
             # Local processes without `insecure` resolve this machine's host name to loopback.
             hosts.append("127.0.0.1")
         return [join_tcp(host, str(config.root_port)) for host in hosts]
@@ -253,7 +257,7 @@ def resolve(host: str, role: Role, variable: str = "") -> str:
     Raises AddressError if the name does not resolve. `role` and `variable` appear only in its message.
     """
     try:
-        found = socket.getaddrinfo(_bare(host), None, type=socket.SOCK_STREAM)
+        entries = socket.getaddrinfo(_bare(host), None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         source = f"{variable} " if variable else ""
         raise AddressError(
@@ -263,7 +267,7 @@ def resolve(host: str, role: Role, variable: str = "") -> str:
         ) from error
 
     # Each entry begins with its family, and ends with the socket address, whose first item is the host.
-    return str(min(found, key=lambda entry: entry[0] != socket.AF_INET)[4][0])
+    return str(min(entries, key=lambda entry: entry[0] != socket.AF_INET)[4][0])
 
 
 @functools.cache
@@ -304,10 +308,10 @@ def split_gateway(endpoint: str) -> tuple[tuple[str, int], str]:
 
     Raises AddressError if it is malformed.
     """
-    found = re.fullmatch(rf"{GATEWAY}(.+):([0-9]{{1,5}})/([\w.-]{{1,64}})", endpoint, re.ASCII)
-    if found is None or int(found[2]) > 65535:
+    match = re.fullmatch(rf"{GATEWAY}(.+):([0-9]{{1,5}})/([\w.-]{{1,64}})", endpoint, re.ASCII)
+    if match is None or int(match[2]) > 65535:
         raise AddressError(f"{endpoint!r} is not of the form {GATEWAY}HOST:PORT/NAME", address=endpoint)
-    return (_bare(found[1]), int(found[2])), found[3]
+    return (_bare(match[1]), int(match[2])), match[3]
 
 
 def parse_ports(text: str, setting: str = "port") -> range:
@@ -317,8 +321,8 @@ def parse_ports(text: str, setting: str = "port") -> range:
     """
     first, dash, last = text.partition("-")
     last = last if dash else first
-    numeric = first.isdecimal() and last.isdecimal() and first.isascii() and last.isascii()
-    if not numeric or int(last) > 65535 or int(first) > int(last) or (dash and int(first) == 0):
+    is_numeric = first.isdecimal() and last.isdecimal() and first.isascii() and last.isascii()
+    if not is_numeric or int(last) > 65535 or int(first) > int(last) or (dash and int(first) == 0):
         allowed = "a port like 9000, a range like 9000-9010, or 0 for any"
         raise wrong_parameter(ENVIRONMENT[setting], setting, text, allowed)
     return range(int(first), int(last) + 1)

@@ -53,14 +53,14 @@ def separated(message: list[Frame], most_frames: int) -> list[Frame]:
     # The first frame has the mark, the count and the sizes, and then the original header.
     first = message[0]
     data = memoryview(message[1])
-    start = len(MARK) + _COUNT.size
+    sizes_offset = len(MARK) + _COUNT.size
     try:
         (count,) = _COUNT.unpack_from(first, len(MARK))
-        sizes = struct.unpack_from(f"<{min(count, most_frames)}I", first, start)
+        sizes = struct.unpack_from(f"<{min(count, most_frames)}I", first, sizes_offset)
     except struct.error:
         return message
     if count >= most_frames or sum(sizes) != len(data):
         return message
 
     spans = itertools.pairwise(itertools.accumulate(sizes, initial=0))
-    return [first[start + count * _COUNT.size :], *(data[begin:end] for begin, end in spans)]
+    return [first[sizes_offset + count * _COUNT.size :], *(data[begin:end] for begin, end in spans)]

@@ -32,8 +32,9 @@ class Streamed:
 
         def read(start: int, stop: int) -> NDArray:
             """Read the rows that cover the elements from `start` to `stop`, and return just these elements."""
-            first = start // width
-            return read_rows(first, -(-stop // width)).reshape(-1)[start - first * width : stop - first * width]
+            first_row = start // width
+            end_row = -(-stop // width)
+            return read_rows(first_row, end_row).reshape(-1)[start - first_row * width : stop - first_row * width]
 
         return cls((rows * width,), dtype, read)
 

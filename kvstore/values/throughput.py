@@ -35,7 +35,7 @@ class Throughput(Entry, frozen=True):
 
 def fastest(measured: Iterable[Throughput | None]) -> Throughput | None:
     """Return the measurement with the highest `rate`, or None if there is none."""
-    return max(filter(None, measured), key=lambda one: one.rate, default=None)
+    return max(filter(None, measured), key=lambda throughput: throughput.rate, default=None)
 
 
 def multiple_of_fastest(measured: Sequence[Throughput]) -> tuple[float, int] | None:
@@ -45,11 +45,11 @@ def multiple_of_fastest(measured: Sequence[Throughput]) -> tuple[float, int] | N
     has seen most of the job.
     """
     best = fastest(measured)
-    finished = [one for one in measured if one.job_samples and one.job_seconds > 0]
+    finished = [worker for worker in measured if worker.job_samples and worker.job_seconds > 0]
     if best is None or best.rate <= 0 or not finished:
         return None
 
-    witness = max(finished, key=lambda one: (one.job_samples, one.job_seconds))
+    witness = max(finished, key=lambda worker: (worker.job_samples, worker.job_seconds))
     # Each machine takes all evaluations, so those do not grow with its share of the samples.
     seconds_alone = witness.job_samples / best.rate + min(best.pause_seconds, witness.pause_seconds)
     return seconds_alone / witness.job_seconds, witness.first_step
@@ -77,8 +77,8 @@ class _Durations:
             if above_median <= 0:
                 break
 
-        usual = [index for index in self.counts if index <= median + PAUSE_BINS]
-        return sum(self.sums[index] for index in usual) / sum(self.counts[index] for index in usual)
+        usual_bins = [index for index in self.counts if index <= median + PAUSE_BINS]
+        return sum(self.sums[index] for index in usual_bins) / sum(self.counts[index] for index in usual_bins)
 
 
 class ThroughputMeter:
@@ -136,16 +136,16 @@ class ThroughputMeter:
             return None
 
         # Take the best rate of any kind of step. All time beyond the usual duration counts as pauses.
-        rate = pauses = 0.0
+        rate = pause_seconds = 0.0
         for (samples, _), durations in self._kinds.items():
             if (count := durations.counts.total()) >= MIN_STEPS_FOR_RATE:
-                usual = durations.usual()
-                rate = max(rate, samples / usual)
-                pauses += sum(durations.sums.values()) - count * usual
+                usual_seconds = durations.usual()
+                rate = max(rate, samples / usual_seconds)
+                pause_seconds += sum(durations.sums.values()) - count * usual_seconds
 
         if not (rate and self._job_samples):
-            return Throughput(self._first_step, rate, pauses)
+            return Throughput(self._first_step, rate, pause_seconds)
 
         # The clock started after the first step, so add the usual time for that step's samples.
         seconds = self._job_seconds + self._first_samples / rate
-        return Throughput(self._first_step, rate, pauses, self._job_samples, seconds)
+        return Throughput(self._first_step, rate, pause_seconds, self._job_samples, seconds)

@@ -27,7 +27,7 @@ def joint_terms(terms: Sequence[UpdateTerms]) -> UpdateTerms:
     The largest `num_update` wins. Different `rescale_grad` factors give their harmonic mean, so unequal batch sizes
     count as their mean.
     """
-    scales = [own.rescale_grad for own in terms if own.rescale_grad is not None]
+    scales = [push.rescale_grad for push in terms if push.rescale_grad is not None]
     if len(set(scales)) > 1:
         scales = [len(scales) / math.fsum(1 / scale for scale in scales)]
-    return UpdateTerms(max(own.num_update for own in terms), scales[0] if scales else None)
+    return UpdateTerms(max(push.num_update for push in terms), scales[0] if scales else None)

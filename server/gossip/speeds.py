@@ -97,10 +97,10 @@ class SpeedBook:
 
         # Move the speed towards the median of the latest samples, in which zeros are unused places.
         samples = [min(speed, MAX_BYTES_PER_SECOND), *link["samples"].tolist()][:_SAMPLES]
-        known = sorted(sample for sample in samples if sample)
-        median = known[(len(known) - 1) // 2]
-        old = float(link["speed"])
-        link["speed"] = old + _SMOOTHING * (median - old) if old else median
+        valid_samples = sorted(sample for sample in samples if sample)
+        median = valid_samples[(len(valid_samples) - 1) // 2]
+        old_speed = float(link["speed"])
+        link["speed"] = old_speed + _SMOOTHING * (median - old_speed) if old_speed else median
         link["samples"] = samples
         link["until"] = round + STALE_AFTER
         link["failures"] = 0
@@ -137,19 +137,19 @@ class SpeedBook:
             known |= known.T
 
             # A worker is new until it has measured all links, or in a large job a logarithmic number of them.
-            enough = len(ranks) - 1 if len(ranks) <= MEASURE_ALL else 2 * math.ceil(math.log2(len(ranks)))
-            new = known.sum(axis=0) < enough
-            wanted &= ~known & (new | new[:, None])
+            enough_links = len(ranks) - 1 if len(ranks) <= MEASURE_ALL else 2 * math.ceil(math.log2(len(ranks)))
+            is_new = known.sum(axis=0) < enough_links
+            wanted &= ~known & (is_new | is_new[:, None])
 
         # Pair up the workers that are not probing already.
         idle = np.array([self._probing.get(rank, (0, -PROBE_EVERY))[1] <= round - PROBE_EVERY for rank in ranks], bool)
         wanted &= idle & idle[:, None]
-        asked: dict[int, int] = {}
+        assigned: dict[int, int] = {}
         for block in blocks(np.arange(len(ranks))) if wanted.any() else ():
             for pair in block[heaviest_matching(wanted[np.ix_(block, block)].astype(np.int64))].tolist():
-                asked |= {ranks[first]: ranks[second] for first, second in (pair, pair[::-1])}
-        self._probing |= {rank: (other, round) for rank, other in asked.items()}
-        return asked
+                assigned |= {ranks[first]: ranks[second] for first, second in (pair, pair[::-1])}
+        self._probing |= {rank: (other, round) for rank, other in assigned.items()}
+        return assigned
 
     def _square(self, ranks: Sequence[int]) -> tuple[NDArray[np.intp], ...]:
         """Return the index that selects the rows and columns of `ranks` from the matrix of links."""
@@ -178,6 +178,6 @@ def choose_threshold(b_thres: float | Literal["auto"], speeds: NDArray[np.float6
 
     # Collect each worker's slowest needed link, and the links of the fastest tree that connects all workers.
     ascending = np.sort(known, axis=0)
-    lowest = [ascending[-count, worker] for worker, count in enumerate(needed) if count]
-    lowest += [known[edge] for edge in spanning_forest(known)]
-    return float(np.nextafter(min(lowest, default=0.0), 0))  # Just below the slowest link that is needed.
+    needed_speeds = [ascending[-count, worker] for worker, count in enumerate(needed) if count]
+    needed_speeds += [known[edge] for edge in spanning_forest(known)]
+    return float(np.nextafter(min(needed_speeds, default=0.0), 0))  # Just below the slowest link that is needed.

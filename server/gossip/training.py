@@ -114,9 +114,9 @@ class GossipRoundCoordinator:
             return [worker] if schema != self.schema else []
 
         # The job has no schema yet, so adopt that of the lowest rank, which is still '' if that worker is not ready.
-        ready = self._workers.live()
-        self.schema = ready[0].schema
-        return [other for other in ready if self.schema and other.schema not in ("", self.schema)]
+        live_workers = self._workers.live()
+        self.schema = live_workers[0].schema
+        return [other for other in live_workers if self.schema and other.schema not in ("", self.schema)]
 
     def peers_of(self, workers: Iterable[GossipWorkerSlot]) -> list[GossipWorkerSlot]:
         """Return the workers that are paired with one of `workers` in this round, and have not reported yet."""
@@ -189,10 +189,10 @@ class GossipRoundCoordinator:
         """
         if worker.open_round is None:
             # A worker that sat out the last round of the job still has to learn of it. `rounds` is 0 without a limit.
-            missed = (
+            missed_last_round = (
                 worker.phase is GossipWorkerPhase.TRAINING and 0 < self.settings.rounds <= self.round > worker.round
             )
-            return [self._send_round(worker, now)] if missed else []
+            return [self._send_round(worker, now)] if missed_last_round else []
 
         if now - worker.sent_at < 2 * self._config.heartbeat:
             return []
@@ -200,8 +200,8 @@ class GossipRoundCoordinator:
         # A worker that is still awaited gets its remaining time.
         peer = worker.open_round.peer
         if worker.rank in self.waiting and not (peer and self._is_disconnected(peer.rank, now)):
-            left = max(0.0, self._deadlines[worker.rank] - self._config.heartbeat - now)
-            return [Send(worker.node, replace(worker.open_round, timeout=left))]
+            seconds_left = max(0.0, self._deadlines[worker.rank] - self._config.heartbeat - now)
+            return [Send(worker.node, replace(worker.open_round, timeout=seconds_left))]
         return [Send(worker.node, replace(worker.open_round, timeout=self.timeout, peer=None, probe=None))]
 
     # --- beginning and ending rounds -------------------------------------------------------------------------------
@@ -219,9 +219,9 @@ class GossipRoundCoordinator:
         # The final model is made only if a worker has asked for it. It needs to know whether any worker still trains.
         if not (self.gathering.calls or self.gathering.tree):
             return sends
-        having = [worker for worker in self._workers.live() if worker.has_model]
-        training = any(worker.phase is not GossipWorkerPhase.DONE or worker.open_round for worker in having)
-        return sends + self._answer(self.gathering.settle(training, now))
+        with_model = [worker for worker in self._workers.live() if worker.has_model]
+        any_training = any(worker.phase is not GossipWorkerPhase.DONE or worker.open_round for worker in with_model)
+        return sends + self._answer(self.gathering.settle(any_training, now))
 
     def _wait(self, seconds: dict[int, float], now: float) -> None:
         """Mark a round as in progress, and wait for each rank in `seconds` for its own number of seconds."""
@@ -264,14 +264,14 @@ class GossipRoundCoordinator:
         # Compare the two reports of each pair.
         outcomes = {rank: end.outcome for rank, end in self._ends.items()}
         for pair in self.plan.pairs:
-            of_pair = [outcomes.get(rank) for rank in pair]
-            self._failed += Outcome.FAILED in of_pair and Outcome.IDLE not in of_pair
-            if of_pair.count(Outcome.DONE) == 1:  # If the peer reports DONE late, `end_round` has it undone too.
+            pair_outcomes = [outcomes.get(rank) for rank in pair]
+            self._failed += Outcome.FAILED in pair_outcomes and Outcome.IDLE not in pair_outcomes
+            if pair_outcomes.count(Outcome.DONE) == 1:  # If the peer reports DONE late, `end_round` has it undone too.
                 self._asymmetric += 1
-                self._workers[pair[of_pair.index(Outcome.DONE)]].undo = True
-            if of_pair == [Outcome.DONE, Outcome.DONE]:
+                self._workers[pair[pair_outcomes.index(Outcome.DONE)]].undo = True
+            if pair_outcomes == [Outcome.DONE, Outcome.DONE]:
                 self._bridges.mixed(pair)
-            elif Outcome.IDLE not in of_pair and set(pair) <= self.pairings.ranks:
+            elif Outcome.IDLE not in pair_outcomes and set(pair) <= self.pairings.ranks:
                 self.pairings.forget(pair)
                 reasons = [self._ends[rank].reason for rank in pair if rank in self._ends]
                 self._bridges.failed(pair, self.round, next(filter(None, reasons), "a report came too late"))
@@ -300,8 +300,8 @@ class GossipRoundCoordinator:
         ]
 
         # The coordinator waits one heartbeat interval longer than the workers, for their reports to arrive.
-        beat = self._config.heartbeat
-        self._wait({worker.rank: worker.open_round.timeout + beat for worker in members if worker.open_round}, now)
+        heartbeat = self._config.heartbeat
+        self._wait({worker.rank: worker.open_round.timeout + heartbeat for worker in members if worker.open_round}, now)
         return sends
 
     def _send_round(
@@ -311,15 +311,15 @@ class GossipRoundCoordinator:
 
         The worker is to exchange with rank `peer`, and to measure its speed to rank `probe`. Either may be None.
         """
-        known = self._workers
+        workers = self._workers
         size, speed = (0, None) if peer is None else (worker.size, self.pairings.speed((worker.rank, peer), self.round))
         worker.open_round = Round(
             round=self.round,
             timeout=round_timeout(self._config, self._taken, size, speed),
             speed=speed,
             undo=worker.undo,
-            peer=None if peer is None else known[peer].peer,
-            probe=None if probe is None else known[probe].peer,
+            peer=None if peer is None else workers[peer].peer,
+            probe=None if probe is None else workers[probe].peer,
         )
 
         worker.sent_at = now
