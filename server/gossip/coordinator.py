@@ -71,6 +71,7 @@ class Coordinator(Membership):
     """
 
     def __init__(self, config: Config, job: str) -> None:
+        """Create an empty slot for each initial worker, no server slots, and rounds with default settings."""
         self.workers = GossipWorkerSlots(
             {rank: GossipWorkerSlot(Role.WORKER, rank) for rank in range(config.num_workers)}
         )
@@ -132,6 +133,7 @@ class Coordinator(Membership):
         self.started = True
         self.ranks = journal.ranks
 
+        # Each worker in the journal gets its slot back, but takes no part in rounds until it has registered again.
         for known in journal.workers:
             worker = self.workers.slot(known.rank)
             self.table.apply(worker, SlotEvent.RESTORE, now)
@@ -170,6 +172,7 @@ class Coordinator(Membership):
         if error := settings_error(who, register.settings, expected):
             raise error
 
+        # Only a returning worker names a job.
         if register.job:
             self._check_returning(register)
         elif not self.started:
@@ -258,6 +261,7 @@ class Coordinator(Membership):
             text = "; before that, ".join(filter(None, [error.text, self._outage.text(now)]))
             return [failed(slot.node, JoinError(text, **error.facts)), *self.remove([slot], SlotEvent.LEAVE, now)]
 
+        # Count the handover for the source, and name it to the worker.
         peer = None
         if source is not None:
             source.served += 1
@@ -365,12 +369,14 @@ class Coordinator(Membership):
         At the first report, the peer may have only just woken up. At most one report is forwarded per heartbeat
         interval.
         """
+        # A peer that has missed two heartbeats may be dead, which would explain the report.
         peer = self.workers.get(report.peer.rank)
         beat = self.config.heartbeat
         previous = worker.unanswered.pop(report.peer.rank, None)
         if peer is None or not peer.is_live or now - peer.last_seen > 2 * beat:
             return []
 
+        # `checks` numbers the worker's reports, so the previous one must have the number before.
         worker.unanswered[peer.rank] = report.checks
         if previous != report.checks - 1 or now < self._outage.noted_at + beat:
             return []

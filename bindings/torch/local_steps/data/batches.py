@@ -40,6 +40,7 @@ class SharedBatches:
 
     def __init__(self, loader: DataLoader[Any], seed: int) -> None:
         """List and check the first epoch's batches. Raises `ParameterError` if they cannot be shared."""
+        # Errors name the script's own sampler, which a plain `BatchSampler` only wraps.
         self._batch_sampler = self._sampler = loader.batch_sampler
         if type(loader.batch_sampler) is BatchSampler:
             self._sampler = loader.batch_sampler.sampler
@@ -48,7 +49,8 @@ class SharedBatches:
         if not isinstance(self._sampler, Sized):
             raise self._refused("a sampler with a length, since each machine lists the batches of an epoch")
         with seeded_temporarily(self._batch_sampler, seed):
-            # The length of a sampler that packs, or avoids duplicates, is only an estimate.
+            # The length of a sampler that packs, or avoids duplicates, is only an estimate. So only this many batches
+            # count as endless.
             self._limit = len(self._batch_sampler) + len(loader.dataset)
 
         self._of_epoch = lru_cache(_EPOCHS_KEPT)(self._list)
@@ -126,6 +128,7 @@ class DivisibleBatches(SharedBatches):
     """The batches of an `InOrder` sampler at the job's batch size, which each process regroups to its own size."""
 
     def __init__(self, loader: DataLoader[Any], seed: int, job_size: int) -> None:
+        """List and check the batches of the loader's sampler at `job_size`, and remember this process's batch size."""
         own = loader.batch_sampler
         super().__init__(DataLoader(loader.dataset, job_size, sampler=own.sampler, drop_last=own.drop_last), seed)
         self.size = BatchCount(self.size, self.size.samples, parts=job_size)

@@ -31,7 +31,9 @@ _REFUSED = {
     "RepeatExamplesIterable": "repeat, which would repeat each shard: remove it, since the job repeats the data",
     "StepExamplesIterable": _BY_NODE,
 }
+"""The reason for refusing each operation, by the name of the class with which `datasets` implements it."""
 _WHOLE_SOURCES = "all_exhausted_without_replacement"
+"""The only stopping strategy of `interleave_datasets` that reads every sample exactly once."""
 
 
 def check_stream(dataset: Any) -> str:
@@ -58,12 +60,14 @@ def check_stream(dataset: Any) -> str:
             "load_state_dict, which its shards ignore: remove it, since the job's checkpoints have the position"
         )
 
+    # Check every operation of the stream, and collect the facts that determine its order.
     order = []
     for iterable in _chain(getattr(dataset, "_ex_iterable", None)):
         _check_operation(iterable)
         order += _order_of(iterable)
     _check_interleaving(dataset)
 
+    # Try the method `shard` once.
     part = dataset.shard(count, 0)
     if part is dataset or not isinstance(part, Iterable):
         raise _refusal(
@@ -92,6 +96,7 @@ def _check_interleaving(dataset: Any) -> None:
             f"weight. Or set {setting('share_data', False)}, and give each machine a seed of its own"
         )
 
+    # An interleaving that a shuffle buffer reads from directly belongs to `shuffle` itself.
     if interleaving and _shuffle_groups_files():
         shuffled = [iterable.ex_iterable for iterable in chain if hasattr(iterable, "buffer_size")]
         interleaving = [iterable for iterable in interleaving if iterable not in shuffled]

@@ -44,6 +44,7 @@ class PassTracker:
     """
 
     def __init__(self, loader: SharedLoader, settings: DataSettings, samples: Samples, link: WorkerLink) -> None:
+        """Start before the first pass, and have `samples` call `_count_step` before it counts each step."""
         self._loader = loader
         self._settings = settings
         self._samples = samples
@@ -55,10 +56,12 @@ class PassTracker:
         self._estimates: set[int] = set()
         """The lengths that the script has read before or during a pass."""
 
-        self._until_epoch = math.inf
+        self._until_epoch = math.inf  # The epoch at which the current pass ends.
         self._last_epoch_of_script: int | None = None
+
+        # `_in_step` and `_in_pass` count the batches of the current step, and of the pass's completed steps.
         self._in_step = self._in_pass = self._empty_passes = 0
-        self._first_sizes: list[int] = []
+        self._first_sizes: list[int] = []  # The batches that each of the first steps had.
         self._has_warned = self._has_warned_of_length = self._is_rest_of_pass = False
         samples.before_count = self._count_step
 
@@ -169,6 +172,7 @@ class PassTracker:
         longest_pass = loader.total_steps if self._settings.epochs is None else self._samples.steps_per_epoch_alone
         most = (max(self._link.steps, longest_pass) + 1) * self._settings.accumulation_steps
 
+        # New autograd nodes show that the script has computed a loss from a batch, instead of skipping it.
         for batch in islice(cycle(islice(batches, size)), most):
             nodes = count_autograd_nodes()
             yield batch

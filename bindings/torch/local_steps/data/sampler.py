@@ -72,4 +72,5 @@ class ElasticSampler(Sampler[int]):  # type: ignore[misc]  # torch is not read b
         return self._samples.epoch
 
     def __iter__(self) -> Iterator[int]:
+        """Return an endless iterator over this process's dataset indices, which continues after the last step."""
         return self._samples.indices()

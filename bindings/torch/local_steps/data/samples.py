@@ -52,6 +52,7 @@ class Samples:
     def __init__(
         self, replica: Replica, link: WorkerLink, ledger: LedgerPiggyback | None, per_step: int | Fraction
     ) -> None:
+        """Start at the leader's position in the data. All processes of the replica must call this, to copy it."""
         self._replica = replica
         self._link = link
         self._ledger = ledger
@@ -63,7 +64,7 @@ class Samples:
         self._lead = 0
         """How many indices this process has yielded beyond its steps."""
         self._last_lead = self._growing_steps = 0
-        self._iterator: object = None
+        self._iterator: object = None  # The token of the only valid iterator.
 
         self.share = Fraction(1)
         self.divides = False
@@ -149,6 +150,8 @@ class Samples:
         Samples that an earlier iterator has prefetched come first. An outdated iterator raises `ConfigError`.
         """
         self._lead = self._last_lead = 0
+
+        # A newer iterator or a loaded checkpoint replaces the token, which ends this loop.
         self._iterator = token = object()
         while self._iterator is token:
             self._lead += 1
@@ -164,6 +167,8 @@ class Samples:
         Raises `ConfigError` if the script draws fewer samples than it has declared, or keeps drawing more.
         """
         self.before_count()
+
+        # A step may end in the middle of an item, which then counts in a later step. The lead must stay bounded.
         completed, begun = divmod(self.begun + self.per_step * self.share, 1)
         lead = self._lead - completed
         self._growing_steps = self._growing_steps + 1 if lead > self._last_lead else 0
@@ -179,6 +184,7 @@ class Samples:
         self.begun = begun
         self.steps_taken += 1
 
+        # Every process counts the samples of the whole replica, so that all readers stay equal.
         self._draw_until(completed * self._replica.size)
         self._reader.train(completed * self._replica.size)
         if self._ledger is not None:
@@ -229,6 +235,7 @@ class Samples:
             self.divides = self._ledger.divides
             self.share = self._ledger.share_of_accumulation()
 
+        # Followers have no ledger, and rebuild the reader from the leader's JSON.
         if self._replica.size > 1:
             own = self._ledger and (msgspec.json.encode(self._reader).decode(), str(self.share), self.divides)
             text, share, self.divides = self._replica.leader_value(own)
