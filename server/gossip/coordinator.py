@@ -134,11 +134,11 @@ class Coordinator(Membership):
         self.ranks = journal.ranks
 
         # Each worker in the journal gets its slot back, but takes no part in rounds until it has registered again.
-        for known in journal.workers:
-            worker = self.workers.slot(known.rank)
+        for entry in journal.workers:
+            worker = self.workers.slot(entry.rank)
             self.table.apply(worker, SlotEvent.RESTORE, now)
-            worker.identity = Identity(known.wanted_rank, known.endpoint, known.host, known.pid)
-            worker.schema = known.schema
+            worker.identity = Identity(entry.wanted_rank, entry.endpoint, entry.host, entry.pid)
+            worker.schema = entry.schema
             worker.phase = GossipWorkerPhase.SUSPECT
 
         # All workers had fallen silent, so the job waits for them as for any lost worker.
@@ -184,12 +184,12 @@ class Coordinator(Membership):
 
         A returning worker may have a new node id, so it is recognized by its endpoint.
         """
-        running = ""
+        running_job = ""
         if self.started:
-            running = self.job
-        if register.job != running or register.rank is None:
+            running_job = self.job
+        if register.job != running_job or register.rank is None:
             who = admission.applicant(register)
-            raise JoinError(f"{who} belongs to job {register.job!r}, but this scheduler runs job {running!r}")
+            raise JoinError(f"{who} belongs to job {register.job!r}, but this scheduler runs job {running_job!r}")
 
         holder = self.workers.get(register.rank)
         if holder is not None and holder.identity is not None and holder.endpoint != register.endpoint:
@@ -258,8 +258,8 @@ class Coordinator(Membership):
         try:
             source = self.workers.source_for(self.workers[slot.rank], lost)
         except JoinError as error:
-            text = "; before that, ".join(filter(None, [error.text, self._outage.text(now)]))
-            return [failed(slot.node, JoinError(text, **error.facts)), *self.remove([slot], SlotEvent.LEAVE, now)]
+            message = "; before that, ".join(filter(None, [error.text, self._outage.text(now)]))
+            return [failed(slot.node, JoinError(message, **error.facts)), *self.remove([slot], SlotEvent.LEAVE, now)]
 
         # Count the handover for the source, and name it to the worker.
         peer = None
@@ -288,25 +288,25 @@ class Coordinator(Membership):
         if self.training.round:
             return "", []
 
-        slow = [worker.rank for worker in self.workers.live() if not worker.schema]
-        if not slow:
+        unready = [worker.rank for worker in self.workers.live() if not worker.schema]
+        if not unready:
             return "", []
-        text = f"training starts when all workers have initialized their model; missing: worker {listed_ranks(slow)}"
+        text = f"training starts when all workers have initialized their model; missing: worker {listed_ranks(unready)}"
         return text, [worker.node for worker in self.workers.live(GossipWorkerPhase.TRAINING)]
 
     # --- running ---------------------------------------------------------------------------------------------------
 
     def beat(self, slot: Slot, message: Beat, now: float) -> list[Action]:
         """Answer a heartbeat with the roster, and repeat any message that the worker has not confirmed."""
-        answer = super().beat(slot, message, now)
+        actions = super().beat(slot, message, now)
         worker = self.workers[slot.rank]
         if not worker.is_live:
-            return answer
+            return actions
 
         # A `Register` arrived late, after the worker's `Ready`, and the `Start` was lost.
         if worker.phase is GossipWorkerPhase.PREPARING and worker.schema:
             return self.send_start(worker, now)
-        return [*answer, *self.training.repeat(worker, now)]
+        return [*actions, *self.training.repeat(worker, now)]
 
     def call(self, slot: Slot, message: Barrier | AllGather, now: float) -> list[Action]:
         """Register a worker's barrier or all-gather, and return the replies that are due.
@@ -371,14 +371,14 @@ class Coordinator(Membership):
         """
         # A peer that has missed two heartbeats may be dead, which would explain the report.
         peer = self.workers.get(report.peer.rank)
-        beat = self.config.heartbeat
-        previous = worker.unanswered.pop(report.peer.rank, None)
-        if peer is None or not peer.is_live or now - peer.last_seen > 2 * beat:
+        heartbeat = self.config.heartbeat
+        previous_checks = worker.unanswered.pop(report.peer.rank, None)
+        if peer is None or not peer.is_live or now - peer.last_seen > 2 * heartbeat:
             return []
 
         # `checks` numbers the worker's reports, so the previous one must have the number before.
         worker.unanswered[peer.rank] = report.checks
-        if previous != report.checks - 1 or now < self._outage.noted_at + beat:
+        if previous_checks != report.checks - 1 or now < self._outage.noted_at + heartbeat:
             return []
 
         self._outage.note(report, now)
@@ -387,18 +387,18 @@ class Coordinator(Membership):
     def _ready(self, worker: GossipWorkerSlot, schema: str, now: float) -> list[Action]:
         """Put `worker` into the training phase, and remove the workers whose schema differs from the job's."""
         worker.phase = GossipWorkerPhase.TRAINING
-        strangers = self.training.ready(worker, schema)
+        mismatched = self.training.ready(worker, schema)
 
         text = (
             "has a different model than the job: names, shapes, dtypes and the settings that select elements must be "
             "the same on all workers"
         )
         refused = [
-            failed(stranger.node, MismatchError(f"{stranger.describe()} {text}", rank=stranger.rank))
-            for stranger in strangers
-            if stranger.process is not None
+            failed(other.node, MismatchError(f"{other.describe()} {text}", rank=other.rank))
+            for other in mismatched
+            if other.process is not None
         ]
-        return [*refused, *self.remove(strangers, SlotEvent.LEAVE, now)]
+        return [*refused, *self.remove(mismatched, SlotEvent.LEAVE, now)]
 
     def _advance(self, now: float) -> list[Action]:
         """Advance the rounds and the final model of a started job, and answer collectives that this settles."""
@@ -476,11 +476,11 @@ def settings_error(who: str, settings: str, expected: str) -> MismatchError | No
     except msgspec.DecodeError as error:
         return MismatchError(f"cannot parse the gossip settings: {error}; install the same version on all machines")
 
-    found = ", ".join(
+    differences = ", ".join(
         f"{name}={theirs[name]} instead of {value}" for name, value in ours.items() if theirs[name] != value
     )
     text = (
-        f"{who} was started with different gossip settings than worker 0: {found}. Use the same settings on all "
+        f"{who} was started with different gossip settings than worker 0: {differences}. Use the same settings on all "
         "workers."
     )
-    return MismatchError(text) if found else None
+    return MismatchError(text) if differences else None

@@ -445,11 +445,11 @@ class CheckpointReader(_Participant):
         # gradkv 0.6 did not save the names.
         self._metadata.trained_names = self._metadata.trained_names or self._worker.trained_names
 
-        saved_shards = self._metadata.replica_size if self._metadata.sharded else 1
-        shards = self._layout.shards
-        if saved_shards != shards:
+        saved = self._metadata.replica_size if self._metadata.sharded else 1
+        now = self._layout.shards
+        if saved != now:
             reason = (
-                f"{self._directory} has the model in {saved_shards} shards, and this job has {shards}: shard and launch it as "
+                f"{self._directory} has the model in {saved} shards, and this job has {now}: shard and launch it as "
                 "before. Under gradkv launch, the shards of a machine count as one"
             )
             raise CheckpointError(reason, path=str(self._directory))

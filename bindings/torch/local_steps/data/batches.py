@@ -54,10 +54,10 @@ class SharedBatches:
             self._limit = len(self._batch_sampler) + len(loader.dataset)
 
         self._of_epoch = lru_cache(_EPOCHS_KEPT)(self._list)
-        first = self._of_epoch(0)
-        self._check(first)
-        self.size = BatchCount(len(first), len(loader.dataset))
-        self.checksum = zlib.crc32(b"".join(first))
+        first_epoch = self._of_epoch(0)
+        self._check(first_epoch)
+        self.size = BatchCount(len(first_epoch), len(loader.dataset))
+        self.checksum = zlib.crc32(b"".join(first_epoch))
 
     def at(self, epoch: int, position: int) -> Any:
         """Return the indices of the batch at `position` in `epoch`. A position beyond the epoch's end wraps around."""
@@ -129,10 +129,12 @@ class DivisibleBatches(SharedBatches):
 
     def __init__(self, loader: DataLoader[Any], seed: int, job_size: int) -> None:
         """List and check the batches of the loader's sampler at `job_size`, and remember this process's batch size."""
-        own = loader.batch_sampler
-        super().__init__(DataLoader(loader.dataset, job_size, sampler=own.sampler, drop_last=own.drop_last), seed)
+        own_sampler = loader.batch_sampler
+        super().__init__(
+            DataLoader(loader.dataset, job_size, sampler=own_sampler.sampler, drop_last=own_sampler.drop_last), seed
+        )
         self.size = BatchCount(self.size, self.size.samples, parts=job_size)
-        self._own_size = own.batch_size
+        self._own_size = own_sampler.batch_size
 
     def read(self, positions: Iterator[tuple[int, int]], begun: Fraction) -> Iterator[Any]:
         """Return an iterator over the samples of the batches at `positions`, regrouped to this process's batch size.

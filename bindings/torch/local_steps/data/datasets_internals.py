@@ -45,8 +45,8 @@ def check_stream(dataset: Any) -> str:
     Raises:
         ParameterError: The dataset has no usable shards, or uses an operation that would go wrong shard by shard.
     """
-    count = getattr(dataset, "num_shards", None)
-    if not isinstance(count, int) or count < 1 or not callable(getattr(dataset, "shard", None)):
+    shard_count = getattr(dataset, "num_shards", None)
+    if not isinstance(shard_count, int) or shard_count < 1 or not callable(getattr(dataset, "shard", None)):
         allowed = (
             "a dataset with a length, or a stream with an integer `num_shards` and a method "
             "`shard(num_shards, index)`, such as a datasets.IterableDataset"
@@ -68,8 +68,8 @@ def check_stream(dataset: Any) -> str:
     _check_interleaving(dataset)
 
     # Try the method `shard` once.
-    part = dataset.shard(count, 0)
-    if part is dataset or not isinstance(part, Iterable):
+    first_shard = dataset.shard(shard_count, 0)
+    if first_shard is dataset or not isinstance(first_shard, Iterable):
         raise _refusal(
             "a method `shard` that returns no new iterable: return the shard, and leave the dataset unchanged"
         )

@@ -148,8 +148,8 @@ class PassTracker:
             # passes.
             epoch = max(epoch, self._link.steps // self._samples.steps_per_epoch_alone)
             # A shorter length must not move the pass's end, since other processes may not have read it.
-            if self._announced and (lead := self._link.steps // self._announced - epoch) > 0:
-                self._last_epoch_of_script = math.ceil(epochs) - lead
+            if self._announced and (epochs_ahead := self._link.steps // self._announced - epoch) > 0:
+                self._last_epoch_of_script = math.ceil(epochs) - epochs_ahead
 
             # After a checkpoint at the end of an epoch, scripts allow only the remaining epochs' steps, although
             # samples may be left.
@@ -166,23 +166,23 @@ class PassTracker:
         checkpoint explains, is dropping a bad batch instead. The cycle then ends, so that it gets new batches.
         """
         loader = self._loader
-        size = self._loader.accumulation_steps
-        used = 0
+        step_batches = self._loader.accumulation_steps
+        trained_batches = 0
         # The script's own count may be ahead of the job's, so allow a whole pass.
         longest_pass = loader.total_steps if self._settings.epochs is None else self._samples.steps_per_epoch_alone
-        most = (max(self._link.steps, longest_pass) + 1) * self._settings.accumulation_steps
+        max_repeats = (max(self._link.steps, longest_pass) + 1) * self._settings.accumulation_steps
 
         # New autograd nodes show that the script has computed a loss from a batch, instead of skipping it.
-        for batch in islice(cycle(islice(batches, size)), most):
+        for batch in islice(cycle(islice(batches, step_batches)), max_repeats):
             nodes = count_autograd_nodes()
             yield batch
             if loader.steps_taken:
                 return
-            if used or count_autograd_nodes() > nodes:
-                used += 1
-            if used == size:
+            if trained_batches or count_autograd_nodes() > nodes:
+                trained_batches += 1
+            if trained_batches == step_batches:
                 break
-        self._in_step = size
+        self._in_step = step_batches
 
     def _count_batch(self) -> None:
         """Count a batch of the current step. Raise `ConfigError` if a resumed loop seems to skip batches forever."""
@@ -211,8 +211,8 @@ class PassTracker:
         if self._in_step < 2 or self._announced is None:
             return
         if self._may_vary or self._steps_in_passes_of(self._announced) != self._loader.total_steps:
-            text = "this loop reads its batches ahead, but passes of this job may have fewer than len(loader)=%d. %s"
-            log.warning(text, self._announced * self._settings.accumulation_steps, _READ_UNTIL_THE_END)
+            message = "this loop reads its batches ahead, but passes of this job may have fewer than len(loader)=%d. %s"
+            log.warning(message, self._announced * self._settings.accumulation_steps, _READ_UNTIL_THE_END)
 
     def _count_step(self) -> None:
         """Add a completed step to the pass, check the batch count of the first steps, and warn if the job has grown.
@@ -255,8 +255,8 @@ class PassTracker:
     def _warn_of_other_length(self) -> None:
         """Warn once if a pass has run to its end, and its length differs from one that the script has read."""
         loader = self._loader
-        wrong = self._estimates - {self._in_pass}
-        if self._has_warned_of_length or not (wrong and self._in_pass) or self._is_rest_of_pass:
+        other_lengths = self._estimates - {self._in_pass}
+        if self._has_warned_of_length or not (other_lengths and self._in_pass) or self._is_rest_of_pass:
             return
 
         if self._link.steps >= loader.total_steps or loader.epoch >= self._until_epoch:
@@ -266,7 +266,7 @@ class PassTracker:
                 "that for a mean, change `total / length` to `total / (index + 1)`. If it acts on the last batch, "
                 "move the body of `if index == length - 1:` after the loop. A progress bar needs no change",
                 self._in_pass,
-                max(wrong),
+                max(other_lengths),
             )
 
     def _warn_of_longer_job(self) -> None:

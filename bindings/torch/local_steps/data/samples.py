@@ -120,18 +120,18 @@ class Samples:
         """Return the epochs that this replica would train in `steps` steps without gradkv."""
         size = self._reader.ledger.size
         per_step = self.per_step * self._replica.size
-        epochs, rest = divmod(steps, self.steps_per_epoch_alone)
-        return epochs + float(rest * per_step / size)
+        epochs, extra_steps = divmod(steps, self.steps_per_epoch_alone)
+        return epochs + float(extra_steps * per_step / size)
 
     def continue_run(self, steps: int, epoch: float | None) -> None:
         """Skip the data that a run without gradkv has trained on in `steps` steps. Every process must call this.
 
         The first worker's `epoch` counts. If that is None, it is derived from that worker's batch size.
         """
-        own = self.epoch_alone(steps) if epoch is None else epoch
+        own_epoch = self.epoch_alone(steps) if epoch is None else epoch
         with self._link.call() as worker:
             if worker is not None and self._ledger is not None:
-                epochs = worker.kvstore.group.all_gather(own, "the epoch of the checkpoint", float)
+                epochs = worker.kvstore.group.all_gather(own_epoch, "the epoch of the checkpoint", float)
                 self._ledger.continue_run(steps, epochs[epochs.root], self.framework_order is not None)
 
     def indices(self) -> Iterator[int]:
@@ -237,10 +237,10 @@ class Samples:
 
         # Followers have no ledger, and rebuild the reader from the leader's JSON.
         if self._replica.size > 1:
-            own = self._ledger and (msgspec.json.encode(self._reader).decode(), str(self.share), self.divides)
-            text, share, self.divides = self._replica.leader_value(own)
+            leader_state = self._ledger and (msgspec.json.encode(self._reader).decode(), str(self.share), self.divides)
+            reader_json, share, self.divides = self._replica.leader_value(leader_state)
             if self._ledger is None:
-                self._reader = msgspec.json.decode(text, type=self._reader_type)
+                self._reader = msgspec.json.decode(reader_json, type=self._reader_type)
                 self.share = Fraction(share)
 
 
