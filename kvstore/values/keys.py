@@ -117,6 +117,8 @@ def outs_of(key: object, keys: Sequence[Key], out: Any, what: str) -> Sequence[A
     """
     if not isinstance(out, Mapping):
         return _one_per_key(key, keys, out, what)
+
+    # A nested mapping is flattened to its paths. It must have exactly the call's keys, in any order.
     is_flat = _is_flat(out)
     found = out if is_flat else dict(_leaves(out))
     if len(out if is_flat else keys_of(out)) != len(keys) or not all(map(found.__contains__, keys)):
@@ -192,6 +194,7 @@ def _leaves(tree: Mapping[Any, Any], path: str = "") -> Iterator[tuple[Key, Any]
     The key of an inner leaf is its path, such as 'layer/weight'.
     """
     for name, value in tree.items():
+        # An inner name is validated by itself, and again as part of its path.
         key = check_key(f"{path}{check_key(name)}") if path else check_key(name)
         if isinstance(value, Mapping):
             yield from _leaves(value, f"{key}/")
@@ -257,6 +260,7 @@ def known(keys: Mapping[Key, T], wanted: Iterable[Key], what: str, rank: int) ->
     found = []
     for key in wanted:
         if key not in keys:
+            # The twin is the same key in the other type, or the key itself if there is none.
             twin: Key = str(key) if isinstance(key, int) else int(key) if key.removeprefix("-").isdecimal() else key
             hint = (
                 f"; the key {twin!r} exists, but int and str keys are distinct" if twin != key and twin in keys else ""
@@ -288,6 +292,7 @@ class KeyTable(dict[Key, K]):
     """
 
     def __init__(self, rank: int) -> None:
+        """Create an empty table. `rank` is this worker's, which errors about unknown keys name."""
         self._rank = rank
 
     def new_values(self, key: object, value: Any) -> list[tuple[Key, Any]]:
@@ -353,6 +358,7 @@ class KeyTable(dict[Key, K]):
         names = keys_of(key)
         self.row_sparse(key, what)
 
+        # `row_ids` is given like the values: as a mapping with the same keys, or as one item for each key.
         if isinstance(row_ids, Mapping):
             if set(keys_of(row_ids)) != set(names):
                 raise ArrayError(f"{what}: row_ids has the keys {keys_of(row_ids)!r}, but the call has {names!r}")
@@ -381,6 +387,8 @@ def group_names(keys: Sequence[Key]) -> list[str]:
     numbers for names, each group is a stretch of keys in the given order.
     """
     names = [str(key) for key in keys]
+
+    # Split each name before every dot or slash, so that joining the first parts gives a prefix.
     parts = [re.split(r"(?=[./])", name) for name in names]
 
     # Use the longest prefixes that give few enough groups.
@@ -389,6 +397,7 @@ def group_names(keys: Sequence[Key]) -> list[str]:
         if len(set(groups)) <= MAX_KEY_GROUPS:
             return groups
 
+    # Otherwise form stretches of equal length, each named by its first and last key.
     length = max(-(-len(names) // MAX_KEY_GROUPS), 1)
     firsts = [place - place % length for place in range(len(names))]
     return [f"{names[first]} to {names[min(first + length, len(names)) - 1]}" for first in firsts]

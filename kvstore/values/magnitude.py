@@ -22,10 +22,12 @@ class Magnitude(Entry, frozen=True):
 
     @property
     def finite(self) -> bool:
+        """Whether the norm is neither NaN nor infinite."""
         return math.isfinite(self.norm)
 
     def dwarfs(self, other: Magnitude) -> bool:
         """Return whether this norm is more than `factor` times the other's, both in total and per step."""
+        # If this worker took more steps than the other, the limit grows in proportion.
         return self.norm > self.factor * other.norm * max(1.0, self.steps / max(other.steps, 1))
 
 

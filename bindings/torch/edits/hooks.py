@@ -17,6 +17,7 @@ class StepObserver(Protocol):
     def before_step(self, optimizer: Optimizer) -> None: ...
 
     def after_step(self, optimizer: Optimizer) -> None:
+        """Act just after `optimizer` has stepped. By default, this does nothing."""
         return  # Most subclasses act only before the step.
 
 
@@ -27,6 +28,7 @@ class StepHooks:
     """
 
     def __init__(self, observer: StepObserver) -> None:
+        """Create `pre_hook` and `post_hook`, which hold `observer` weakly. No optimizer is hooked until `add`."""
         reference = weakref.ref(observer)
 
         def before_step(optimizer: Optimizer, *_: Any) -> None:

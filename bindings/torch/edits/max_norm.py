@@ -11,7 +11,8 @@ from torch import Tensor, nn
 def renormalized_tables(tensors: Mapping[str, Tensor], module: nn.Module | None) -> list[str]:
     """Return the names of the tensors that are the weights of embeddings with `max_norm`.
 
-    `module` is None if the binding was given bare parameters.
+    `module` is None if the binding was given bare parameters. The embeddings are then searched for in the whole
+    process.
     """
     matrices = {name: tensor for name, tensor in tensors.items() if tensor.dim() == 2}
     if not matrices:

@@ -59,6 +59,7 @@ class ModifiedFrozen:
         untrained = {name: t for name, t in self.frozen.items() if id(t) not in trained_ids and _is_readable(t)}
         unknown = [name for name, t in untrained.items() if name not in self.known and (exact or is_plain_parameter(t))]
 
+        # Only a change beyond rounding makes a parameter modified for good.
         differing = set()
         for name, current in self._fingerprints(unknown):
             tensor = untrained[name]

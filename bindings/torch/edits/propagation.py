@@ -120,10 +120,12 @@ class WeightSync:
         self._edited = []
         self._stepped = False
 
+        # Every rank sees the same flags, so all of them take part in the collectives below, or none does.
         some_edited, some_stepped, some_skipped = flags[: self.NUM_FLAGS]
         if not (some_edited or (some_stepped and some_skipped)):
             return
 
+        # If the weights did differ, the optimizers' states must be made equal too.
         frozen = without_buffers(self._frozen)
         if not equalize_workers(self._store, self._parameters.tensors | frozen, "edited weights"):
             return

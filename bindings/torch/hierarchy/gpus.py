@@ -65,6 +65,7 @@ class MachineGpus:
     """
 
     def __init__(self, name: str, rank: int, ranks: Sequence[int], device: torch.device) -> None:
+        """Open a new NCCL communicator on `device`, through the default process group's store. It lasts until exit."""
         # `ddp` imports this package, for `comm_hook`.
         from kvstore.bindings.torch.ddp.connect import nccl_channel
 
@@ -80,6 +81,8 @@ class MachineGpus:
         The sums are bit-identical to those in host memory: they are added in rank order, in at least float32.
         """
         sums: list[Tensor | None] = [None] * len(tensors)
+
+        # This worker's sums are views of one flat tensor for each dtype.
         for dtype, shares in self._shares(tensors, owners).items():
             own = shares[self._rank]
             sizes = [tensors[place].numel() for place in own]
@@ -87,6 +90,7 @@ class MachineGpus:
             for place, total in zip(own, totals.split(sizes), strict=True):
                 sums[place] = total.view(tensors[place].shape)
 
+            # Each all-to-all sends every owner the next slab of its tensors. The owner adds the parts in rank order.
             elements = max(batch.SLAB // len(self._ranks), 1)
             done = 0
             slabs = [_slabs([tensors[place] for place in share], self.device, elements) for share in shares.values()]
@@ -130,6 +134,8 @@ class MachineGpus:
     def _broadcast_slab(self, parts: list[Tensor], owner: int) -> None:
         """Broadcast the flat `parts` from `owner` in one NCCL call, overwriting them on the other workers."""
         sizes = [len(part) for part in parts]
+
+        # A receiver with several parts needs a scratch slab, from which it copies them afterwards.
         is_in_place = owner == self._rank or len(parts) == 1
         slab = joined(parts) if is_in_place else parts[0].new_empty(sum(sizes))
 

@@ -49,7 +49,8 @@ log = logging.getLogger("kvstore")
 MEETING_TIMEOUT_SECONDS = 0.2
 """How many seconds a call waits for a meeting, after which the sum is left to a later call or wait.
 
-A peer may be unable to join until this worker continues its backward pass, as with SyncBatchNorm.
+In a *meeting*, all of the machine's workers make the same NCCL calls. A peer may be unable to join until this worker
+continues its backward pass, as with SyncBatchNorm.
 """
 WARN_FROM_BYTES = 2**28
 """For a model of at least this size on GPUs, summing in host memory causes a warning."""
@@ -73,6 +74,7 @@ class TensorHierarchy(MachineReducer):
     """One worker's part in the all-reduces of its machine, shared by all bindings of a store."""
 
     def __init__(self, store: DistStore, peers: MachinePeers) -> None:
+        """Set up the `MachineReducer`, and the agreement and topics for meetings. NCCL waits for `connect_gpus`."""
         super().__init__(store, peers)
         self._gpus: MachineGpus | None = None
         self._meetings = TransferAgreement(store.rank, peers.ranks)
@@ -187,6 +189,8 @@ class TensorHierarchy(MachineReducer):
             priority: The priority of the pushes.
             parts: Collects the handles of the store's calls.
         """
+        # Each key has one *owner* among the machine's workers, which pushes the machine's sum. `unpushed` lists the
+        # owned keys whose round must be aborted after an error.
         start = partial(self._pushpull, parts, priority)
         gradients = {key: values[key] for key in outs}
         rounds = self._next_rounds([*outs])
@@ -296,6 +300,7 @@ class TensorHierarchy(MachineReducer):
         until = time.monotonic() + MEETING_TIMEOUT_SECONDS
 
         try:
+            # Read the count of changes before each attempt, so that a message in between ends the next wait at once.
             changes = self._peers.changes
             while not self._attend() and self._can_meet() and (left := until - time.monotonic()) > 0:
                 self._peers.wait(changes, left)
@@ -320,6 +325,8 @@ class TensorHierarchy(MachineReducer):
                     self._stream().synchronize()
                 self._meetings.join()
 
+            # A meeting is a set of NCCL calls that all workers make together. Exchange votes until they agree on its
+            # offers.
             while (offers := self._meetings.conclude()) is None:
                 self._send_notices()
                 if not self._meetings.is_committed:
@@ -348,6 +355,7 @@ class TensorHierarchy(MachineReducer):
                     transfer.done[key] = total
                 continue
 
+            # An owner first copies its pulled result to its GPU, from which it is broadcast.
             for key, transfer in chosen:
                 transfer.done[key] = None
                 if key in transfer.pulled:
@@ -400,6 +408,7 @@ class TensorHierarchy(MachineReducer):
         """
         started = time.monotonic()
         while True:
+            # Read both before checking for messages, so that a peer's last message is not missed.
             changes = self._peers.changes
             gone = self._peers.ended()
             if any(map(topic.has_next, peers)):

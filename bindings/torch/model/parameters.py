@@ -71,12 +71,14 @@ class Exclusion:
 
         Pass `named`, the source's `named_tensors`, to avoid traversing the model again in every step.
         """
+        # Each submodule lists the names that DDP ignores relative to itself.
         ignored = {
             f"{path}.{name}" if path else name
             for path, module in (source.named_modules() if isinstance(source, nn.Module) else ())
             for name in names_that_ddp_ignores(module)
         }
 
+        # Names and patterns may refer to a tied tensor by any of its names.
         if named is None or ignored or self._items:
             named = _all_names(source)
         found = {id(tensor) for name, tensor in named if name in ignored or is_ignored_by_ddp(tensor)}
@@ -137,12 +139,17 @@ class Parameters:
         named = named_tensors(source)
         seen = self._exclusion.select(model, named if model is source else None)
         excluded = {name: tensor for name, tensor in named_tensors(model) if id(tensor) in seen} if seen else {}
+
+        # `seen` starts with the excluded tensors, and also makes a tied tensor count only under its first name.
         for name, tensor in named:
             if id(tensor) in seen:
                 continue
             if name in tensors or name in frozen:
                 raise refused(name, "a name that occurs twice", "distinct names")
             seen.add(id(tensor))
+
+            # A tensor that was trained stays trained even if it is frozen later. One that is not a leaf counts only at
+            # first.
             starts = tensor.requires_grad and (tensor.is_leaf or not self.tensors)
             (tensors if starts or self.tensors.get(name) is tensor else frozen)[name] = tensor
 
@@ -163,6 +170,7 @@ class Parameters:
             frozen={name: tensor for name, tensor in frozen.items() if name not in self.frozen},
         )
 
+        # All checks have passed, so adopt the new state.
         self._former.update((old, True) for old in gone.values())
         self.source: Source = source
         self.tensors = tensors
@@ -286,6 +294,7 @@ def named_tensors(source: Source) -> list[tuple[str, Tensor]]:
     elif isinstance(source, Mapping):
         items = list(source.items())
     else:
+        # An item that is a mapping is an optimizer's parameter group.
         for item in [source] if isinstance(source, Tensor) else source:
             items += item["params"] if isinstance(item, Mapping) else [item]
 
@@ -308,6 +317,8 @@ def _selected(item: str | nn.Module | Tensor, named: list[tuple[str, Tensor]]) -
     """Return the `id` of each tensor in `named` that one item of `exclude` selects."""
     if not isinstance(item, str):
         return {id(tensor) for _, tensor in named_tensors(item)} & {id(tensor) for _, tensor in named}
+
+    # A pattern may omit the prefixes of wrappers, and the name of a submodule selects everything in it.
     return {
         id(tensor)
         for name, tensor in named
@@ -352,6 +363,7 @@ def as_stored(tensor: Tensor) -> Tensor:
     if not has_elements(tensor):
         return tensor
 
+    # A stride of 0 marks an expanded dimension, whose elements share their memory.
     if 0 in tensor.stride():
         tensor = tensor[tuple(slice(None if stride else 1) for stride in tensor.stride())]
     if tensor.is_complex():

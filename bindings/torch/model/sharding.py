@@ -23,6 +23,7 @@ def check_averaging(model: object) -> None:
     if group is None or f"{group.device.type}:gloo" not in dist.get_backend_config(group.shards):
         return
 
+    # The mean of ones is 1, whereas their sum is the number of processes.
     shards = group.shards
     mean = torch.empty(1, device=group.device)
     ones = torch.ones(shards.size(), device=group.device)
@@ -63,6 +64,7 @@ def independent_replicas(model: nn.Module) -> Iterator[None]:
 
 def independent_shards(model: object) -> dict[int, list[int]]:
     """Return this replica's ranks, keyed by the `id` of each parameter whose replicas train independently."""
+    # Each row of a 2-D mesh lists the ranks of one replica.
     return {
         id(parameter): next(ranks for ranks in group.mesh.mesh.tolist() if group.mesh.get_rank() in ranks)
         for group in parameter_groups(model)

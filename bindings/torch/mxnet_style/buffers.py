@@ -27,6 +27,7 @@ def merge_buffers(group: Group, net: nn.Module, samples: int) -> None:
     excluded = Exclusion().select(net)
     buffers = {name: buffer for name, buffer in net.named_buffers() if name in saved and id(buffer) not in excluded}
 
+    # The root gets the mean of the statistics, which `equalize` then sends to all ranks with the other buffers.
     if statistics := [buffer for name, buffer in buffers.items() if name.rpartition(".")[2] in _STATISTICS]:
         _average_on_root(group, statistics, samples)
     if buffers:
@@ -38,6 +39,7 @@ def _average_on_root(group: Group, tensors: list[Tensor], samples: int) -> None:
 
     Ranks without samples or with non-finite values are left out. The other ranks' tensors do not change.
     """
+    # A rank's row is its number of samples, followed by all its values.
     own = np.concatenate([[samples], *(tensor.detach().cpu().double().numpy().ravel() for tensor in tensors)])
     try:
         others = group.gather_bytes(own.view(np.uint8), "the running statistics")
@@ -48,6 +50,7 @@ def _average_on_root(group: Group, tensors: list[Tensor], samples: int) -> None:
         # If the job continues without that worker, all ranks take the root's values. Otherwise `equalize` raises.
         return
 
+    # Only the root has received the other ranks' rows.
     rows = [own, *(others[rank].view(np.float64) for rank in sorted(others))]
     rows = [row for row in rows if row[0] and np.isfinite(row).all()]
     if not others or not rows:

@@ -82,6 +82,7 @@ class Module:
         hierarchical: bool = True,
         detect_edits: bool = True,
     ) -> None:
+        """Validate `net` and `loss`, and create the `Trainer`, which joins the store and copies rank 0's weights."""
         if not isinstance(net, nn.Module) or not callable(loss):
             raise refused("net, loss", f"{type(net).__name__}, {type(loss).__name__}", "a torch.nn.Module, a function")
 
@@ -144,6 +145,7 @@ class Module:
             self.kvstore.mark_averaged(_SAMPLES)
             self.kvstore.broadcast(_SAMPLES, np.zeros((), np.int64))
 
+        # Only rank 0 prints, and the progress bar is shown only on a terminal.
         steps = len(loader) if isinstance(loader, Sized) else None
         console = Console(quiet=self.kvstore.rank != 0, highlight=False, markup=False, soft_wrap=True)
         columns = TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn()
@@ -191,6 +193,7 @@ class Module:
         Raises:
             CheckpointError: The file is corrupt, or belongs to another model or torch optimizer. Nothing has changed.
         """
+        # Loading replaces the groups' settings too, so remember them and put them back afterwards.
         optimizer = self.trainer.optimizer
         groups = [] if optimizer is None else optimizer.param_groups
         settings = [{name: value for name, value in group.items() if name != "params"} for group in groups]
@@ -250,6 +253,7 @@ class Module:
         times = self.kvstore.num_workers if self.kvstore.average else 1  # This cancels an averaging store's division.
 
         for batch in chain(loader, repeat(None)) if joint else loader:
+            # A batch of None means that this worker has run out. The batch sizes are summed during the forward pass.
             *inputs, targets = [()] if batch is None else self._moved(batch)
             samples = len(targets)
             of_all = self.kvstore.pushpull_async(_SAMPLES, np.asarray(samples * times, np.int64)) if joint else None

@@ -11,14 +11,16 @@ from kvstore.bindings.torch.edits.propagation import WeightSync
 from kvstore.piggyback import Piggyback
 
 _SIZE = WeightSync.NUM_FLAGS
+"""The column of this step's batch size, which follows the flags."""
 _LAST_SIZE = WeightSync.NUM_FLAGS + 1
+"""The column of the batch size of the last update."""
 
 
 class StepTable(Piggyback):
-    """A piggyback with one row per rank: its `WeightSync.flags`, and its batch sizes in this step and the last.
+    """A piggyback, a small table sent with each round, with one row per rank.
 
-    The sizes are stored as the bits of float64 values. A size of 0 is unknown, or belongs to a rank that was not in the
-    round.
+    A row has the rank's `WeightSync.flags`, and its batch sizes in this step and the last. The sizes are stored as the
+    bits of float64 values. A size of 0 is unknown, or belongs to a rank that was not in the round.
     """
 
     def __init__(self, name: str, rank: int, workers: int) -> None:

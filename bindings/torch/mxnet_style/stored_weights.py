@@ -23,6 +23,10 @@ class StoredWeights:
     """
 
     def __init__(self, keys: BindingKeys, parameters: Parameters, detect_edits: bool) -> None:
+        """Take the current weights as known, and set up the detection of edits.
+
+        With `detect_edits` in a synchronous job of several workers, this also defines the key of one flag in the store.
+        """
         store = keys.store
         self._keys = keys
         self._parameters = parameters
@@ -76,6 +80,7 @@ class StoredWeights:
         if self._flags is not None:
             self._flags.own[0] = bool(unpulled)
 
+        # The first current worker writes its edits to the store, so that the pull does not undo them.
         self._stale |= tables & edited.keys()
         if edited and store.rank == store.workers[0]:
             self._keys.set_value(edited)
@@ -142,6 +147,9 @@ class StoredWeights:
         for name in names:
             old = before[name].to(loaded[name])
             value, edit, lost = norms([old, loaded[name] - old, pulled[name] - loaded[name]])
+
+            # Warn if the edit was more than a tenth of the weights' norm, and the pull has moved them by nearly as
+            # much.
             if edit > value / 10 and lost > edit * 0.9:
                 self._warned = True
                 log.warning(

@@ -163,6 +163,7 @@ class Trainer:
         if isinstance(params, torch.nn.Module):
             self._registered_state.add(params)
 
+        # Edits are handled by `StoredWeights` if the store holds the weights, and otherwise by `WeightSync`.
         self._owns_optimizer = isinstance(optimizer, type)
         self._weights: WeightSync | StoredWeights
         self._flags: StepTable | None = None
@@ -232,6 +233,8 @@ class Trainer:
             KVStoreError: A worker was lost or timed out.
         """
         divisor = self._checked_size(batch_size)
+
+        # With a torch optimizer, the ranks divide by the mean of their batch sizes, which the same round has carried.
         if not isinstance(self._optimizer, OptimizerSpec):
             self._allreduce(divisor)
             self.update((self._flags and self._flags.mean_size()) or divisor)
@@ -286,6 +289,7 @@ class Trainer:
         if self._flags is not None:
             self._flags.fill(self._weights.flags(), batch_size, self._updated_with)
 
+        # Sparse gradients come back as summed rows, and dense ones are overwritten in place.
         if tables.isdisjoint(gradients):
             self._keys.exchange(gradients, flags=self._flags)
         else:
@@ -304,7 +308,8 @@ class Trainer:
         `update` gets its size after the exchange, so different sizes show only in the next exchange. They get one
         warning.
         """
-        (is_edited, *others), sizes = table.flags(), table.last_sizes()
+        (is_edited, *others) = table.flags()
+        sizes = table.last_sizes()
         self._updated_with = 0.0
         weights.receive([is_edited or len(sizes) > 1, *others])
 
@@ -414,6 +419,8 @@ class Trainer:
         if not store.replaces:  # On a replacement worker, the store refuses the load below.
             context = f"{path} was not loaded, and nothing was changed"
             store.group.run_on_all_ranks(lambda: headers.append(read_header(path)), "load_states", context)
+
+            # A key with a nonzero step count has been updated.
             self._include([str(key).removeprefix(self._keys.prefix) for key, n in headers[0].steps.items() if n])
 
         store.load_optimizer_states(path)
@@ -499,6 +506,8 @@ class Trainer:
         if not isinstance(optimizer, torch.optim.Optimizer) or distributed or self._optimizer_params:
             allowed = "a name such as 'sgd', a torch.optim class, or (without optimizer_params) an instance of one"
             raise refused("optimizer", repr(optimizer), allowed)
+
+        # Every parameter that the optimizer trains must be among those whose gradients are exchanged.
         known = {id(tensor) for tensor in self._parameters.tensors.values()}
         for tensor in (tensor for group in optimizer.param_groups for tensor in group["params"]):
             if tensor.requires_grad and id(tensor) not in known:
@@ -551,6 +560,7 @@ def _observe_steps(optimizer: torch.optim.Optimizer, weight_sync: WeightSync) ->
     """
 
     def before_step(*_: object) -> None:
+        """Have `weight_sync` start looking for edits, and record that this rank steps."""
         weight_sync.before_step(optimizer)
         weight_sync.check()
 
@@ -570,6 +580,7 @@ def _update_parameters(optimizer: torch.optim.Optimizer, parameters: Parameters,
     for tensor in (*change.removed.values(), *change.defined.values()):
         optimizer.state.pop(tensor, None)
 
+    # Put each successor in its predecessor's place, drop the removed parameters, and append the new ones.
     successors = {id(old): parameters.tensors[name] for name, old in change.replaced.items()}
     for group in optimizer.param_groups:
         tensors = (successors.get(id(tensor), tensor) for tensor in group["params"])

@@ -96,6 +96,10 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         hierarchical: bool = True,
         detect_edits: bool = True,
     ) -> None:
+        """Validate the arguments, join the store, copy rank 0's parameters, and hook the optimizer and gradients.
+
+        All ranks must call this. `Optimizer.__init__` is not called, since the wrapped optimizer holds all state.
+        """
         if not isinstance(optimizer, torch.optim.Optimizer) or isinstance(optimizer, DistributedOptimizer):
             raise refused("optimizer", type(optimizer).__name__, "an optimizer of torch.optim")
         if scaler is not None and not hasattr(scaler, "get_scale"):
@@ -187,6 +191,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         Raises:
             KVStoreError: A worker has failed or timed out. Nothing is updated.
         """
+        # The hooks on the wrapped optimizer wait for the averaged gradients.
         return self.wrapped.step(**kwargs) if closure is None else self.wrapped.step(closure, **kwargs)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
@@ -269,6 +274,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         return _unwrapped, (self.wrapped,)
 
     def __repr__(self) -> str:
+        """Return the wrapped optimizer's `repr` and the store's type, within `DistributedOptimizer(...)`."""
         return f"DistributedOptimizer({self.wrapped!r}, kvstore={self.kvstore.type!r})"
 
 

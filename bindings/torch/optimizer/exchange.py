@@ -56,6 +56,7 @@ class Timing:
     sync_when: Callable[[], bool] | None = None
 
     def __post_init__(self) -> None:
+        """Raise `ParameterError` unless `passes` is None or at least 1, and `sync_when` is None or callable."""
         if self.passes is not None and (not isinstance(self.passes, int) or self.passes < 1):
             raise refused("backward_passes_per_step", self.passes, "an integer >= 1, or None for any number")
         if self.sync_when is not None and not callable(self.sync_when):
@@ -114,8 +115,12 @@ class GradientExchange:
         self._versions: dict[str, tuple[Tensor, int]] = {}  # For `_check_unchanged`.
         self._unused: set[str] = set()
         """The parameters without a gradient: on this rank at first, and on all ranks once the step is finished."""
+
+        # A step has begun with its first ready gradient, is awaited once all its exchanges have ended, and is finished
+        # once the means are assigned.
         self._begun = self._awaited = self._finished = False
 
+        # The front layers get the highest priority. The counts of elements decide when a batch is full.
         self._priority = {name: -place for place, name in enumerate(parameters.tensors)}
         on_devices = sum(tensor.numel() for tensor in parameters.tensors.values() if not tensor.is_cpu)
         self._min_batch: int = max(MIN_FUSED_ELEMENTS, on_devices // DEVICE_CALLS)
@@ -168,6 +173,8 @@ class GradientExchange:
                 self._reset_step()  # The script has assigned further gradients since backward.
 
             self._send_rest()
+
+            # An aborted round, as after NaN, is skipped by all ranks. Any other error is fatal, and is reported first.
             if errors := self._wait():
                 fatal = [error for error in errors if not is_aborted(error)]
                 if self._keys.store.num_workers == 1 or not fatal:  # All ranks are at the same step, and may continue.
@@ -193,6 +200,8 @@ class GradientExchange:
         self._ready.clear()
         unsent = self._unsent()
         if unsent:
+            # The unsent gradients get the handle that fails with the aborted round, and an empty tensor as a
+            # placeholder.
             handle = self._keys.leave_out(unsent, "computed gradients, but did not call step", self._unsent_flags())
             self._sent.update({name: (torch.empty(0), handle) for name in unsent})
 
@@ -233,6 +242,8 @@ class GradientExchange:
             self._unused = {name for name, used in zip(tensors, used_by_any_rank, strict=True) if not used}
 
         self._finished = True
+
+        # Turn the sums into means, and restore the `GradScaler`'s factor, which `_make_ready` has removed.
         factor = self._scale if store.average else self._scale / store.num_workers
         for name, tensor in tensors.items():
             gradient, handle = self._sent[name]
@@ -393,9 +404,12 @@ class GradientExchange:
         """Return whether a gradient can be sent at once. In the step's last pass, also queue `_backward_ended`."""
         passes = self._timing.passes
         sync_when = self._timing.sync_when
+
+        # `sync_when` decides whether this is the step's last pass. Without it, the number of passes does.
         if not (sync_when() if sync_when is not None else passes is not None and self._passes_seen[name] >= passes):
             return False
 
+        # Queue the callback only once for each pass. With `passes=None`, gradients wait for the end of the pass.
         if (task := backward_pass_id()) != self._graph_task:
             self._graph_task = task
             after_backward(self._backward_ended)
@@ -409,6 +423,7 @@ class GradientExchange:
             self._unused.add(name)
 
         if self._scaler is not None:
+            # The scale is read once per step, with its first gradient.
             if not self._begun:
                 self._scale = float(self._scaler.get_scale())
             gradient.mul_(1 / self._scale)
