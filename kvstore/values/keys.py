@@ -76,11 +76,9 @@ def keys_of(key: object) -> list[Key]:
         keys = [check_key(name) for name in cast(Iterable[object], key)] if _is_several(key) else [check_key(key)]
 
     if len(set(keys)) < len(keys):
-        twice = next(name for name in keys if keys.count(name) > 1)
-        text = (
-            f"key {twice!r} occurs twice in one call: pass each key once, with the arrays of several devices in a list"
-        )
-        raise ParameterError(text, parameter="key", given=repr(twice))
+        duplicate = next(name for name in keys if keys.count(name) > 1)
+        text = f"key {duplicate!r} occurs twice in one call: pass each key once, with the arrays of several devices in a list"
+        raise ParameterError(text, parameter="key", given=repr(duplicate))
     return keys
 
 
@@ -120,10 +118,10 @@ def outs_of(key: object, keys: Sequence[Key], out: Any, what: str) -> Sequence[A
 
     # A nested mapping is flattened to its paths. It must have exactly the call's keys, in any order.
     is_flat = _is_flat(out)
-    found = out if is_flat else dict(_leaves(out))
-    if len(out if is_flat else keys_of(out)) != len(keys) or not all(map(found.__contains__, keys)):
+    out_by_key = out if is_flat else dict(_leaves(out))
+    if len(out if is_flat else keys_of(out)) != len(keys) or not all(map(out_by_key.__contains__, keys)):
         raise ArrayError(f"{what}: out has the keys {keys_of(out)!r}, but the call has {keys!r}: they must be the same")
-    return list(map(found.__getitem__, keys))
+    return list(map(out_by_key.__getitem__, keys))
 
 
 def pair_values(key: object, value: Any, what: str) -> list[tuple[Key, list[Any]]]:
@@ -240,10 +238,10 @@ def per_device(key: Key, value: Any, what: str) -> list[Any]:
     if any(isinstance(item, Mapping) for item in value):
         raise ArrayError(f"{what}: key {key!r} has a list of mappings; {NAME_THEM}", key=key)
 
-    arrays = [is_array(item) for item in value]
-    if any(arrays) and not all(arrays):
+    are_arrays = [is_array(item) for item in value]
+    if any(are_arrays) and not all(are_arrays):
         raise ArrayError(f"{what}: the list for key {key!r} mixes arrays with other objects", key=key)
-    return list(value) if all(arrays) else [value]
+    return list(value) if all(are_arrays) else [value]
 
 
 def _refused(key: object, allowed: str) -> ParameterError:
@@ -257,18 +255,17 @@ def known(keys: Mapping[Key, T], wanted: Iterable[Key], what: str, rank: int) ->
 
     The error has a hint if the key exists with the other type, as '3' for 3.
     """
-    found = []
+    entries = []
     for key in wanted:
         if key not in keys:
             # The twin is the same key in the other type, or the key itself if there is none.
             twin: Key = str(key) if isinstance(key, int) else int(key) if key.removeprefix("-").isdecimal() else key
-            hint = (
-                f"; the key {twin!r} exists, but int and str keys are distinct" if twin != key and twin in keys else ""
-            )
+            has_twin = twin != key and twin in keys
+            hint = f"; the key {twin!r} exists, but int and str keys are distinct" if has_twin else ""
             text = f"{what}: key {key!r} is not initialized on rank {rank}: call init or broadcast first{hint}"
             raise KeyNotInitializedError(text, key=key, rank=rank)
-        found.append(keys[key])
-    return found
+        entries.append(keys[key])
+    return entries
 
 
 def returns_rows(template: Template, values: Sequence[Any], outs: Sequence[Any]) -> bool:
@@ -321,11 +318,11 @@ class KeyTable(dict[Key, K]):
 
         The values of a row-sparse key become one `Rows`. Sparse values of a dense key are made dense.
         """
-        found: list[tuple[K, list[Any]]] = []
+        checked: list[tuple[K, list[Any]]] = []
         for entry, (name, arrays) in zip(known(self, dict(pairs), what, self._rank), pairs, strict=True):
             template = entry.template
             if template.row_sparse:
-                found.append((entry, [rows_of(template, arrays, name, what)]))
+                checked.append((entry, [rows_of(template, arrays, name, what)]))
                 continue
 
             dense = arrays
@@ -336,8 +333,8 @@ class KeyTable(dict[Key, K]):
                 ]
             for array in dense:
                 check_match(template, array, name, what)
-            found.append((entry, dense))
-        return found
+            checked.append((entry, dense))
+        return checked
 
     def row_sparse(self, key: object, what: str) -> list[K]:
         """Return the entries of the keys that `key` names, or raise NotSupportedError if one is dense."""
@@ -363,13 +360,13 @@ class KeyTable(dict[Key, K]):
             if set(keys_of(row_ids)) != set(names):
                 raise ArrayError(f"{what}: row_ids has the keys {keys_of(row_ids)!r}, but the call has {names!r}")
             by_name = dict(_leaves(row_ids))
-            given: Sequence[Any] = [by_name[name] for name in names]
+            ids_by_key: Sequence[Any] = [by_name[name] for name in names]
         else:
-            given = _one_per_key(key, names, row_ids, f"row_ids of {what}")
+            ids_by_key = _one_per_key(key, names, row_ids, f"row_ids of {what}")
 
         return [
             (entry, outs, distinct(checked_ids(ids, entry.template.shape[0], name, what)))
-            for name, ids, (entry, outs) in zip(names, given, self.with_outs(key, out, what), strict=True)
+            for name, ids, (entry, outs) in zip(names, ids_by_key, self.with_outs(key, out, what), strict=True)
         ]
 
     def with_outs(self, key: object, out: Any, what: str) -> list[tuple[K, list[Any]]]:
@@ -398,6 +395,6 @@ def group_names(keys: Sequence[Key]) -> list[str]:
             return groups
 
     # Otherwise form stretches of equal length, each named by its first and last key.
-    length = max(-(-len(names) // MAX_KEY_GROUPS), 1)
-    firsts = [place - place % length for place in range(len(names))]
-    return [f"{names[first]} to {names[min(first + length, len(names)) - 1]}" for first in firsts]
+    stretch_length = max(-(-len(names) // MAX_KEY_GROUPS), 1)
+    stretch_starts = [index - index % stretch_length for index in range(len(names))]
+    return [f"{names[first]} to {names[min(first + stretch_length, len(names)) - 1]}" for first in stretch_starts]

@@ -20,8 +20,8 @@ def renormalized_tables(tensors: Mapping[str, Tensor], module: nn.Module | None)
     if module is None:
         return discovery.find_renormalized_tables(matrices)
 
-    tables = set()
+    table_ids = set()
     for layer in module.modules():
         if isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm:
-            tables.add(id(layer.weight))
-    return [name for name, tensor in matrices.items() if id(tensor) in tables]
+            table_ids.add(id(layer.weight))
+    return [name for name, tensor in matrices.items() if id(tensor) in table_ids]

@@ -84,24 +84,26 @@ class MachineGpus:
 
         # This worker's sums are views of one flat tensor for each dtype.
         for dtype, shares in self._shares(tensors, owners).items():
-            own = shares[self._rank]
-            sizes = [tensors[place].numel() for place in own]
+            owned_indices = shares[self._rank]
+            sizes = [tensors[index].numel() for index in owned_indices]
             totals = torch.empty(sum(sizes), dtype=dtype, device=self.device)
-            for place, total in zip(own, totals.split(sizes), strict=True):
-                sums[place] = total.view(tensors[place].shape)
+            for index, total in zip(owned_indices, totals.split(sizes), strict=True):
+                sums[index] = total.view(tensors[index].shape)
 
             # Each all-to-all sends every owner the next slab of its tensors. The owner adds the parts in rank order.
-            elements = max(batch.SLAB // len(self._ranks), 1)
-            done = 0
-            slabs = [_slabs([tensors[place] for place in share], self.device, elements) for share in shares.values()]
+            slab_elements = max(batch.SLAB // len(self._ranks), 1)
+            filled = 0
+            slabs = [
+                _slabs([tensors[index] for index in share], self.device, slab_elements) for share in shares.values()
+            ]
             for parts in zip_longest(*slabs, fillvalue=[]):
                 first, *others = self._all_to_all(parts)
                 if len(first):
                     total = first.to(torch.promote_types(dtype, torch.float32))
                     for other in others:
                         total += other
-                    totals[done : done + len(total)] = total
-                    done += len(total)
+                    totals[filled : filled + len(total)] = total
+                    filled += len(total)
         return sums
 
     def broadcast(self, tensors: Sequence[Tensor], owners: Sequence[int]) -> None:
@@ -109,7 +111,7 @@ class MachineGpus:
         dense = [tensor.to(self.device).contiguous() for tensor in tensors]  # Usually, these are not copies.
         for shares in self._shares(tensors, owners).values():
             for owner, share in shares.items():
-                for parts in _slabs([dense[place] for place in share], self.device, batch.SLAB):
+                for parts in _slabs([dense[index] for index in share], self.device, batch.SLAB):
                     self._broadcast_slab(parts, owner)
         for tensor, received in zip(tensors, dense, strict=True):
             if received is not tensor:
@@ -118,8 +120,8 @@ class MachineGpus:
     def _shares(self, tensors: Sequence[Tensor], owners: Sequence[int]) -> dict[torch.dtype, dict[int, list[int]]]:
         """Return the indices of the tensors, grouped by dtype and then by owner."""
         shares: dict[torch.dtype, dict[int, list[int]]] = defaultdict(lambda: {rank: [] for rank in self._ranks})
-        for place, (tensor, owner) in enumerate(zip(tensors, owners, strict=True)):
-            shares[tensor.dtype][owner].append(place)
+        for index, (tensor, owner) in enumerate(zip(tensors, owners, strict=True)):
+            shares[tensor.dtype][owner].append(index)
         return shares
 
     def _all_to_all(self, parts: Sequence[list[Tensor]]) -> Sequence[Tensor]:
@@ -128,8 +130,8 @@ class MachineGpus:
         sizes = [sum(part.nbytes for part in share) for share in parts]
         receiving = [sizes[self._channel.rank]] * len(sizes)
         received = self._channel.all_to_all(sent.view(torch.uint8), sizes, receiving)()
-        each: Sequence[Tensor] = received.view(sent.dtype).split([size // sent.itemsize for size in receiving])
-        return each
+        by_worker: Sequence[Tensor] = received.view(sent.dtype).split([size // sent.itemsize for size in receiving])
+        return by_worker
 
     def _broadcast_slab(self, parts: list[Tensor], owner: int) -> None:
         """Broadcast the flat `parts` from `owner` in one NCCL call, overwriting them on the other workers."""
@@ -154,10 +156,10 @@ def _slabs(tensors: Sequence[Tensor], device: torch.device, elements: int) -> It
     parts: list[Tensor] = []
     room = elements
     for tensor in tensors:
-        rest = tensor.to(device).contiguous().view(-1)
-        while len(rest):
-            part = rest[:room]
-            rest = rest[room:]
+        remainder = tensor.to(device).contiguous().view(-1)
+        while len(remainder):
+            part = remainder[:room]
+            remainder = remainder[room:]
             parts.append(part)
             room -= len(part)
             if not room:

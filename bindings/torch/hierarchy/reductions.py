@@ -297,13 +297,13 @@ class TensorHierarchy(MachineReducer):
         """
         # Synchronize for the same reason as `_attend`, but before the timeout for the peers starts.
         self._stream().synchronize()
-        until = time.monotonic() + MEETING_TIMEOUT_SECONDS
+        deadline = time.monotonic() + MEETING_TIMEOUT_SECONDS
 
         try:
             # Read the count of changes before each attempt, so that a message in between ends the next wait at once.
             changes = self._peers.changes
-            while not self._attend() and self._can_meet() and (left := until - time.monotonic()) > 0:
-                self._peers.wait(changes, left)
+            while not self._attend() and self._can_meet() and (seconds_left := deadline - time.monotonic()) > 0:
+                self._peers.wait(changes, seconds_left)
                 changes = self._peers.changes
         finally:
             self._leave_meeting()
@@ -347,16 +347,16 @@ class TensorHierarchy(MachineReducer):
         """Run the NCCL calls of a meeting: first reduce the offered gradients, then broadcast the offered results."""
         assert self._gpus is not None
         for stage in (_SUM, _RESULT):
-            chosen = [(offer.key, self._transfers[offer]) for offer in offers if offer.stage == stage]
-            tensors = [transfer.tensors[key] for key, transfer in chosen]
-            owners = [self._owners[key] for key, _ in chosen]
+            staged = [(offer.key, self._transfers[offer]) for offer in offers if offer.stage == stage]
+            tensors = [transfer.tensors[key] for key, transfer in staged]
+            owners = [self._owners[key] for key, _ in staged]
             if stage == _SUM:
-                for (key, transfer), total in zip(chosen, self._gpus.reduce(tensors, owners), strict=True):
+                for (key, transfer), total in zip(staged, self._gpus.reduce(tensors, owners), strict=True):
                     transfer.done[key] = total
                 continue
 
             # An owner first copies its pulled result to its GPU, from which it is broadcast.
-            for key, transfer in chosen:
+            for key, transfer in staged:
                 transfer.done[key] = None
                 if key in transfer.pulled:
                     copy_to_device(transfer.tensors[key], transfer.pulled.pop(key))
@@ -410,10 +410,10 @@ class TensorHierarchy(MachineReducer):
         while True:
             # Read both before checking for messages, so that a peer's last message is not missed.
             changes = self._peers.changes
-            gone = self._peers.ended()
+            exited = self._peers.ended()
             if any(map(topic.has_next, peers)):
                 return True
-            if gone & peers:
+            if exited & peers:
                 return False
             if (now := time.monotonic()) > self._store.deadline_of_wait(started):
                 raise self._timed_out(peers, now - started)

@@ -48,8 +48,8 @@ class Exclusion:
 
     def __init__(self, exclude: Exclude = None) -> None:
         """Store the items of `exclude`. Raise ParameterError if one is not a string, a module or a tensor."""
-        several = isinstance(exclude, Iterable) and not isinstance(exclude, str | nn.Module | Tensor)
-        self._items: list[Any] = [] if exclude is None else list(exclude) if several else [exclude]
+        is_collection = isinstance(exclude, Iterable) and not isinstance(exclude, str | nn.Module | Tensor)
+        self._items: list[Any] = [] if exclude is None else list(exclude) if is_collection else [exclude]
         for item in self._items:
             if not isinstance(item, str | nn.Module | Tensor):
                 raise refused("exclude", repr(item), "names, shell patterns such as 'tables.*', modules or parameters")
@@ -62,8 +62,8 @@ class Exclusion:
                 continue
 
             if isinstance(item, str):
-                near = ", ".join(map(repr, nearest_first(item, [name for name, _ in named])[:3]))
-                raise refused("exclude", f"{item!r}, which matches nothing", f"names or patterns such as {near}")
+                suggestions = ", ".join(map(repr, nearest_first(item, [name for name, _ in named])[:3]))
+                raise refused("exclude", f"{item!r}, which matches nothing", f"names or patterns such as {suggestions}")
             raise refused("exclude", f"a {type(item).__name__} that is not in the model", "parts of the model")
 
     def select(self, source: Source, named: list[tuple[str, Tensor]] | None = None) -> set[int]:
@@ -81,8 +81,8 @@ class Exclusion:
         # Names and patterns may refer to a tied tensor by any of its names.
         if named is None or ignored or self._items:
             named = _all_names(source)
-        found = {id(tensor) for name, tensor in named if name in ignored or is_ignored_by_ddp(tensor)}
-        return found.union(*(_selected(item, named) for item in self._items))
+        excluded_ids = {id(tensor) for name, tensor in named if name in ignored or is_ignored_by_ddp(tensor)}
+        return excluded_ids.union(*(_selected(item, named) for item in self._items))
 
 
 class Parameters:
@@ -150,8 +150,8 @@ class Parameters:
 
             # A tensor that was trained stays trained even if it is frozen later. One that is not a leaf counts only at
             # first.
-            starts = tensor.requires_grad and (tensor.is_leaf or not self.tensors)
-            (tensors if starts or self.tensors.get(name) is tensor else frozen)[name] = tensor
+            is_trainable = tensor.requires_grad and (tensor.is_leaf or not self.tensors)
+            (tensors if is_trainable or self.tensors.get(name) is tensor else frozen)[name] = tensor
 
         if not tensors and any(tensor.requires_grad for tensor in excluded.values()):
             raise refused("exclude", "all trained parameters", "at least one that the ranks share")
@@ -226,9 +226,9 @@ class Parameters:
 
         if not self.fits(name):
             shape, _ = self._forms[name]
-            what = f"shape from {tuple(shape)} to {tuple(tensor.shape)}"
+            text = f"shape from {tuple(shape)} to {tuple(tensor.shape)}"
             raise ArrayError(
-                f"parameter {name!r} has changed its {f'dtype to {tensor.dtype}' if tensor.shape == shape else what}: "
+                f"parameter {name!r} has changed its {f'dtype to {tensor.dtype}' if tensor.shape == shape else text}: "
                 "create a new DistributedOptimizer for the modified model, on every rank",
                 key=name,
             )
@@ -299,7 +299,7 @@ def named_tensors(source: Source) -> list[tuple[str, Tensor]]:
             items += item["params"] if isinstance(item, Mapping) else [item]
 
     pairs = [item if isinstance(item, tuple) and len(item) == 2 else (None, item) for item in items]
-    named = [(f"parameter.{place}" if name is None else str(name), item) for place, (name, item) in enumerate(pairs)]
+    named = [(f"parameter.{index}" if name is None else str(name), item) for index, (name, item) in enumerate(pairs)]
     for name, tensor in named:
         if not isinstance(tensor, Tensor):
             raise refused(name, type(tensor).__name__, "a tensor")

@@ -40,9 +40,9 @@ def _average_on_root(group: Group, tensors: list[Tensor], samples: int) -> None:
     Ranks without samples or with non-finite values are left out. The other ranks' tensors do not change.
     """
     # A rank's row is its number of samples, followed by all its values.
-    own = np.concatenate([[samples], *(tensor.detach().cpu().double().numpy().ravel() for tensor in tensors)])
+    own_row = np.concatenate([[samples], *(tensor.detach().cpu().double().numpy().ravel() for tensor in tensors)])
     try:
-        others = group.gather_bytes(own.view(np.uint8), "the running statistics")
+        others = group.gather_bytes(own_row.view(np.uint8), "the running statistics")
     except PeerLostError as error:
         if error.role != Role.WORKER:
             raise
@@ -51,7 +51,7 @@ def _average_on_root(group: Group, tensors: list[Tensor], samples: int) -> None:
         return
 
     # Only the root has received the other ranks' rows.
-    rows = [own, *(others[rank].view(np.float64) for rank in sorted(others))]
+    rows = [own_row, *(others[rank].view(np.float64) for rank in sorted(others))]
     rows = [row for row in rows if row[0] and np.isfinite(row).all()]
     if not others or not rows:
         return

@@ -198,8 +198,8 @@ class Module:
         groups = [] if optimizer is None else optimizer.param_groups
         settings = [{name: value for name, value in group.items() if name != "params"} for group in groups]
         self.trainer.load_states(path)
-        for group, own in zip([] if optimizer is None else optimizer.param_groups, settings, strict=True):
-            group.update(own)
+        for group, group_settings in zip([] if optimizer is None else optimizer.param_groups, settings, strict=True):
+            group.update(group_settings)
 
     def score(self, loader: Iterable[Any], metric: Callable[[Tensor, Tensor], Any] | None = None) -> float:
         """Evaluate the network on this worker only, in evaluation mode and without gradients.
@@ -246,25 +246,31 @@ class Module:
         """
         self.net.train()
         total_loss = 0.0
-        seen = 0
+        samples_seen = 0
 
         # With a torch optimizer, this worker keeps stepping until no worker has a batch left.
-        joint = self.trainer.optimizer is not None
-        times = self.kvstore.num_workers if self.kvstore.average else 1  # This cancels an averaging store's division.
+        steps_jointly = self.trainer.optimizer is not None
+        count_factor = (
+            self.kvstore.num_workers if self.kvstore.average else 1
+        )  # This cancels an averaging store's division.
 
-        for batch in chain(loader, repeat(None)) if joint else loader:
+        for batch in chain(loader, repeat(None)) if steps_jointly else loader:
             # A batch of None means that this worker has run out. The batch sizes are summed during the forward pass.
             *inputs, targets = [()] if batch is None else self._moved(batch)
             samples = len(targets)
-            of_all = self.kvstore.pushpull_async(_SAMPLES, np.asarray(samples * times, np.int64)) if joint else None
+            total_handle = (
+                self.kvstore.pushpull_async(_SAMPLES, np.asarray(samples * count_factor, np.int64))
+                if steps_jointly
+                else None
+            )
 
             self.net.zero_grad()
             loss = None if batch is None else self.loss(self.net(*inputs), targets)
 
             # Weight the loss by this batch's size over the mean size of all workers' batches.
             share = 1.0
-            if of_all is not None:
-                samples_of_all = int(of_all.wait())
+            if total_handle is not None:
+                samples_of_all = int(total_handle.wait())
                 if not samples_of_all:
                     break
                 share = samples * self.kvstore.num_workers / samples_of_all
@@ -272,15 +278,15 @@ class Module:
             if loss is not None:
                 (loss * share).backward()
                 total_loss = total_loss + float(loss.detach()) * samples
-                seen = seen + samples
+                samples_seen = samples_seen + samples
             self.trainer.step()
             if loss is not None:
-                yield total_loss / seen
+                yield total_loss / samples_seen
 
         store = self.kvstore
         # The epochs of a replacement worker end at other steps than those of the workers that began the job.
         if store.num_workers > 1 and not store.type.endswith("_async") and not store.replaces:
-            merge_buffers(store.group, self.net, seen)
+            merge_buffers(store.group, self.net, samples_seen)
 
     def _moved(self, batch: Any, least: int = 2) -> list[Any]:
         """Return the tensors of a batch as a list, on the network's device.

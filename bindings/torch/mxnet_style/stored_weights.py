@@ -66,10 +66,10 @@ class StoredWeights:
         tensors = self._parameters.tensors
 
         # Find the trained parameters that were edited since the last exchange.
-        before = self._edits.fingerprints()
+        prints_before = self._edits.fingerprints()
         updated = set(self._edits.detect(tensors))
-        now = self._parameters.versions()
-        edited = {name: tensors[name] for name in now if name in updated or now[name] != self._versions[name]}
+        versions = self._parameters.versions()
+        edited = {name: tensors[name] for name in versions if name in updated or versions[name] != self._versions[name]}
 
         # Report the edits that no pull would overwrite, so that the ranks can reconcile them.
         tables = self._parameters.sparse
@@ -85,7 +85,7 @@ class StoredWeights:
         if edited and store.rank == store.workers[0]:
             self._keys.set_value(edited)
 
-        loaded = self._edits.fingerprints()
+        prints_edited = self._edits.fingerprints()
         try:
             if not tables.isdisjoint(gradients):
                 self._exchange_rows(gradients)
@@ -97,7 +97,7 @@ class StoredWeights:
             self.accept(tensors)
 
         if not self._warned:
-            self._warn_of_dropped([name for name in gradients if name in updated], before, loaded)
+            self._warn_of_dropped([name for name in gradients if name in updated], prints_before, prints_edited)
         self._steps += 1
 
     def _reconcile_unpulled(self, edited: list[str]) -> None:

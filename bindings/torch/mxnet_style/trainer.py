@@ -116,9 +116,9 @@ class Trainer:
         check_switch(hierarchical, "hierarchical")
 
         self._parameters = Parameters(params)
-        if own := [name for name, tensor in self._parameters.excluded.items() if tensor.requires_grad]:
+        if per_rank_names := [name for name, tensor in self._parameters.excluded.items() if tensor.requires_grad]:
             allowed = "parameters that all ranks share; DistributedOptimizer also trains those of one rank"
-            raise refused("params", f"{own[0]!r}, which DistributedDataParallel ignores", allowed)
+            raise refused("params", f"{per_rank_names[0]!r}, which DistributedDataParallel ignores", allowed)
         named = {**self._parameters.tensors, **self._parameters.frozen}
         self._sparse = SparseGradients(params, named.items(), sparse_parameters)
 
@@ -436,8 +436,8 @@ class Trainer:
         group = optimizer.param_groups[0]
         self._include(names)
 
-        before = group["params"]
-        by_name = {self._parameters.names.get(id(tensor)): tensor for tensor in before}
+        original_order = group["params"]
+        by_name = {self._parameters.names.get(id(tensor)): tensor for tensor in original_order}
         if not names or not by_name.keys() >= set(names):
             load_states(optimizer, path)
             return
@@ -447,7 +447,7 @@ class Trainer:
         try:
             load_states(optimizer, path)
         finally:
-            optimizer.param_groups[0]["params"] = before
+            optimizer.param_groups[0]["params"] = original_order
 
     def _include(self, trained: list[str]) -> None:
         """Count the named parameters as trained, and create their keys, so that their saved state can be loaded.
@@ -508,9 +508,9 @@ class Trainer:
             raise refused("optimizer", repr(optimizer), allowed)
 
         # Every parameter that the optimizer trains must be among those whose gradients are exchanged.
-        known = {id(tensor) for tensor in self._parameters.tensors.values()}
+        known_ids = {id(tensor) for tensor in self._parameters.tensors.values()}
         for tensor in (tensor for group in optimizer.param_groups for tensor in group["params"]):
-            if tensor.requires_grad and id(tensor) not in known:
+            if tensor.requires_grad and id(tensor) not in known_ids:
                 text = f"an optimizer with a parameter of shape {tuple(tensor.shape)} that is not in params"
                 raise refused("optimizer", text, "an optimizer whose parameters are all in params")
         return optimizer

@@ -121,9 +121,9 @@ class GradientExchange:
         self._begun = self._awaited = self._finished = False
 
         # The front layers get the highest priority. The counts of elements decide when a batch is full.
-        self._priority = {name: -place for place, name in enumerate(parameters.tensors)}
-        on_devices = sum(tensor.numel() for tensor in parameters.tensors.values() if not tensor.is_cpu)
-        self._min_batch: int = max(MIN_FUSED_ELEMENTS, on_devices // DEVICE_CALLS)
+        self._priority = {name: -index for index, name in enumerate(parameters.tensors)}
+        device_elements = sum(tensor.numel() for tensor in parameters.tensors.values() if not tensor.is_cpu)
+        self._min_batch: int = max(MIN_FUSED_ELEMENTS, device_elements // DEVICE_CALLS)
         self._elements: int = sum(tensor.numel() for tensor in parameters.tensors.values())
         self._ready_elements = 0
         self._sent_elements = 0
@@ -134,12 +134,12 @@ class GradientExchange:
         if keys.store.num_workers > 1:
             self._flags = keys.define_flags(WeightSync.NUM_FLAGS + len(parameters.tensors))
 
-        accumulated = WeakMethod(self._accumulated)  # The parameters may outlive this exchange.
+        weak_callback = WeakMethod(self._accumulated)  # The parameters may outlive this exchange.
         self._hooks: dict[str, Any] = {}
         for name, tensor in parameters.tensors.items():
             if tensor in _HOOKS:
                 _HOOKS[tensor].remove()
-            hook = tensor.register_post_accumulate_grad_hook(partial(_call_if_alive, accumulated, name))
+            hook = tensor.register_post_accumulate_grad_hook(partial(_call_if_alive, weak_callback, name))
             self._hooks[name] = _HOOKS[tensor] = hook
 
     @property
@@ -348,8 +348,8 @@ class GradientExchange:
             self._make_ready(name)
 
             # The last batch waits for the flags.
-            last = len(self._sent) + len(self._ready) == len(self._parameters.tensors)
-            gradients = self._take() if self._is_batch_full() and not last else {}
+            is_last_batch = len(self._sent) + len(self._ready) == len(self._parameters.tensors)
+            gradients = self._take() if self._is_batch_full() and not is_last_batch else {}
 
         self._send(gradients)
         self._keys.advance()
@@ -362,8 +362,8 @@ class GradientExchange:
         last ones, so that little is left to send after the pass.
         """
         to_come = self._elements - self._sent_elements - self._ready_elements
-        wanted = min(GROWTH * self._sent_elements, GROWTH * to_come, self._elements // 4, MAX_FUSED)
-        return self._ready_elements >= max(wanted, self._min_batch)
+        target_elements = min(GROWTH * self._sent_elements, GROWTH * to_come, self._elements // 4, MAX_FUSED)
+        return self._ready_elements >= max(target_elements, self._min_batch)
 
     def _backward_ended(self) -> None:
         """At the end of the step's last backward pass, send the remaining gradients, and queue the wait for the means.
@@ -410,8 +410,8 @@ class GradientExchange:
             return False
 
         # Queue the callback only once for each pass. With `passes=None`, gradients wait for the end of the pass.
-        if (task := backward_pass_id()) != self._graph_task:
-            self._graph_task = task
+        if (pass_id := backward_pass_id()) != self._graph_task:
+            self._graph_task = pass_id
             after_backward(self._backward_ended)
         return passes is not None
 
