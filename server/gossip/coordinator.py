@@ -376,7 +376,8 @@ class Coordinator(Membership):
         if peer is None or not peer.is_live or now - peer.last_seen > 2 * heartbeat:
             return []
 
-        # `checks` numbers the worker's reports, so the previous one must have the number before.
+        # The report counts the consecutive checks without an answer, so the previous report must have counted one
+        # fewer.
         worker.unanswered[peer.rank] = report.checks
         if previous_checks != report.checks - 1 or now < self._outage.noted_at + heartbeat:
             return []
