@@ -135,9 +135,9 @@ def start_uninterrupted(start: Callable[[], Handle]) -> Handle:
 class OperationRunner:
     """Creates operations, submits their parts to the background thread within the queue limit, and waits for them.
 
-    This is the third layer of a push: `Traffic` validates the call, `Rounds` numbers and encodes its round,
-    `OperationRunner` submits the parts, and an `Operation` tracks them until all are answered. Other requests to the
-    servers and the scheduler start here.
+    This is the third layer of a push: `PushPullFrontend` validates the call, `RoundSubmitter` numbers and encodes its
+    round, `OperationRunner` submits the parts, and an `Operation` tracks them until all are answered. Other requests to
+    the servers and the scheduler start here.
 
     A plain `push` continues in the background, and `raise_deferred` raises its error later. Any thread may call these
     methods. An operation's `finish` and other callbacks run in the background thread, everything else in the caller's.

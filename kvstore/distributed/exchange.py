@@ -76,9 +76,9 @@ class _Call(msgspec.Struct, frozen=True, gc=False):
 class RoundSubmitter:
     """Numbers the rounds of a worker's pushes, submits pushes and pulls, and aborts rounds that cannot be pushed.
 
-    This is the second of the four layers of a push. `Traffic` has validated the gradients. This class encodes them and
-    passes the parts to `OperationRunner`, which queues them for the background thread. An `Operation` then tracks them
-    until all are answered.
+    This is the second of the four layers of a push. `PushPullFrontend` has validated the gradients. This class encodes
+    them and passes the parts to `OperationRunner`, which queues them for the background thread. An `Operation` then
+    tracks them until all are answered.
 
     Only one thread pushes at a time. An exception, such as KeyboardInterrupt, can occur anywhere in a push, and a
     second one while the first is being handled. So a push first records its rounds in `_unfinished_push`, in one

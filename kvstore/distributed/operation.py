@@ -45,9 +45,10 @@ def nothing(*_: object) -> None:
 class Operation(msgspec.Struct, eq=False, gc=False):
     """One call in flight: it counts the unanswered parts, and resolves the caller's `handle` after the last one.
 
-    This is the last of the four layers of a push: `Traffic` validates the call, `Rounds` numbers and encodes its round,
-    and `OperationRunner` creates the operation and submits its parts. From the first submitted part until it is done,
-    the operation belongs to the background thread. So does the caller's memory that receives pulled values.
+    This is the last of the four layers of a push: `PushPullFrontend` validates the call, `RoundSubmitter` numbers and
+    encodes its round, and `OperationRunner` creates the operation and submits its parts. From the first submitted part
+    until it is done, the operation belongs to the background thread. So does the caller's memory that receives pulled
+    values.
 
     Attributes:
         what: Names the operation in errors, as in "pull of 'w'".

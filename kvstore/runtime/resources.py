@@ -29,6 +29,7 @@ def free_memory(root: Path = Path("/")) -> FreeMemory | None:
     """
     found = []
     with suppress(OSError, ValueError, KeyError):
+        # /proc/meminfo counts in KiB.
         found.append(FreeMemory(1024 * _numbers(root / "proc/meminfo")["MemAvailable:"], False))
     with suppress(OSError, ValueError):
         found += [FreeMemory(size, True) for size in _left_in_cgroups(root)]
@@ -41,6 +42,7 @@ def free_disk(folder: Path) -> int | None:
     Some mounted buckets report a size of zero, which counts as unknown.
     """
     with suppress(OSError, StopIteration):
+        # Measure the nearest folder that exists.
         usage = shutil.disk_usage(next(path for path in (folder, *folder.absolute().parents) if path.exists()))
         return usage.free if usage.total else None
     return None

@@ -55,13 +55,15 @@ _ORIGINAL = KnownSlot()
 class RosterCopy:
     """One process's record of the slots whose processes are gone or were replaced.
 
-    One thread updates it, and any thread may read it.
+    A slot is a role and a rank, and its incarnation counts the processes that held it before. One thread updates the
+    record, and any thread may read it.
 
     Attributes:
         job_is_over: Whether the scheduler has said that no worker is left, and that none will come.
     """
 
     def __init__(self) -> None:
+        """Start with no news: every slot is held by its original process, and the job is not over."""
         self.job_is_over = False
         self._slots: dict[tuple[Role, int], KnownSlot] = {}
 
@@ -76,6 +78,7 @@ class RosterCopy:
 
     def gone(self, role: Role | None = None) -> list[Gone]:
         """Return the processes that have left or were lost, of one `role` or of all. This includes a lost scheduler."""
+        # The dict is copied because the updating thread may change it meanwhile.
         departures = [slot.gone for slot in self._slots.copy().values() if slot.gone is not None]
         return [gone for gone in departures if role in (None, gone.role)]
 
@@ -126,6 +129,7 @@ class RosterCopy:
 
     def as_message(self) -> Roster:
         """Return this copy as a `Roster` message, from which a restarted scheduler rebuilds its roster."""
+        # A slot that is recorded but not gone has a replacement.
         replacements = []
         for (_, rank), slot in self._slots.items():
             if slot.gone is None:
@@ -133,4 +137,5 @@ class RosterCopy:
         return Roster(gone=self.gone(), replacements=replacements)
 
     def _set_gone(self, gone: Gone) -> None:
+        """Overwrite the slot's record with this departure, without comparing it to what is known."""
         self._slots[gone.role, gone.rank] = KnownSlot(gone.incarnation, has_entered=False, gone=gone)

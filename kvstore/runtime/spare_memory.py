@@ -35,11 +35,13 @@ class Reservation:
     __slots__ = ("_owner", "_size")
 
     def __init__(self, owner: SpareMemory, size: int) -> None:
+        """Add `size` to the owner's used bytes, without checking for room."""
         self._owner = owner
         self._size = size
         owner.used += size
 
     def __del__(self) -> None:
+        """Subtract the reserved bytes from the owner's used bytes."""
         self._owner.used -= self._size
 
 
@@ -54,6 +56,7 @@ class SpareMemory:
     def __init__(
         self, free_bytes: Callable[[], float] = _free_bytes, clock: Callable[[], float] = time.monotonic
     ) -> None:
+        """Start with nothing reserved. The free memory is first measured by `room`."""
         self.used = 0
         self._free_bytes = free_bytes
         self._clock = clock

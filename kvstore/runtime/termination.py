@@ -59,6 +59,7 @@ class _Watcher:
     """
 
     def __init__(self) -> None:
+        """Open the pipe, and start the daemon thread that waits on it. `install` installs the handler later."""
         self.stop = SigtermState()
         self.saves: list[Save] = []
         self._reader, self._writer = os.pipe()
@@ -79,6 +80,8 @@ class _Watcher:
         """Restore the handler and the wakeup descriptor that `install` has replaced, and let the thread end."""
         if self.is_installed():
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+        # The wakeup descriptor can only be read by replacing it, so one that is not ours is put back.
         other = signal.set_wakeup_fd(-1)
         if other != self._writer:
             signal.set_wakeup_fd(other)
@@ -123,6 +126,8 @@ class _Watcher:
         Saving is repeated at most every `SIGTERM_GRACE_SECONDS`. The process also ends if the main thread
         hangs, and so never runs the installed handler.
         """
+        # The negative start lets the first signal save at once. `is_unhandled` means that a signal came while our
+        # handler was installed, so that the main thread should have marked it as fatal.
         has_saved_at = -SIGTERM_GRACE_SECONDS
         is_unhandled = False
         while not self._is_closed:
@@ -143,6 +148,8 @@ class _Watcher:
         """Wait up to `LOOK_EVERY` seconds on the pipe, and return whether SIGTERM has arrived."""
         poll = select.poll()
         poll.register(self._reader, select.POLLIN)
+
+        # `poll` takes milliseconds. Each byte on the pipe is the number of a signal.
         return bool(poll.poll(1000 * LOOK_EVERY)) and signal.SIGTERM in os.read(self._reader, 4096)
 
     def _save(self) -> None:
@@ -169,6 +176,10 @@ class SigtermWatch:
     """
 
     def __init__(self, save: Save) -> None:
+        """Register `save` with the process's watcher, which is created if necessary, and install the SIGTERM handler.
+
+        The registration is closed at exit. Outside the main thread, this does nothing.
+        """
         global _watcher
         self._save = save
         self._watcher: _Watcher | None = None
@@ -186,12 +197,16 @@ class SigtermWatch:
         global _watcher
         watcher = self._watcher
         self._watcher = None
+
+        # After a fork, the parent's watcher is no longer this process's.
         if watcher is None or watcher is not _watcher:
             return
 
         watcher.wait_until_saved()
         self._at_exit.cancel()
         watcher.saves.remove(self._save)
+
+        # The last registration removes the handler, which only the main thread may do.
         if not watcher.saves and threading.current_thread() is threading.main_thread():
             _watcher = None
             watcher.uninstall()

@@ -47,7 +47,7 @@ M = TypeVar("M", bound=MemberStateMachine)
 
 
 def _ignore(error: KVStoreError) -> None:
-    pass
+    """Do nothing. This is the default `on_failure` of a task."""
 
 
 class StateMachineThread(Generic[M]):
@@ -57,10 +57,13 @@ class StateMachineThread(Generic[M]):
     """
 
     def __init__(self, config: Config, state_machine: M) -> None:
+        """Create the thread and its empty task queue, without starting it or opening any socket."""
         self._config = config
         self._command = CommandFile.of_worker(config)
         self._tasks: deque[tuple[Task, OnFailure, bool]] = deque()
+        """The posted tasks, each with its failure handler and whether it may linger."""
         self._handover = threading.Lock()
+        """The lock under which a task is posted, and under which `_ended` and `_is_attentive` change."""
         self._is_attentive = False
         """Whether the thread will look for tasks within `LINGER` seconds, even if it is not woken."""
         self._ended = True
@@ -118,6 +121,8 @@ class StateMachineThread(Generic[M]):
         thread does not report its own timeout.
         """
         member = self.state_machine.member
+
+        # The extra 2 seconds let the state machine report its own timeout first.
         timeout = max(self._config.timeout, self._config.join_timeout or 0.0) + 2.0
         began = said_at = time.monotonic()
         last_reason = ""
@@ -134,6 +139,7 @@ class StateMachineThread(Generic[M]):
                 last_reason = reason
                 said_at = now
 
+            # The scheduler may extend the wait, which restarts this timeout too.
             if math.isfinite(member.waits_since):
                 began = member.waits_since
             if now > began + timeout:  # The state machine normally times out first.
@@ -168,6 +174,7 @@ class StateMachineThread(Generic[M]):
 
         The outcome is also recorded in the command's file.
         """
+        # The error is the exception that is being handled, or else the uncaught one that is ending the program.
         error = sys.exception() or getattr(sys, "last_value", None)
         if not leave:
             self._command.note_failure(error)
@@ -175,6 +182,7 @@ class StateMachineThread(Generic[M]):
             self._stop.set()
             return
 
+        # To leave, wait until the scheduler has acknowledged it. After a failure, only post the notice.
         if leave and self.state_machine.member.joined and self.state_machine.member.error is None:
             self._command.write(CommandState.FINISHED)
             self.post(self.state_machine.member.leave)
@@ -187,6 +195,7 @@ class StateMachineThread(Generic[M]):
             is_refused = self._command.read() is CommandState.REFUSED
             self.post(lambda now: self.state_machine.member.abort(is_refused))
 
+        # The thread still runs the posted tasks and flushes its messages before it ends.
         self._stop.set()
         self._wake()
         self._thread.join(FLUSH_TIMEOUT_SECONDS + 1.0)
@@ -209,6 +218,7 @@ class StateMachineThread(Generic[M]):
         return ""
 
     def _wake(self) -> None:
+        """Interrupt the thread's wait for messages, from any thread. Before the transport is open, do nothing."""
         if self._transport is not None:
             self._transport.wake()
 
@@ -238,6 +248,7 @@ class StateMachineThread(Generic[M]):
         display = TransferDisplay(self._config.progress)
         next_look = 0.0
 
+        # An attentive thread, which has just been active, waits only briefly, so lingering tasks need not wake it.
         while not (self._stop.is_set() or self.state_machine.finished or (member.error and not member.joined)):
             is_active = loop.step(LINGER if self._is_attentive else CHECK_EVERY) or bool(self._tasks)
             if not self._settled.is_set() and (member.joined or member.error is not None):
@@ -268,6 +279,7 @@ class StateMachineThread(Generic[M]):
             now = time.monotonic()
 
             try:
+                # Index 2 of a queued task says whether it may linger.
                 actions = list(task(now))
                 while lingered and self._tasks and self._tasks[0][2]:
                     task, on_failure, _ = self._tasks.popleft()
@@ -335,6 +347,7 @@ class AtExit:
     """
 
     def __init__(self, close: Callable[[bool], object]) -> None:
+        """Register the handler with `atexit`, and remember this process and its last uncaught exception so far."""
         self._close = close
         self._pid = os.getpid()
         self._last_error = getattr(sys, "last_value", None)

@@ -61,7 +61,10 @@ class Trace:
     """The recorded steps of one process of a job, which `write` adds to the trace file. Any thread may use it."""
 
     def __init__(self, path: str) -> None:
-        """Raise ConfigError if `path` cannot be written, so that this is not found only at the end of training."""
+        """Start with no steps, and create the file at `path` if it is missing, without truncating it.
+
+        Raise ConfigError if `path` cannot be written, so that this is not found only at the end of training.
+        """
         self._path = Path(path)
         try:
             self._path.open("ab").close()
@@ -94,7 +97,8 @@ class Trace:
         if not steps:
             return
 
-        # The number is the process's pid in the trace. A server's differs from any worker's.
+        # The trace gives each process a pid, and a server's differs from any worker's. The offset converts the steps'
+        # times to the wall clock.
         number = rank if role is Role.WORKER else 100_000 + rank
         offset = time.time() - time.perf_counter()
         try:
@@ -112,6 +116,8 @@ def events_of(steps: Sequence[Step]) -> list[Step]:
     keys = list(dict.fromkeys(step.key for step in steps))
     groups: Mapping[Key, str] = dict(zip(keys, group_names(keys), strict=True))
 
+    # Collect a worker's steps by group and round. A sum extends the previous one if that has the same name, group and
+    # round, and has just ended.
     rounds: defaultdict[tuple[str, int], list[Step]] = defaultdict(list)
     sums: list[Step] = []
     for step in steps:
@@ -123,6 +129,7 @@ def events_of(steps: Sequence[Step]) -> list[Step]:
         else:
             sums.append(step._replace(key=group))
 
+    # A group's round begins no earlier than its previous one has ended.
     free: defaultdict[str, float] = defaultdict(float)
     events = []
     for (group, round), parts in rounds.items():
@@ -144,6 +151,8 @@ def _of_round(group: str, round: int, steps: Iterable[Step], free: float) -> lis
     if not by_name[ENCODE]:  # A value was pulled without a push.
         return []
 
+    # The five boundaries of the four phases: the start and end of encoding, the last acknowledgement, and the start and
+    # end of decoding.
     times = [
         min(step.start for step in by_name[ENCODE]),
         max(step.end for step in by_name[ENCODE]),
@@ -165,6 +174,8 @@ def chrome(events: Sequence[Step], process: str, number: int, offset: float) -> 
 
     `process` is the name of the process, and `number` its pid in the trace. `offset` is added to all times, in seconds.
     """
+    # Records of the phase "M" are metadata, which name the process and its rows. Those of "X" are events in
+    # microseconds.
     rows = {group: row for row, group in enumerate(dict.fromkeys(event.key for event in events), 1)}
     names = [("process_name", 0, process), *(("thread_name", row, group) for group, row in rows.items())]
     records: list[dict[str, Any]] = [

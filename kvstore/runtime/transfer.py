@@ -32,6 +32,7 @@ class TransferDisplay:
     """Shows the progress of one transfer at a time on stderr. `mode` is `Config.progress`."""
 
     def __init__(self, mode: str) -> None:
+        """Start with nothing shown. The mode "auto" becomes "bar" if stderr is a terminal, and otherwise "log"."""
         self._mode = mode
         if mode == "auto":
             self._mode = "bar" if sys.stderr is not None and sys.stderr.isatty() else "log"
@@ -45,6 +46,9 @@ class TransferDisplay:
         """
         shown = self._shown
         bar = self._mode == "bar"
+
+        # Report the end of the shown transfer, if it is over or another has replaced it. The escape code clears the
+        # rest of the line.
         if shown is not None and (transfer is None or transfer.started != shown.started):
             self._shown = None
             self._next = now + shown.quiet  # A step may consist of many late calls.
@@ -54,12 +58,14 @@ class TransferDisplay:
             else:
                 inform("%s", text)
 
+        # Show nothing before the first progress, between two updates, or while the transfer is still young.
         if self._mode == "off" or transfer is None or not transfer.share or now < self._next:
             return
         seconds = now - transfer.started
         if seconds < max(transfer.quiet, BAR_AFTER if bar else LOG_AFTER):
             return
 
+        # Waiting for as long as the transfer has lasted doubles the pauses between log lines.
         self._shown = transfer
         self._next = now + (REDRAW if bar else seconds)
         share = min(transfer.share, 1.0)

@@ -27,12 +27,14 @@ from kvstore.values.dtypes import DTYPES, DType, NDArray, accumulator, is_float,
 from kvstore.values.machine_sum import MachineSum
 
 _KINDS = {"numpy": "numpy", "cupy": "cupy", "torch": "torch", "jax": "jax", "jaxlib": "jax"}
+"""The `Template.kind` of an array class, by the top-level module that defines it."""
 _PROTOCOLS = ("__array_interface__", "__array__", "__cuda_array_interface__", "__dlpack__")
 _DLPACK_CPU = 1
 _DLPACK_HOST = (_DLPACK_CPU, 3, 11, 13)  # Also memory that the host can address: pinned for CUDA or ROCm, and managed.
 _NO_DEVICE = nullcontext()
 _Item = TypeVar("_Item")
 _FAILURES = (TypeError, ValueError, RuntimeError, BufferError, OverflowError)
+"""The exceptions that libraries raise for an array that they cannot convert."""
 
 
 @dataclass(frozen=True)
@@ -131,6 +133,8 @@ def check_match(template: Template, array: Any, key: Key, what: str) -> None:
     if _is_exactly(array, template):
         return
     found = describe(array, key)
+
+    # Converting Python numbers raises if they do not fit the key's dtype.
     if found.kind == "python":
         host_view(array, key, template.dtype)
         found = replace(found, dtype=template.dtype)
@@ -174,6 +178,7 @@ def check_writable(out: Any, key: Key) -> Template:
 
     That is the case if it is not an array, is sparse, immutable or read-only, or has elements that share memory.
     """
+    # This is the fast path for a model's tensors. A tensor with `is_neg` is a lazily negated view.
     if _is_plain_tensor(out) and out.is_contiguous() and not out.is_neg():
         return describe(out, key)
 
@@ -190,6 +195,7 @@ def check_writable(out: Any, key: Key) -> Template:
     if template.kind == "torch" and out.device.type != "cpu":
         return template
 
+    # Check the memory itself. A stride of 0, as in a broadcast view, makes several elements share one address.
     memory = out if template.kind == "cupy" else _target(out, template.kind, key)
     if template.kind != "cupy" and not memory.flags.writeable:
         raise ArrayError(f"out for key {key!r} is read-only: pass a writable array, or omit out", key=key)
@@ -362,6 +368,7 @@ def _kind(array: Any, key: Key) -> str:
             key=key,
         )
 
+    # The class or one of its bases names the library by its module, so subclasses are recognized too.
     for base in type(array).__mro__:
         kind = _KINDS.get(base.__module__.partition(".")[0])
         if kind is not None:
@@ -433,6 +440,7 @@ def _numbers(value: Any, key: Key, dtype: DType | None) -> NDArray:
             f"key {key!r} has dtype {dtype.name}, which cannot represent {found.dtype.name} values", key=key
         )
 
+    # An integer that is out of range wraps around, and so no longer equals the original.
     cast = found.astype(dtype)
     if dtype.kind in "iu" and not np.array_equal(cast, found):
         raise ArrayError(f"key {key!r} has dtype {dtype.name}: a number is out of its range", key=key)
