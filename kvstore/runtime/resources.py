@@ -27,13 +27,13 @@ def free_memory(root: Path = Path("/")) -> FreeMemory | None:
 
     In a container, /proc/meminfo describes the host, which may have many times the container's limit.
     """
-    found = []
+    candidates = []
     with suppress(OSError, ValueError, KeyError):
         # /proc/meminfo counts in KiB.
-        found.append(FreeMemory(1024 * _numbers(root / "proc/meminfo")["MemAvailable:"], False))
+        candidates.append(FreeMemory(1024 * _numbers(root / "proc/meminfo")["MemAvailable:"], False))
     with suppress(OSError, ValueError):
-        found += [FreeMemory(size, True) for size in _left_in_cgroups(root)]
-    return min(found, default=None)
+        candidates += [FreeMemory(size, True) for size in _left_in_cgroups(root)]
+    return min(candidates, default=None)
 
 
 def free_disk(folder: Path) -> int | None:
@@ -58,15 +58,15 @@ def _left_in_cgroups(root: Path) -> Iterator[int]:
         if controller not in _CGROUP_FILES:
             continue
 
-        limit, usage, prefix = _CGROUP_FILES[controller]
-        own = Path(path.lstrip("/"))
-        for group in (own, *own.parents):
+        limit_file, usage_file, prefix = _CGROUP_FILES[controller]
+        own_group = Path(path.lstrip("/"))
+        for group in (own_group, *own_group.parents):
             folder = root / "sys/fs/cgroup" / controller / group
             with suppress(OSError, ValueError):  # A group without a limit says "max".
-                left = int((folder / limit).read_text()) - int((folder / usage).read_text())
+                unused_bytes = int((folder / limit_file).read_text()) - int((folder / usage_file).read_text())
                 stat = _numbers(folder / "memory.stat")
                 # The usage includes the page cache, which the kernel frees when it has to.
-                yield max(left + stat.get(f"{prefix}active_file", 0) + stat.get(f"{prefix}inactive_file", 0), 0)
+                yield max(unused_bytes + stat.get(f"{prefix}active_file", 0) + stat.get(f"{prefix}inactive_file", 0), 0)
 
 
 def _numbers(path: Path) -> dict[str, int]:

@@ -114,13 +114,13 @@ class RosterCopy:
         for worker in roster.replacements:
             self.note_replacement(worker.rank, worker.incarnation, worker.has_entered)
 
-        news = []
+        new_departures = []
         for gone in roster.gone:
             if self.note_gone(gone):
-                news.append(gone)
+                new_departures.append(gone)
             elif gone.incarnation == self._slots[gone.role, gone.rank].incarnation:
                 self._set_gone(gone)  # The details may have changed: a slot that was left becomes vacant.
-        return news
+        return new_departures
 
     def forget_returned(self, roster: Roster) -> None:
         """Forget all slots that `roster` does not list as gone, since in a gossip job their processes are back."""

@@ -72,9 +72,9 @@ class _Watcher:
         """Install the handler unless the program has one, and make the pipe the wakeup descriptor if that is free."""
         if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
             signal.signal(signal.SIGTERM, self._handle)
-        other = signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)
-        if other not in (-1, self._writer):  # An event loop needs it. The handler writes to the pipe too.
-            signal.set_wakeup_fd(other)
+        previous_fd = signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)
+        if previous_fd not in (-1, self._writer):  # An event loop needs it. The handler writes to the pipe too.
+            signal.set_wakeup_fd(previous_fd)
 
     def uninstall(self) -> None:
         """Restore the handler and the wakeup descriptor that `install` has replaced, and let the thread end."""
@@ -82,9 +82,9 @@ class _Watcher:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
         # The wakeup descriptor can only be read by replacing it, so one that is not ours is put back.
-        other = signal.set_wakeup_fd(-1)
-        if other != self._writer:
-            signal.set_wakeup_fd(other)
+        previous_fd = signal.set_wakeup_fd(-1)
+        if previous_fd != self._writer:
+            signal.set_wakeup_fd(previous_fd)
         self._is_closed = True
         os.close(self._writer)
 

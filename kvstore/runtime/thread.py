@@ -124,7 +124,7 @@ class StateMachineThread(Generic[M]):
 
         # The extra 2 seconds let the state machine report its own timeout first.
         timeout = max(self._config.timeout, self._config.join_timeout or 0.0) + 2.0
-        began = said_at = time.monotonic()
+        began_at = logged_at = time.monotonic()
         last_reason = ""
         while not self._settled.wait(JOIN_STATUS_INTERVAL):
             if has_finished and member.silence_text:  # The scheduler has exited with the job's last worker.
@@ -133,16 +133,16 @@ class StateMachineThread(Generic[M]):
             refusal = self._why_refused()
             reason = refusal or member.waiting_text
             now = time.monotonic()
-            if reason != last_reason or now >= said_at + MAX_LOG_PAUSE_SECONDS:
-                say = log.warning if refusal else inform
-                say("waiting to join the job: %s", reason)
+            if reason != last_reason or now >= logged_at + MAX_LOG_PAUSE_SECONDS:
+                log_line = log.warning if refusal else inform
+                log_line("waiting to join the job: %s", reason)
                 last_reason = reason
-                said_at = now
+                logged_at = now
 
             # The scheduler may extend the wait, which restarts this timeout too.
             if math.isfinite(member.waits_since):
-                began = member.waits_since
-            if now > began + timeout:  # The state machine normally times out first.
+                began_at = member.waits_since
+            if now > began_at + timeout:  # The state machine normally times out first.
                 raise JoinError(f"could not join the job: {reason} (KVSTORE_JOIN_TIMEOUT sets the limit)")
 
     def post(self, task: Task, on_failure: OnFailure = _ignore, may_linger: bool = False) -> None:
@@ -246,7 +246,7 @@ class StateMachineThread(Generic[M]):
         loop.perform(self.state_machine.member.join(time.monotonic()))
         member = self.state_machine.member
         display = TransferDisplay(self._config.progress)
-        next_look = 0.0
+        next_check = 0.0
 
         # An attentive thread, which has just been active, waits only briefly, so lingering tasks need not wake it.
         while not (self._stop.is_set() or self.state_machine.finished or (member.error and not member.joined)):
@@ -258,8 +258,8 @@ class StateMachineThread(Generic[M]):
                 self._is_attentive = is_active or bool(self._tasks)
 
             # Do the periodic checks.
-            if (now := time.monotonic()) >= next_look:
-                next_look = now + CHECK_EVERY
+            if (now := time.monotonic()) >= next_check:
+                next_check = now + CHECK_EVERY
                 display.show(self.state_machine.transfer(), member.name, now)
                 if self.network is not None:
                     self.check_links(self.network)

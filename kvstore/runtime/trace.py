@@ -99,10 +99,10 @@ class Trace:
 
         # The trace gives each process a pid, and a server's differs from any worker's. The offset converts the steps'
         # times to the wall clock.
-        number = rank if role is Role.WORKER else 100_000 + rank
+        trace_pid = rank if role is Role.WORKER else 100_000 + rank
         offset = time.time() - time.perf_counter()
         try:
-            add_to_file(self._path, job, chrome(events_of(steps), f"{role} {rank}", number, offset))
+            add_to_file(self._path, job, chrome(events_of(steps), f"{role} {rank}", trace_pid, offset))
         except OSError as error:
             log.error("cannot write the trace to %s: %s", self._path, error.strerror)
 
@@ -130,12 +130,12 @@ def events_of(steps: Sequence[Step]) -> list[Step]:
             sums.append(step._replace(key=group))
 
     # A group's round begins no earlier than its previous one has ended.
-    free: defaultdict[str, float] = defaultdict(float)
+    free_at: defaultdict[str, float] = defaultdict(float)
     events = []
-    for (group, round), parts in rounds.items():
-        found = _of_round(group, round, parts, free[group])
-        events += found
-        free[group] = max([free[group], *(event.end for event in found)])
+    for (group, round), round_steps in rounds.items():
+        round_events = _of_round(group, round, round_steps, free_at[group])
+        events += round_events
+        free_at[group] = max([free_at[group], *(event.end for event in round_events)])
     return events + sums
 
 
@@ -153,7 +153,7 @@ def _of_round(group: str, round: int, steps: Iterable[Step], free: float) -> lis
 
     # The five boundaries of the four phases: the start and end of encoding, the last acknowledgement, and the start and
     # end of decoding.
-    times = [
+    boundaries = [
         min(step.start for step in by_name[ENCODE]),
         max(step.end for step in by_name[ENCODE]),
         max((step.end for step in by_name[SEND]), default=0.0),
@@ -162,11 +162,14 @@ def _of_round(group: str, round: int, steps: Iterable[Step], free: float) -> lis
     ]
 
     # Make the boundaries ascend, so that the phases cannot overlap.
-    for place, moment in enumerate(times):
-        times[place] = free = max(moment, free)
+    for index, moment in enumerate(boundaries):
+        boundaries[index] = free = max(moment, free)
     names = (ENCODE, SEND, WAIT, DECODE)
-    parts = [Step(name, group, round, times[place], times[place + 1]) for place, name in enumerate(names)]
-    return [Step(f"round {round}", group, round, times[0], times[-1]), *(p for p in parts if p.end > p.start)]
+    phases = [Step(name, group, round, boundaries[index], boundaries[index + 1]) for index, name in enumerate(names)]
+    return [
+        Step(f"round {round}", group, round, boundaries[0], boundaries[-1]),
+        *(phase for phase in phases if phase.end > phase.start),
+    ]
 
 
 def chrome(events: Sequence[Step], process: str, number: int, offset: float) -> list[dict[str, Any]]:
@@ -211,15 +214,15 @@ def add_to_file(path: Path, job: str, events: Sequence[Mapping[str, Any]]) -> No
     """Append events to those of the job's other processes, under a file lock. A file of another job is replaced."""
     import fcntl  # Windows has no fcntl, and imports this file for the DDP hook.
 
-    opened: Callable[..., Any] = partial(gzip.open, compresslevel=5) if path.suffix == ".gz" else open
+    open_file: Callable[..., Any] = partial(gzip.open, compresslevel=5) if path.suffix == ".gz" else open
     trace = _File([], {"job": job})
     with path.open("ab") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
 
         # The file may have no trace yet.
-        with suppress(OSError, EOFError, msgspec.DecodeError), opened(path, "rb") as file:
-            known = msgspec.json.decode(file.read(), type=_File)
-            trace = known if known.other == trace.other else trace
+        with suppress(OSError, EOFError, msgspec.DecodeError), open_file(path, "rb") as file:
+            existing = msgspec.json.decode(file.read(), type=_File)
+            trace = existing if existing.other == trace.other else trace
         trace.events += [msgspec.Raw(msgspec.json.encode(event)) for event in events]
-        with opened(path, "wb") as file:
+        with open_file(path, "wb") as file:
             file.write(msgspec.json.encode(trace))

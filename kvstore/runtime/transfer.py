@@ -45,7 +45,7 @@ class TransferDisplay:
         `transfer` is None if none is in progress. `who` names this process.
         """
         shown = self._shown
-        bar = self._mode == "bar"
+        is_bar = self._mode == "bar"
 
         # Report the end of the shown transfer, if it is over or another has replaced it. The escape code clears the
         # rest of the line.
@@ -53,7 +53,7 @@ class TransferDisplay:
             self._shown = None
             self._next = now + shown.quiet  # A step may consist of many late calls.
             text = f"{who}: {shown.what} finished after {now - shown.started:.0f} s"
-            if bar:
+            if is_bar:
                 _write(f"\rgradkv: {text}\x1b[K\n")
             else:
                 inform("%s", text)
@@ -62,15 +62,15 @@ class TransferDisplay:
         if self._mode == "off" or transfer is None or not transfer.share or now < self._next:
             return
         seconds = now - transfer.started
-        if seconds < max(transfer.quiet, BAR_AFTER if bar else LOG_AFTER):
+        if seconds < max(transfer.quiet, BAR_AFTER if is_bar else LOG_AFTER):
             return
 
         # Waiting for as long as the transfer has lasted doubles the pauses between log lines.
         self._shown = transfer
-        self._next = now + (REDRAW if bar else seconds)
+        self._next = now + (REDRAW if is_bar else seconds)
         share = min(transfer.share, 1.0)
         state = f"{share:.0%}, {seconds * (1 - share) / share:.0f} s left"
-        if bar:
+        if is_bar:
             _write(f"\rgradkv: {who}: {transfer.what} {_bar(share)} {state}\x1b[K")
         else:
             inform("%s: %s: %s", who, transfer.what, state)

@@ -132,17 +132,17 @@ def check_match(template: Template, array: Any, key: Key, what: str) -> None:
     """Raise ArrayError unless the array has its key's shape and dtype. Python numbers need only fit that dtype."""
     if _is_exactly(array, template):
         return
-    found = describe(array, key)
+    actual = describe(array, key)
 
     # Converting Python numbers raises if they do not fit the key's dtype.
-    if found.kind == "python":
+    if actual.kind == "python":
         host_view(array, key, template.dtype)
-        found = replace(found, dtype=template.dtype)
+        actual = replace(actual, dtype=template.dtype)
 
-    if (found.shape, found.dtype) != (template.shape, template.dtype):
+    if (actual.shape, actual.dtype) != (template.shape, template.dtype):
         name = template.dtype.name
-        conversion = f".to(torch.{name})" if found.kind == "torch" else f".astype('{name}')"
-        raise _mismatch(template, found, key, what, f"convert it with {conversion}")
+        conversion = f".to(torch.{name})" if actual.kind == "torch" else f".astype('{name}')"
+        raise _mismatch(template, actual, key, what, f"convert it with {conversion}")
 
 
 def check_outs(outs: Iterable[tuple[Key, Iterable[Any]]], templates: Mapping[Key, Template]) -> None:
@@ -152,10 +152,10 @@ def check_outs(outs: Iterable[tuple[Key, Iterable[Any]]], templates: Mapping[Key
         for out in arrays:
             if _is_exactly(out, template) and out.flags.carray:
                 continue
-            found = check_writable(out, key)
-            if (found.shape, found.dtype) != (template.shape, template.dtype):
+            actual = check_writable(out, key)
+            if (actual.shape, actual.dtype) != (template.shape, template.dtype):
                 # Do not advise `astype` here: the pull would fill the temporary copy, not the user's array.
-                raise _mismatch(template, found, key, "out", f"allocate it with dtype {template.dtype.name}")
+                raise _mismatch(template, actual, key, "out", f"allocate it with dtype {template.dtype.name}")
 
 
 def _is_exactly(array: Any, template: Template) -> bool:
@@ -230,8 +230,8 @@ def flat_memory(array: Any, template: Template) -> NDArray | None:
         storage = array.untyped_storage()
     except RuntimeError:
         return None
-    end = array.storage_offset() * dtype.itemsize + array.nbytes
-    if not address or address % dtype.itemsize or storage.nbytes() < end:
+    end_offset = array.storage_offset() * dtype.itemsize + array.nbytes
+    if not address or address % dtype.itemsize or storage.nbytes() < end_offset:
         return None
     memory = _memory_type(array.nbytes).from_address(address)
     memory.storage = storage  # The storage lives as long as the view, even if the tensor gets another one.
@@ -427,24 +427,24 @@ def _numbers(value: Any, key: Key, dtype: DType | None) -> NDArray:
     Raise ArrayError if the list is ragged, or if `dtype` cannot represent the numbers.
     """
     try:
-        found = np.asarray(value)
+        inferred = np.asarray(value)
     except _FAILURES as error:
         raise ArrayError(f"the list for key {key!r} is not a rectangular array of numbers: {error}", key=key) from None
-    named_dtype(found.dtype.name, key)
+    named_dtype(inferred.dtype.name, key)
     if dtype is None:
-        return found
+        return inferred
 
     # Floats fit only a floating-point key, and a bool key takes only bools.
-    if (not is_float(dtype) and is_float(found.dtype)) or (dtype.kind == "b" != found.dtype.kind):
+    if (not is_float(dtype) and is_float(inferred.dtype)) or (dtype.kind == "b" != inferred.dtype.kind):
         raise ArrayError(
-            f"key {key!r} has dtype {dtype.name}, which cannot represent {found.dtype.name} values", key=key
+            f"key {key!r} has dtype {dtype.name}, which cannot represent {inferred.dtype.name} values", key=key
         )
 
     # An integer that is out of range wraps around, and so no longer equals the original.
-    cast = found.astype(dtype)
-    if dtype.kind in "iu" and not np.array_equal(cast, found):
+    converted = inferred.astype(dtype)
+    if dtype.kind in "iu" and not np.array_equal(converted, inferred):
         raise ArrayError(f"key {key!r} has dtype {dtype.name}: a number is out of its range", key=key)
-    return cast
+    return converted
 
 
 def _by_protocol(array: Any) -> NDArray:

@@ -140,8 +140,8 @@ def steps_to_catch_up(
             break
 
     # Wait until the next round completes.
-    seen_position = answers.position
-    while seen_position is not None and not seen_position.final and answers.position == seen_position and answers.wait:
+    last_seen = answers.position
+    while last_seen is not None and not last_seen.final and answers.position == last_seen and answers.wait:
         yield max(answers.wait / POLLS_PER_ROUND, MIN_POLL_SECONDS)
         answers = yield from _ask(keys[:1], incarnation)
 
