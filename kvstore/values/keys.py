@@ -76,9 +76,11 @@ def keys_of(key: object) -> list[Key]:
         keys = [check_key(name) for name in cast(Iterable[object], key)] if _is_several(key) else [check_key(key)]
 
     if len(set(keys)) < len(keys):
-        duplicate = next(name for name in keys if keys.count(name) > 1)
-        text = f"key {duplicate!r} occurs twice in one call: pass each key once, with the arrays of several devices in a list"
-        raise ParameterError(text, parameter="key", given=repr(duplicate))
+        twice = next(name for name in keys if keys.count(name) > 1)
+        text = (
+            f"key {twice!r} occurs twice in one call: pass each key once, with the arrays of several devices in a list"
+        )
+        raise ParameterError(text, parameter="key", given=repr(twice))
     return keys
 
 
