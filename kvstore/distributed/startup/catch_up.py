@@ -110,27 +110,25 @@ def steps_to_catch_up(
     answers = yield from _ask(keys, incarnation, withdraws=True)
 
     # Pull until a pass misses at most one round, or is short.
-    fastest_seconds = math.inf
-    stalled_passes = 0
+    fastest = math.inf
+    stalls = 0
     while True:
         rounds_before = answers.rounds
         began_at = clock()
         yield pull_parts(destinations, 0)
         seconds = clock() - began_at
         answers = yield from _ask(keys, incarnation)
-        missed_rounds = max(answers.rounds[name] - number for name, number in rounds_before.items())
-        if missed_rounds <= 1 or seconds < SHORT_PASS:
+        missed = max(answers.rounds[name] - number for name, number in rounds_before.items())
+        if missed <= 1 or seconds < SHORT_PASS:
             break
 
         # A pass counts as faster only if it beats the fastest so far by 2%.
-        fastest_seconds, stalled_passes = (
-            (seconds, 0) if seconds < 0.98 * fastest_seconds else (fastest_seconds, stalled_passes + 1)
-        )
-        if stalled_passes and rounds_adapt:
+        fastest, stalls = (seconds, 0) if seconds < 0.98 * fastest else (fastest, stalls + 1)
+        if stalls and rounds_adapt:
             break
-        if stalled_passes == STALLED_PASSES:
+        if stalls == STALLED_PASSES:
             text = (
-                f"the link of worker {keys[0].rank} is too slow to catch up: {missed_rounds} more rounds completed in the "
+                f"the link of worker {keys[0].rank} is too slow to catch up: {missed} more rounds completed in the "
                 f"{seconds:.0f} s that it took to receive the missed ones. Use a faster link, or longer rounds, as "
                 f"with {setting('sync_every', 'auto')}"
             )
