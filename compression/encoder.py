@@ -85,6 +85,7 @@ class EncodedChunk(msgspec.Struct, frozen=True, eq=False, gc=False):
 
     @property
     def codec(self) -> str:
+        """The name of the codec that made the payload, which is "none" for an uncompressed chunk."""
         return str(self.decoder.params.type)
 
     @property
@@ -149,10 +150,10 @@ class PreparedGradient(msgspec.Struct, frozen=True, eq=False, gc=False):
 
     @property
     def whole_bytes(self) -> int:
-        """An upper bound on the payload's size in bytes, if the key is encoded whole."""
+        """An upper bound on the payload's size in bytes if the key is encoded whole, at most the uncompressed size."""
         encoder = self.encoder
-        raw = self.encoder.n * self.encoder.dtype.itemsize
-        return raw if self.codec is None else min(self.codec.key_bytes(encoder.shape, encoder.dtype), raw)
+        raw_bytes = self.encoder.n * self.encoder.dtype.itemsize
+        return raw_bytes if self.codec is None else min(self.codec.key_bytes(encoder.shape, encoder.dtype), raw_bytes)
 
     @property
     def parts(self) -> int:
@@ -190,6 +191,7 @@ class KeyEncoder:
         shape: tuple[int, ...] | None = None,
         raw_on_error: bool = False,
     ) -> None:
+        """Divide the key into chunks, and start with no residual, momentum or codec state. No array is allocated."""
         self.key = key
         self.shape = (n,) if shape is None else shape
         self.n = n
@@ -236,11 +238,13 @@ class KeyEncoder:
                 )
             flat = flat[:]
 
+        # Without a codec and momentum, the values are sent as they are, so they are not read here.
         if codec is None and not momentum:
             return PreparedGradient(
                 encoder=self, flat=flat, codec=None, feedback=False, round=round, nonfinite=0, bound=0.0
             )
 
+        # Read the gradient for its clipping factor, a bound on its magnitude, and its non-finite elements.
         clip = self._clip(codec, flat)
         bound, count = self._largest(flat, momentum)
         if count and params.on_nonfinite == "refuse":
@@ -268,8 +272,8 @@ class KeyEncoder:
 
     def _is_stateless(self, codec: Codec | None, momentum: float) -> bool:
         """Return whether a push needs no residual, momentum or clipping, so that its chunks are encoded unchanged."""
-        plain = codec is None or (not feedback_enabled(codec) and codec.largest_norm == math.inf)
-        return plain and not momentum and self.residual is None
+        is_plain = codec is None or (not feedback_enabled(codec) and codec.largest_norm == math.inf)
+        return is_plain and not momentum and self.residual is None
 
     def codec_for(self, params: Params, round: int) -> Codec | None:
         """Return the codec for the push of this round, or None if the whole key is sent uncompressed.
@@ -319,18 +323,19 @@ class KeyEncoder:
         Args:
             prepared: The result of this encoder's `prepare`, with no other `encode` in between.
         """
-        done = prepared.done
+        # If the key was encoded on its device, only the bookkeeping is left.
+        on_device = prepared.done
         self._commit(prepared)
 
         contexts = self.contexts(prepared.codec, prepared.round)
-        payloads = self._encode_chunks(prepared, contexts) if done is None else enumerate(done.payloads)
+        payloads = self._encode_chunks(prepared, contexts) if on_device is None else enumerate(on_device.payloads)
         for index, (name, payload) in payloads:
             yield self._counted(prepared, contexts[index], name, payload)
 
-        if done is None:
+        if on_device is None:
             self._finish(prepared)
-        elif done.samples:
-            self.sent.weigh_samples(*done.samples)
+        elif on_device.samples:
+            self.sent.weigh_samples(*on_device.samples)
 
     def encode_single(self, prepared: PreparedGradient) -> EncodedChunk:
         """Encode a NumPy gradient that has only one chunk, update the key's state, and return the chunk.
@@ -380,17 +385,18 @@ class KeyEncoder:
         Compressed chunks on the host are encoded in parallel, `_PARALLEL_CHUNKS` at a time. If one fails, the finished
         chunks are yielded before the exception is re-raised, because the residual already counts them as sent.
         """
-        on_cores = prepared.codec is not None and isinstance(prepared.flat, np.ndarray | LazyDifference)
-        run, step = (in_parallel, _PARALLEL_CHUNKS) if on_cores else (in_order, 1)
+        # Other chunks, uncompressed or on a device, are encoded and yielded one at a time.
+        is_parallel = prepared.codec is not None and isinstance(prepared.flat, np.ndarray | LazyDifference)
+        run, batch_size = (in_parallel, _PARALLEL_CHUNKS) if is_parallel else (in_order, 1)
         encoded: dict[int, tuple[str, Payload]] = {}
 
         def encode(ctx: Context) -> None:
             """Encode one chunk, and store its codec name and payload in `encoded`."""
             encoded[ctx.chunk] = self._encode_chunk(prepared, ctx)
 
-        for start in range(0, len(contexts), step):
+        for start in range(0, len(contexts), batch_size):
             try:
-                run([partial(encode, ctx) for ctx in contexts[start : start + step]])
+                run([partial(encode, ctx) for ctx in contexts[start : start + batch_size]])
             except BaseException:
                 yield from sorted(encoded.items())
                 raise
@@ -431,6 +437,7 @@ class KeyEncoder:
             CheckpointError: An entry is unknown, or the residual or momentum has the wrong size or is not finite.
                 Nothing has been changed then.
         """
+        # Validate everything before any state is replaced.
         for name, values in saved.items():
             if name in _WHOLE and (values.size != self.n or not np.isfinite(values).all()):
                 text = (
@@ -446,16 +453,19 @@ class KeyEncoder:
         self.residual, self.momentum = map(arrays.get, _WHOLE)
         self.bound = max((float(np.abs(array).max(initial=0)) for array in arrays.values()), default=0.0)
 
+        # The remaining entries are the codec's state, named state/<codec>/<chunk's offset>/<field>.
         for name, value in saved.items():
             if name.startswith("state/"):
                 _, self._states_of, start, field = name.split("/", 3)
-                self._states[int(start)] = {**self._states.get(int(start), {}), field: np.array(value)}
+                fields = {**self._states.get(int(start), {}), field: np.array(value)}
+                self._states[int(start)] = fields
 
     def _flat(self, gradient: Array) -> Array:
         """Return the gradient as a contiguous 1-d array in native byte order, copying it only if necessary.
 
         A `LazyDifference` is returned unchanged. Raises ArrayError if the size or the dtype differs from the key's.
         """
+        # This is the fast path, for a plain array that fits the key.
         if type(gradient) is np.ndarray and gradient.size == self.n and gradient.dtype == self.dtype:
             return gradient.ravel()
 
@@ -473,8 +483,8 @@ class KeyEncoder:
     def _clip(self, codec: Codec | None, flat: Array) -> float:
         """Return the factor, at most 1, that scales the gradient's L2 norm down to the codec's `largest_norm`."""
         limit = math.inf if codec is None else codec.largest_norm
-        size = 0.0 if limit == math.inf else norm(flat, self.chunk_elements)
-        return limit / size if limit < size < math.inf else 1.0  # A non-finite gradient is not clipped.
+        l2_norm = 0.0 if limit == math.inf else norm(flat, self.chunk_elements)
+        return limit / l2_norm if limit < l2_norm < math.inf else 1.0  # A non-finite gradient is not clipped.
 
     def _largest(self, flat: Array, momentum: float) -> tuple[float, int]:
         """Return an upper bound on |momentum * u + gradient + residual|, and the number of its non-finite elements.
@@ -485,8 +495,10 @@ class KeyEncoder:
         if self.dtype == np.float32:
             largest = max_abs(flat)
         else:  # Convert one chunk at a time.
-            pieces = [max_abs(as_float32(flat[start : start + self.chunk_elements])) for start in self.chunk_starts]
-            largest = math.nan if any(map(math.isnan, pieces)) else max(pieces)
+            chunk_maxima = [
+                max_abs(as_float32(flat[start : start + self.chunk_elements])) for start in self.chunk_starts
+            ]
+            largest = math.nan if any(map(math.isnan, chunk_maxima)) else max(chunk_maxima)
 
         # Fast path: `self.bound` covers both the residual and u, so neither is read. The comparison fails for NaN.
         bound = float(largest) + self.bound * (1 + momentum)
@@ -521,6 +533,7 @@ class KeyEncoder:
             self._states.clear()  # The residual and the momentum outlive a change of codec.
         self._states_of = name
 
+        # A residual that an earlier codec has left is kept even without error feedback, so that this push sends it.
         if prepared.done is not None:
             self.residual = prepared.done.residual
         elif prepared.feedback or self.residual is not None:
@@ -541,6 +554,8 @@ class KeyEncoder:
         part = slice(ctx.offset, ctx.offset + ctx.n)
         x = prepared.flat
         residual = self.residual
+
+        # Slice out this chunk. A NumPy array that is a single chunk needs no slicing.
         if ctx.n < self.n or type(x) is not np.ndarray:
             x = x[part]
             residual = None if residual is None else residual[part]
@@ -550,6 +565,8 @@ class KeyEncoder:
         finite = total is None or math.isfinite(kernels_for("dense", total).max_abs(total))
         if finite and prepared.clip != 1:
             x = as_float32(x) * np.float32(prepared.clip)
+
+        # Momentum correction: u = m u + g is updated in place, and is encoded instead of the gradient.
         if finite and self.momentum is not None:
             u = self.momentum[part]
             u *= np.float32(prepared.momentum)
@@ -589,6 +606,7 @@ class KeyEncoder:
         if x.dtype != np.float32:
             gradient = kernels_for("outer", x).widen(x) if isinstance(x, np.ndarray) else as_float32(x)
 
+        # A fused codec updates the residual itself. Any other encodes p = gradient + residual.
         state = self._states.get(ctx.offset)
         if prepared.feedback and isinstance(codec, FusedFeedback):
             payload, state = codec.encode_feedback(gradient, residual, state, ctx)
@@ -602,14 +620,15 @@ class KeyEncoder:
 
             # The new residual is the input minus the decoded payload.
             if prepared.feedback:
-                sent = np.zeros_like(p)
-                codec.add(codec.open(payload, ctx), sent)
-                np.subtract(p, sent, out=residual)
+                decoded = np.zeros_like(p)
+                codec.add(codec.open(payload, ctx), decoded)
+                np.subtract(p, decoded, out=residual)
                 if self.momentum is not None and codec.masks_momentum:
-                    self.momentum[part][sent != 0] = 0
+                    self.momentum[part][decoded != 0] = 0
             elif residual is not None:
                 residual[:] = 0
 
+        # Keep the codec's state for this chunk's next push.
         if state is not None:
             self._states[ctx.offset] = state
         is_on_host = type(payload.data) is np.ndarray
@@ -623,8 +642,8 @@ class KeyEncoder:
         """
         if not codec.compresses(self.shape):
             return False
-        final = codec.accumulates or (prepared.feedback and isinstance(codec, FusedFeedback))
-        return not final or codec.max_bytes(n, self.dtype) < n * self.dtype.itemsize
+        is_irreversible = codec.accumulates or (prepared.feedback and isinstance(codec, FusedFeedback))
+        return not is_irreversible or codec.max_bytes(n, self.dtype) < n * self.dtype.itemsize
 
     def _raw(self, x: Array, residual: Array | None, ctx: Context) -> tuple[str, Payload]:
         """Return "none" and an uncompressed payload of `x + residual` in the key's dtype, and zero the residual.
@@ -633,6 +652,7 @@ class KeyEncoder:
         """
         if residual is not None:
             with np.errstate(over="ignore", invalid="ignore"):
+                # The sum is taken in float32, except for a float64 key.
                 x = saturated((x if self.dtype == np.float64 else as_float32(x)) + residual, self.dtype)
             residual[:] = 0
         elif x.dtype != self.dtype:

@@ -37,6 +37,7 @@ def check_compression(accelerator: Any, model: nn.Module) -> None:
     if accelerator.num_processes > 1:
         return
 
+    # A single process is an error only if the setup shows that several were meant.
     if isinstance(model, nn.DataParallel):
         raise NotSupportedError(f"gradient compression does not work with DataParallel: {LAUNCH}, one per GPU")
     # Under `gradkv launch`, a process without a group is one machine of the job.
@@ -80,14 +81,16 @@ def warn_of_initial_broadcast(accelerator: Any, model: nn.Module) -> None:
 
     The advice comes too late for this run, but not for the next.
     """
-    on_this_machine = int(os.environ.get("LOCAL_WORLD_SIZE", accelerator.num_processes))
-    has_crossed = on_this_machine < accelerator.num_processes and internals.has_initial_broadcast(accelerator)
-    size = sum(p.numel() * p.element_size() for ddp in ddp_around(model) for p in ddp.parameters())
-    if has_crossed and size > _SMALL_MODEL_BYTES and accelerator.is_main_process:
+    local_processes = int(os.environ.get("LOCAL_WORLD_SIZE", accelerator.num_processes))
+    crossed_machines = local_processes < accelerator.num_processes and internals.has_initial_broadcast(accelerator)
+    model_bytes = sum(
+        parameter.numel() * parameter.element_size() for ddp in ddp_around(model) for parameter in ddp.parameters()
+    )
+    if crossed_machines and model_bytes > _SMALL_MODEL_BYTES and accelerator.is_main_process:
         log.warning(
             "accelerator.prepare has broadcast all %.0f MB of the model to the other machines. To send only what they "
             "lack, call kvstore.bindings.accelerate.skip_initial_broadcast(accelerator) before it",
-            size / 1e6,
+            model_bytes / 1e6,
         )
 
 
@@ -98,16 +101,20 @@ def _check_data_parallel(accelerator: Any, model: nn.Module, method: str, replic
     """
     internals.check(accelerator)
 
-    # `found` names the unsupported kind of parallelism, if there is one.
+    # `found` names the unsupported kind of parallelism, if there is one. accelerate's types "NO" and "MULTI_*" are a
+    # single process and plain data parallelism.
     kind = accelerator.distributed_type.value
     found = sharding_of(model) or (None if kind == "NO" or kind.startswith("MULTI_") else kind)
+
+    # FSDP2 is supported, but only through accelerate's plugin.
     if internals.uses_fsdp2(accelerator):
         if found != "FSDP2":
             raise refused("model", type(model).__name__, "the module that accelerator.prepare has sharded")
         found = None
     elif found == "FSDP2":
         found = "a model that was sharded without accelerate's FSDP plugin"
-    if getattr(getattr(accelerator, "parallelism_config", None), "non_data_parallel_size", 1) > 1:
+    parallelism = getattr(accelerator, "parallelism_config", None)
+    if getattr(parallelism, "non_data_parallel_size", 1) > 1:
         found = "tensor, context or sequence parallelism"
 
     if found:

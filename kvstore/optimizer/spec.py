@@ -219,15 +219,15 @@ class Optimizer(ABC, Generic[P]):
         """
         if state is None:
             state = self.create_state(value.size, value.dtype)
-        new = self.update(key=key, shape=shape, offset=offset, value=value, grad=grad, state=state, step=step)
+        new_value = self.update(key=key, shape=shape, offset=offset, value=value, grad=grad, state=state, step=step)
 
-        if not isinstance(new, np.ndarray) or new.shape != value.shape or new.dtype != value.dtype:
+        if not isinstance(new_value, np.ndarray) or new_value.shape != value.shape or new_value.dtype != value.dtype:
             text = f"{value.shape} and dtype {value.dtype}"
             raise ServerError(f"update of key {key!r} must return a new array of shape {text}", key=key)
-        if np.may_share_memory(new, value):
+        if np.may_share_memory(new_value, value):
             text = "returned the old value's memory, which readers may still hold: return a new array"
             raise ServerError(f"update of key {key!r} {text}", key=key)
-        return new, state
+        return new_value, state
 
     def learning_rate(self, key: Key, step: int) -> float:
         """Return the learning rate of one update: the base rate or the schedule's, times the key's multiplier.
@@ -239,9 +239,8 @@ class Optimizer(ABC, Generic[P]):
         """
         base = self.params.learning_rate
         schedule = self.spec.schedule
-        return (schedule.rate(base, max(step, self._num_update)) if schedule else base) * multiplier(
-            self.spec.lr_mult, key
-        )
+        rate = schedule.rate(base, max(step, self._num_update)) if schedule else base
+        return rate * multiplier(self.spec.lr_mult, key)
 
     def weight_decay(self, key: Key) -> float:
         """Return the weight decay of a key: `wd` times the key's multiplier.
@@ -254,9 +253,10 @@ class Optimizer(ABC, Generic[P]):
 
 @lru_cache(maxsize=8)
 def with_terms(rule: Optimizer[Any], terms: UpdateTerms) -> Optimizer[Any]:
-    """Return a version of `rule` with the `rescale_grad` and the schedule position that a push has set in `terms`.
+    """Return a version of `rule` with the `rescale_grad` and the schedule position that a push has set.
 
-    `rule` is not modified, and is returned itself if the terms change nothing.
+    `terms` holds those two settings. `rule` is not modified, and is returned itself if they change nothing. Recent
+    results are cached.
     """
     scale = terms.rescale_grad
     if scale is not None and scale != rule.params.rescale_grad:
@@ -348,20 +348,29 @@ def find_optimizer(name: str) -> type[Optimizer[Any]]:
         from importlib.metadata import entry_points  # It takes as long to import as all of gradkv.
 
         groups = (ENTRY_POINT_GROUP, OPTIMIZER_GROUP)
-        key = _registered(name)
-        entry = next((found.value for group in groups for found in entry_points(group=group, name=key)), None)
+        registered_name = _registered(name)
+        entry = next(
+            (entry_point.value for group in groups for entry_point in entry_points(group=group, name=registered_name)),
+            None,
+        )
 
+    # No entry point has the name either, so suggest a similar name or PyTorch's optimizer.
     if entry is None:
-        near = nearest_first(name, OPTIMIZERS)
-        in_torch = _registered(name) in ONLY_IN_TORCH
-        hint = "; to use PyTorch's, wrap it in DistributedOptimizer." if in_torch else did_you_mean(name, near) or "."
+        nearest = nearest_first(name, OPTIMIZERS)
+        only_in_torch = _registered(name) in ONLY_IN_TORCH
+        hint = (
+            "; to use PyTorch's, wrap it in DistributedOptimizer."
+            if only_in_torch
+            else did_you_mean(name, nearest) or "."
+        )
         text = (
-            f"unknown optimizer {name!r}{hint} Available: {', '.join(near)}. Register a custom class with "
+            f"unknown optimizer {name!r}{hint} Available: {', '.join(nearest)}. Register a custom class with "
             f"@kvstore.optimizer.register_optimizer({name!r}) in a module that both the training script and the "
             "servers import (`--import MODULE`)"
         )
         raise UnknownNameError(text, name=name)
 
+    # Built-in rules and entry points are given as 'module:Class'.
     if isinstance(entry, str):
         module, _, attribute = entry.partition(":")
         entry = getattr(importlib.import_module(module), attribute)
@@ -408,6 +417,7 @@ def make_spec(
         spec = make_spec("adam", lr=3e-4, schedule={"name": "cosine", "max_update": 1000})
         print(spec.params["learning_rate"], spec.params["beta1"])  # 0.0003 0.9
     """
+    # The other arguments override a given specification. An explicit None resets a parameter to its default.
     if isinstance(optimizer, OptimizerSpec):
         lr_mult = optimizer.lr_mult if lr_mult is None else lr_mult
         wd_mult = optimizer.wd_mult if wd_mult is None else wd_mult
@@ -421,29 +431,31 @@ def make_spec(
         raise wrong_parameter("set_optimizer", "optimizer", optimizer, allowed)
 
     # Set aside the options that are not fields of the rule. Any that remain unhandled fail the conversion.
-    struct = find_optimizer(optimizer).Params
+    params_class = find_optimizer(optimizer).Params
     owner = f"optimizer {optimizer!r}"
     params = own_names(optimizer, params)  # This drops None, which means not given, as in MXNet.
-    options = {name: params.pop(name) for name in params.keys() - set(struct.__struct_fields__)}
-    lazy = convert_value(options.pop(LAZY_UPDATE, True), bool, LAZY_UPDATE, owner)
+    options = {name: params.pop(name) for name in params.keys() - set(params_class.__struct_fields__)}
+    lazy_update = convert_value(options.pop(LAZY_UPDATE, True), bool, LAZY_UPDATE, owner)
     undecayed = _take_mxnet_options(options, owner)
-    checked = convert_parameters(struct, params | options, owner)
+    checked = convert_parameters(params_class, params | options, owner)
 
-    found = None if schedule is None else make_schedule(schedule)
-    if found is not None and found.warmup_begin_lr > found.warmup_end(checked.learning_rate):
-        end = found.warmup_end(checked.learning_rate)
+    # A warm-up must not begin above the rate at which it ends.
+    lr_schedule = None if schedule is None else make_schedule(schedule)
+    if lr_schedule is not None and lr_schedule.warmup_begin_lr > lr_schedule.warmup_end(checked.learning_rate):
+        end = lr_schedule.warmup_end(checked.learning_rate)
         allowed = (
             f"at most the {'learning_rate' if end == checked.learning_rate else 'final rate of the warm-up,'} {end}"
         )
-        raise wrong_parameter("schedule", "warmup_begin_lr", found.warmup_begin_lr, allowed)
+        raise wrong_parameter("schedule", "warmup_begin_lr", lr_schedule.warmup_begin_lr, allowed)
 
+    # `lazy_update` is stored only if it is False. The user's `wd_mult` overrides the entries from `param_idx2name`.
     return OptimizerSpec(
         name=_registered(optimizer),
         params={name: value for name, value in msgspec.structs.asdict(checked).items() if value is not None}
-        | ({} if lazy else {LAZY_UPDATE: False}),
+        | ({} if lazy_update else {LAZY_UPDATE: False}),
         lr_mult=_factors(lr_mult or {}, "lr_mult"),
         wd_mult=undecayed | _factors(wd_mult or {}, "wd_mult"),
-        schedule=found,
+        schedule=lr_schedule,
     )
 
 
@@ -461,6 +473,8 @@ def _take_mxnet_options(options: dict[str, object], owner: str) -> dict[str, flo
 
     by_index = options.pop("param_idx2name", None) or {}
     names: dict[int, str] = convert_value(by_index, dict[int, str], "param_idx2name", owner)
+
+    # Each pair is (number, name). Both get the factor 0, since the key may be either.
     undecayed = [pair for pair in names.items() if not pair[1].endswith(("_weight", "_gamma"))]
     return {str(key): 0.0 for pair in undecayed for key in pair}
 
@@ -507,9 +521,11 @@ def with_learning_rate(
 def create_optimizer(spec: OptimizerSpec) -> Optimizer[Any]:
     """Build the update rule of `spec`, validating it again because it may come from the network or a file."""
     checked = make_spec(spec)
-    rule = find_optimizer(checked.name)
-    params = {name: value for name, value in checked.params.items() if name in rule.Params.__struct_fields__}
-    return rule(convert_parameters(rule.Params, params, f"optimizer {checked.name!r}"), checked)
+    rule_class = find_optimizer(checked.name)
+
+    # Leave out `lazy_update`, which is in the specification but is not a field of the rule's parameters.
+    params = {name: value for name, value in checked.params.items() if name in rule_class.Params.__struct_fields__}
+    return rule_class(convert_parameters(rule_class.Params, params, f"optimizer {checked.name!r}"), checked)
 
 
 def spec_to_json(spec: OptimizerSpec) -> str:
