@@ -32,6 +32,8 @@ UNSUPPORTED = (errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP)
 """The error numbers by which a file system says that it cannot rename files."""
 PLACEHOLDER = ".gradkv-keep"
 """The name of a small file that keeps a directory alive: in a bucket, one disappears with its last file."""
+
+# This pattern matches only the names that begin with a host's tag of 8 hex digits.
 _ANY_WRITER = DRAFT.replace("*", "[0-9a-f]" * 8 + "*")
 
 
@@ -169,6 +171,7 @@ def _remove_unless_held(draft: Path) -> None:
         if not (is_old or is_of_this_host):
             return
 
+        # False means that nobody holds the lock, and None that there are no locks, in which case only the age counts.
         is_held = _is_held_by_another(file)
         if is_held is False or (is_held is None and is_old):
             draft.unlink()

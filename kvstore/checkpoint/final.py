@@ -43,6 +43,8 @@ PACK_BYTES = 2**28
 """The maximum size of a pack. The first server holds one in memory, and a bucket gets four files per GB."""
 
 Digest = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
+
+# A path must not be absolute, or contain a `..` component, a NUL or a newline.
 _RelativePath = Annotated[str, msgspec.Meta(pattern=r"^(?!(.*/)?\.\.(/|\Z))[^/\0\n][^\0\n]*\Z")]
 _MANIFEST = re.compile(r"round-([0-9]{1,18})\.([0-9a-f]{8})\.manifest(?:-([0-9]{1,18}))?")
 
@@ -115,6 +117,7 @@ def latest_model(folder: Path) -> tuple[PeriodicCheckpoint, Manifest] | None:
     The result is None if `folder` has no complete set of tensors. If the tensors have no readable manifest, the result
     has a manifest without files, whose `problem` says why.
     """
+    # Index the complete sets of tensors as their manifests name them, and try the latest manifest first.
     whole = {(one.round, one.job): one for one in complete(parts_in(folder))} if folder.is_dir() else {}
     problem = "no worker has finished sending the model's files"
 
@@ -129,6 +132,7 @@ def latest_model(folder: Path) -> tuple[PeriodicCheckpoint, Manifest] | None:
 
 
 def pack_path(folder: Path, name: str) -> Path:
+    """Return the path of the pack `name` in `folder`. A pack is a file with the pieces that the servers lacked."""
     return folder / f"pack-{name}"
 
 
@@ -152,7 +156,8 @@ def write_pack(folder: Path, name: str, blocks: Iterable[bytes]) -> None:
 def write_manifest(final: PeriodicCheckpoint, manifest: Manifest) -> None:
     """Write `manifest` as the latest one, and remove the model that it replaces once all tensors are stored.
 
-    A floor's manifest first removes the manifests of other models. Raises `CheckpointError`.
+    The manifest of a *floor*, the weights of the last round that are stored before the final files, first removes the
+    manifests of other models. Raises `CheckpointError`.
     """
     with _writing(final.folder):
         earlier = _manifests(final.folder)
@@ -189,6 +194,7 @@ def write_problem(folder: Path, problem: str) -> None:
 
 def _manifests(folder: Path) -> list[tuple[int, tuple[int, str], Path]]:
     """List the manifests in `folder`, the latest first, each as `(number, (round, ID), path)`."""
+    # The groups are the round, the ID and the number, which a manifest of version 2 lacks.
     names = ((_MANIFEST.fullmatch(path.name), path) for path in folder.glob("round-*.manifest*"))
     found = [(int(name[3] or 0), (int(name[1]), name[2]), path) for name, path in names if name]
     return sorted(found, reverse=True)
@@ -209,7 +215,8 @@ def _remove_unused(final: PeriodicCheckpoint, manifest: Manifest) -> None:
     unused = [path for _, _, path in _manifests(final.folder)[1:]]
     unused += [other.part(part) for other, parts in parts_in(final.folder).items() if other != final for part in parts]
 
-    # The files that follow a floor may reuse an earlier model's packs, such as those of frozen layers.
+    # The final files that follow a floor, the weights of the last round, may reuse an earlier model's packs, such as
+    # those of frozen layers. Only version 2 uses the `block-` files.
     if manifest.problem or not manifest.is_floor:
         used = {pack_path(final.folder, name) for name in manifest.packs()}
         unused += set(final.folder.glob("pack-*")) - used

@@ -50,6 +50,7 @@ class _FileRange:
         return self.stop - self.start
 
     def __getitem__(self, part: slice) -> _FileRange:
+        """Return the sub-range for the slice `part`, without reading the file. The slice's step is ignored."""
         start, stop, _ = part.indices(len(self))
         return _FileRange(self.path, self.stamp, self.start + start, self.start + stop)
 
@@ -94,6 +95,7 @@ def with_current_spans(files: Files) -> Files:
 
 
 def _stamp(path: Path) -> Stamp:
+    """Return the file's inode, size and modification time in nanoseconds. Raises `OSError`."""
     status = path.stat()
     return status.st_ino, status.st_size, status.st_mtime_ns
 
@@ -105,6 +107,8 @@ def _spans_of_file(path: Path) -> list[Span]:
 
     starts: Iterable[int] = range(0, len(whole), _MAX_SPAN_BYTES)
     if path.suffix == ".safetensors":
+        # A safetensors file begins with 8 bytes that give the length of its JSON header. Offsets count from the
+        # header's end.
         header_end = 8 + int.from_bytes(whole[:8].read().tobytes(), "little")
         header = json.loads(whole[8:header_end].read().tobytes())
         header.pop("__metadata__", None)

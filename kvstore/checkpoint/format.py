@@ -183,6 +183,7 @@ def write_checkpoint(path: str | os.PathLike[str], checkpoint: Checkpoint, pause
     """
     _check(checkpoint)
 
+    # Tensors are named by kind and number. The manifest's entries say which array of which key each one is.
     tensors: dict[str, Array] = {}
     places: list[_Tensor] = []
     for key, arrays in checkpoint.arrays.items():
@@ -311,6 +312,8 @@ def safetensors_layout(tensors: Mapping[str, Array], metadata: dict[str, str]) -
         header[name] = {"dtype": type_name, "shape": array.shape, "data_offsets": (start, end)}
 
     text = msgspec.json.encode(header)
+
+    # Pad the header to a multiple of 8 bytes, so that the data is aligned too.
     text += b" " * (-len(text) % 8)
     return len(text).to_bytes(8, "little") + text, ordered
 
@@ -328,6 +331,7 @@ def _write(file: BinaryIO, tensors: dict[str, Array], metadata: dict[str, str], 
     After each piece, the writer pauses in proportion to the time that it took, until `pause_budget` seconds are used
     up.
     """
+    # A placeholder reserves the digest's place in the header. It is the last tensor, and is left out of the loop.
     header, (*ordered, _) = safetensors_layout(tensors | {DIGEST: np.zeros(DIGEST_BYTES, np.uint8)}, metadata)
     digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
 
@@ -391,6 +395,8 @@ def _read(path: Path, verify: bool, with_arrays: bool, registered: bool) -> Chec
         with path.open("rb") as file:
             size = file.seek(0, os.SEEK_END)
             file.seek(0)
+
+            # The first 8 bytes give the length of the JSON header.
             start = 8 + int.from_bytes(file.read(8), "little")
 
             # A file has at least 8 bytes of length, followed by the header '{}'.
@@ -404,6 +410,7 @@ def _read(path: Path, verify: bool, with_arrays: bool, registered: bool) -> Chec
             if metadata.get("version") not in [str(version) for version in range(1, VERSION + 1)]:
                 _refuse(path, f"has version {metadata.get('version')}, but this release reads versions 1 to {VERSION}")
 
+            # After this read, the file's position is at the end of the stored digest.
             digest = _read_array(file, start, size, tensors.pop(DIGEST)).tobytes()
             if verify and digest != _digest(file, file.tell() - DIGEST_BYTES):
                 _refuse(path, "is corrupt: its digest does not match its content")
@@ -421,6 +428,7 @@ def _read(path: Path, verify: bool, with_arrays: bool, registered: bool) -> Chec
             )
             checkpoint.tables = dict(manifest.tables or ())
 
+            # Each tensor is removed from `tensors` as it is read, so any that remain belong to nothing.
             kept_open = _OpenFile(file, path)
             for place in manifest.tensors:
                 if place.name not in tensors:
@@ -452,6 +460,7 @@ class _OpenFile:
     """A duplicate descriptor that keeps a file readable while its `Streamed` arrays exist, even if it is removed."""
 
     def __init__(self, file: BinaryIO, path: Path) -> None:
+        """Duplicate the descriptor of `file`. The duplicate is closed when this object is garbage-collected."""
         self._path = path
         self._handle = os.dup(file.fileno())
         weakref.finalize(self, os.close, self._handle)
@@ -521,6 +530,7 @@ def _check(checkpoint: Checkpoint) -> None:
     for key, arrays in checkpoint.arrays.items():
         value = arrays.get(VALUE)
         for name, array in arrays.items():
+            # Master weights have the accumulator's dtype, and residuals are float32.
             exact = accumulator(value.dtype) if name == MASTER and value is not None else np.dtype(np.float32)
             if name in (MASTER, RESIDUAL) and array.dtype != exact:
                 raise ArrayError(f"key {key!r}: the {name} has dtype {array.dtype}, expected {exact}", key=key)
@@ -535,6 +545,7 @@ def _check(checkpoint: Checkpoint) -> None:
                 # A local store's residual may hold those of several arrays.
                 fits = array.size % value.size == 0 if value.size else array.size == 0
             else:
+                # Flat arrays have the value's size, and master weights its shape. Any other array always fits.
                 fits = array.size == value.size if flat else name != MASTER or array.shape == value.shape
             if not fits:
                 text = f"key {key!r}: the {name} has shape {array.shape}, which does not match {value.shape}"

@@ -66,6 +66,7 @@ class SavedFile:
         return read_header(self.path, registered=True)
 
     def worker_file(self, rank: int) -> Path:
+        """Return the path PATH.rankN of the file of worker `rank`, which need not exist."""
         return Path(f"{self.path}.rank{rank}")
 
     def read_worker(self, rank: int) -> Checkpoint:
@@ -187,7 +188,10 @@ def find_checkpoint(path: str | Path) -> Source:
 
 
 def is_scratch(checkpoint: Checkpoint, key: Key) -> bool:
-    """Return whether a binding used `key` only for a broadcast or for per-step flags, so its value is not needed."""
+    """Return whether a binding used `key` only for a broadcast or for per-step flags, so its value is not needed.
+
+    Such a key's name begins with `BROADCAST`. It holds flags, or has no updates in `checkpoint`.
+    """
     if not (isinstance(key, str) and key.startswith(BROADCAST)):
         return False
     return key.startswith(f"{BROADCAST}flags/") or not checkpoint.steps.get(key)
@@ -220,6 +224,7 @@ def resume_text_of(file: SavedFile) -> str:
     The file begins a run, which is named by its digest. Raises `CheckpointError` if the file is damaged, is only part
     of a checkpoint, or holds no model.
     """
+    # Only a part of a periodic checkpoint has the entry `CHUNKS`.
     header = read_header(file.path, verify=True)
     if CHUNKS in header.extra or not header.steps or not any(VALUE in arrays for arrays in header.arrays.values()):
         reason = "is only a part of a checkpoint: pass the checkpoint directory, or the path that was passed to kv.save"

@@ -135,6 +135,7 @@ class LocalDisk:
         Raises:
             ConfigError: The machine belongs to another continuation of the training.
         """
+        # A *lineage* is a run, followed by the runs and jobs that led to it. Taking over the job begins a new run.
         jobs = [*self._earlier_jobs, self._job]
         is_switching = False
         for folder in self._folders():
@@ -145,6 +146,8 @@ class LocalDisk:
                     "training, since a machine has taken it over, and they must not mix. Use the `launch` or `join` "
                     f"command of run {recorded[0]}, or give that run up on this machine: delete {folder}"
                 )
+
+            # The machine switches if it last trained in a run from which this one descends.
             is_switching |= bool(recorded) and recorded[0] in jobs[1:] and recorded[0] != jobs[0]
 
         if is_switching:
@@ -177,7 +180,7 @@ class LocalDisk:
             copy: A copy of the servers' part, or None.
             pauses: The total seconds for which the writer may pause.
         """
-        # `loss` says, for the warning, what is not kept if the current write fails.
+        # `at_stake` says, for the warning, what is not kept if the current write fails.
         loss = "its own state, such as its optimizer's, on this machine, and would resume without it"
         try:
             folder = self.ensure_folder()
@@ -185,6 +188,8 @@ class LocalDisk:
                 self._remove_other_trainings()
 
             checkpoint = PeriodicCheckpoint(folder, number, self._job, 1)
+
+            # The two files share the time for pauses.
             budget = pauses / (1 if copy is None else 2)
             if content is not None:
                 write_checkpoint(checkpoint.worker_file(rank), content, budget)
@@ -271,6 +276,8 @@ class LocalDisk:
         This machine is never told that a training was given up, so it can only judge by age.
         """
         ages = {folder: _age(folder) for folder in self._folders() if folder.name != self._name}
+
+        # The list is sorted by age, so the most recently used trainings are kept.
         idle = sorted((age, folder) for folder, age in ages.items() if age > HOUR)
         for place, (age, folder) in enumerate(idle):
             if place >= KEPT_TRAININGS or age > KEPT_SECONDS:

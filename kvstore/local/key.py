@@ -128,6 +128,8 @@ class LocalKey:
 
         turn = self.counters.pushes + 1
         prepared = []
+
+        # Each position, an array's index in the pushed list, has its own encoder and residual.
         for encoder, flat in zip(self.encoders_for(len(flats)), flats, strict=True):
             with device_context(flat):
                 prepared.append(encoder.prepare(flat, params, turn))
@@ -161,7 +163,8 @@ class LocalKey:
     ) -> None:
         """Update the counters for a push that `GpuPush` has encoded and summed, and drop any `increments`.
 
-        `pushes` and `chunks` have one entry for each position.
+        `pushes` and `chunks` have one entry for each pushed array. `increments` is the running sum of an accumulating
+        codec.
         """
         self._forget_increments()
         self._count_push(len(pushes))
@@ -230,6 +233,8 @@ class LocalKey:
             arrays[MASTER] = on_host(self.master).reshape(shape)
         arrays |= prefixed(OPTIMIZER, self.state or {})
 
+        # A position, one of the arrays of a push, may have no residual. It gets zeros, so that all have the same
+        # length.
         encoder_states = [encoder.state() for encoder in self.encoders]
         if any(RESIDUAL in state for state in encoder_states):
             nothing = np.zeros(self.n, np.float32)
@@ -237,6 +242,7 @@ class LocalKey:
         for position, state in enumerate(encoder_states):
             arrays |= prefixed(f"{CODEC}{position}/", state)
 
+        # The running sum of an accumulating codec (ef21) is saved under a name that ends in its number of summands.
         if self.increments is not None:
             arrays[f"{LOCAL_INCREMENTS}{self.contributors}"] = on_host(self.increments)
         return arrays
@@ -260,6 +266,8 @@ class LocalKey:
         for name, array in arrays.items():
             if not name.startswith(CODEC) or name.startswith(SERVER_INCREMENTS):
                 continue  # Servers' increments are useless without the files of their job's ranks.
+
+            # The number in the name is a position, or for the running sum of ef21 the number of its summands.
             summed = name.startswith(LOCAL_INCREMENTS)
             number, _, part = name.removeprefix(LOCAL_INCREMENTS if summed else CODEC).partition("/")
             if not (number.isdecimal() and int(number) <= MAX_POSITIONS):
@@ -271,6 +279,7 @@ class LocalKey:
             else:
                 positions[int(number)][part] = array
 
+        # Create the encoders of all positions up to the highest saved one, in order.
         for position in range(max(positions, default=-1) + 1):
             self.encoders.append(filled_encoder(path, self._new_encoder(), positions[position]))
 
@@ -302,6 +311,8 @@ class LocalKey:
 
         This also updates the byte and time counters, and the `increments` of an accumulating codec.
         """
+        # An accumulating codec (ef21) sends only changes, which are added to the running sum `increments`. That sum is
+        # valid only while such a codec and the number of pushed arrays stay the same.
         codec = prepared[0].codec
         accumulates = codec is not None and codec.accumulates
         if not accumulates or self.contributors != len(flats):
@@ -339,6 +350,7 @@ class LocalKey:
         turn = self.counters.pushes
         dtype = self.template.dtype
 
+        # The positions' chunks may have different codecs. Neighbours with the same codec are decoded in one call.
         accumulated = False
         for codec, group in itertools.groupby(chunks, key=lambda chunk: chunk.decoder):
             opened = [

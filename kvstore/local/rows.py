@@ -27,6 +27,10 @@ class LocalRowKey(LocalKey):
     """A row-sparse key of a single-process store. Its rows stay in a `Table` on the host, and are never compressed."""
 
     def __init__(self, key: Key, template: Template, value: Any) -> None:
+        """Create the key's `Table` and fill it from `value`: some rows, a dense array or a `SeededTable`.
+
+        `LocalKey.__init__` is not called. `master` is a flat view of the table's values.
+        """
         self.key = key
         self.template = template
         self.counters = Counters()

@@ -139,7 +139,7 @@ class LocalStore(KVStore):
         outs = self._keys.with_outs(key, out, "pushpull")
         self._push(gradients)
 
-        # A row-sparse key may return only the rows that this push has updated.
+        # A row-sparse key may return only the rows that this push has updated. All other keys are read whole.
         rows = {
             local: local.read_rows(local.touched)
             for (local, targets), (_, values) in zip(outs, pairs, strict=True)
@@ -165,6 +165,7 @@ class LocalStore(KVStore):
         outs = pair_outs(key, out, "broadcast")
         check_priority(priority)
 
+        # Build and validate all keys first, so that an error leaves the store unchanged.
         keys = {name: self._new_key(name, array, trainable=trainable) for name, array in pairs}
         check_outs(outs, {name: local.template for name, local in keys.items()})
         self._keys.update(keys)
@@ -189,6 +190,8 @@ class LocalStore(KVStore):
     @_locked
     def set_optimizer(self, optimizer: Any, *, keys: Keys | None = None, **params: Any) -> None:
         rule = create_optimizer(make_spec(optimizer, **params))
+
+        # Without `keys`, the rule applies to the whole store, except for row-sparse keys that have their own.
         if keys is None:
             self._optimizer = rule
             self._rescale_grad = None
@@ -197,6 +200,7 @@ class LocalStore(KVStore):
             affected = self._keys.row_sparse(keys, "set_optimizer with keys")
             self._own_optimizers |= {local.key: rule for local in affected}
 
+        # The affected keys start again, without optimizer state and with an update count of 0.
         for local in affected:
             local.restore_optimizer({}, 0)
         self._update_schedule_position()
@@ -219,6 +223,7 @@ class LocalStore(KVStore):
             self._pattern_check.expect_multipliers(multipliers, of_tables=False)
             return
 
+        # Build all new rules before installing any, so that an error changes nothing.
         changed = {}
         for local in self._keys.row_sparse(keys, "set_learning_rate with keys"):
             if (rule := self._own_optimizer(local)) is None:
@@ -250,6 +255,8 @@ class LocalStore(KVStore):
     def clear_gradient_compression(self, flush: bool = True) -> None:
         self._check_compressing("clear_gradient_compression")
         self._policy = None
+
+        # With `flush`, the encoders stay, and the next push sends their residuals.
         if not flush:
             for local in self._keys.values():
                 local.encoders = []
@@ -291,6 +298,7 @@ class LocalStore(KVStore):
 
     @_locked
     def save_optimizer_states(self, path: str | PathLike[str], dump_optimizer: bool = False) -> None:
+        # The store needs no optimizer if a row-sparse key has its own.
         optimizer = (
             self._optimizer if any(self._tables().values()) else self._require_optimizer("save_optimizer_states")
         )
@@ -412,6 +420,8 @@ class LocalStore(KVStore):
         """
         if self._pattern_check.pending:
             self._pattern_check.before_push([local.key for local, _ in pairs])
+
+        # A 'local' store sums on the host, so download the arrays first.
         if self._kind == LOCAL:
             pairs = list(zip(dict(pairs), downloaded([arrays for _, arrays in pairs]), strict=True))
 
@@ -441,14 +451,20 @@ class LocalStore(KVStore):
             except Exception as error:
                 if not isinstance(arrays[0], PseudoGradient):
                     raise
+
+                # A pseudo-gradient is the push of a round of local steps, whose caller can continue after an aborted
+                # round.
                 text = f"encoding key {local.key!r} failed ({error!r}), so this round is aborted"
                 number = local.counters.pushes
                 raise KVStoreError(f"{text}: continue with the next step", key=local.key, round=number) from error
 
+            # Apply the sum. It replaces the value if the key is not trainable, or if no optimizer or updater applies.
             rule = self._own_optimizer(local) or self._optimizer
             if not local.trainable:
                 local.replace(total)
             elif rule is not None and is_float(local.template.dtype):
+                # A key whose own count lags behind the schedule is updated at the schedule's position. 0 means that it
+                # does not lag.
                 num_update = self._position if local.step + 1 < self._position else 0
                 if rule is self._optimizer and (num_update or self._rescale_grad is not None):
                     rule = with_terms(rule, UpdateTerms(num_update, self._rescale_grad))

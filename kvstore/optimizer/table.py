@@ -53,6 +53,7 @@ class Table:
     """
 
     def __init__(self, key: Key, template: Template, part: int = 0, parts: int = 1) -> None:
+        """Allocate this process's rows of the key as zeros, without optimizer state."""
         self.key = key
         self.template = template
         self.part = part
@@ -63,6 +64,9 @@ class Table:
         self.state: State | None = None
         self._nonzero: Selection = slice(0, 0)
         """The rows that may differ from zero."""
+
+        # These are the snapshots of checkpoints in progress. The references are weak, so a snapshot ends with its last
+        # reader.
         self._frozen: list[weakref.ref[_TableSnapshot]] = []
 
     def arrays(self) -> dict[str, NDArray]:
@@ -85,6 +89,8 @@ class Table:
         """Overwrite some rows of the array `name`, after saving their old content for any checkpoint in progress."""
         self._set_aside(rows)
         put_rows(self.arrays()[name], rows, values)
+
+        # Any row may be nonzero after a write. `replace` narrows the set again.
         self._nonzero = slice(0, self.rows)
 
     def fill(self, whole: NDArray | Streamed, name: str = VALUE, start: int = 0, stop: int | None = None) -> None:
@@ -96,11 +102,14 @@ class Table:
         stride = max(1, PIECE // (self.width * self.parts))
         for first in range(start, stop, stride):
             end = min(first + stride, stop)
+
+            # Local row i is row `i * parts + part` of the whole key. Read that range, and keep every `parts`-th row.
             span = first * self.parts + self.part, (end - 1) * self.parts + self.part + 1
             self.write(slice(first, end), row_range(whole, self.width, *span)[:: self.parts], name)
 
     def replace(self, total: Rows) -> None:
         """Make the sum `total` the new value: its rows are written, and all other rows become zero."""
+        # Only the rows that may be nonzero have to be cleared.
         self.write(self._nonzero, self.master.dtype.type(0))
         self.write(total.ids, total.values)
         self._nonzero = total.ids
@@ -172,6 +181,8 @@ class Table:
         new, gathered = rule.checked_update(
             key=self.key, shape=self._shape_for(rule), offset=0, value=value, grad=gradient, state=gathered, step=step
         )
+
+        # Write the values first: `write` also saves the old state of these rows for any checkpoint in progress.
         self.write(ids, new.reshape(shape))
         for name, table in tables.items():
             put_rows(table, ids, gathered[name].reshape(shape))
@@ -190,6 +201,9 @@ class Table:
         Any thread may read them while the table changes.
         """
         arrays = self.arrays()
+
+        # `MASTER` is the same array as `VALUE`, so the snapshot keeps it once. The readers returned below keep the
+        # snapshot alive.
         view = _TableSnapshot({name: array for name, array in arrays.items() if name != MASTER})
         self._frozen.append(weakref.ref(view))
 
@@ -223,6 +237,7 @@ class _TableSnapshot:
     """
 
     def __init__(self, arrays: dict[str, NDArray]) -> None:
+        """Refer to the live `arrays` without copying them, and reserve equally large arrays for the old rows."""
         self._live = arrays
 
         # Its pages take memory only as they are filled.
@@ -235,6 +250,7 @@ class _TableSnapshot:
     def set_aside(self, rows: NDArray) -> None:
         """Copy the current content of `rows` from all live arrays, except for rows that were already saved."""
         with self._lock:
+            # A slot is 1 + the row's position in `_old`, or 0 if the row has not been saved yet.
             rows = rows[self._slots[rows] == 0]
             start = self._used
             self._used = self._used + rows.size

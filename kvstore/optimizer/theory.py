@@ -56,6 +56,7 @@ def make_bounded_spec(optimizer: Any, params: Mapping[str, Any], config: Config)
     smoothness = config.smoothness
     largest = math.inf if bound is None or smoothness is None else largest_learning_rate(smoothness, bound)
 
+    # The rate may be given under MXNet's name or PyTorch's.
     if asked := [name for name in ("learning_rate", "lr") if canonical(params.get(name), ["theory"]) == "theory"]:
         if largest == math.inf:
             raise ConfigError(
@@ -66,6 +67,8 @@ def make_bounded_spec(optimizer: Any, params: Mapping[str, Any], config: Config)
 
     spec = make_spec(optimizer, **params)
     rate = float(spec.params["learning_rate"])
+
+    # The small tolerance allows for rounding.
     if rate > largest * (1 + 1e-12):
         text = (
             f"learning rate {rate:.4g} exceeds {largest:.4g}, the largest for which convergence is proven with "

@@ -47,6 +47,7 @@ def translate(optimizer: str, fields: Collection[str], params: Mapping[str, obje
         if name in fields:
             meant = {name: value}
         elif name in different:
+            # A value of 0 or False has no effect and is dropped, except that `eps` is always rejected here.
             if value or name == "eps":
                 raise wrong_parameter(owner, given, value, different[name])
             meant = {}
@@ -57,6 +58,7 @@ def translate(optimizer: str, fields: Collection[str], params: Mapping[str, obje
         else:
             meant = {same.get(name, name): value}
 
+        # Reject two arguments that set the same field, such as `lr` and `learning_rate`.
         for field in meant:
             if given_as.setdefault(field, given) != given:
                 raise given_twice(owner, given_as[field], given)

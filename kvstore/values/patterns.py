@@ -34,11 +34,16 @@ class PatternCheck:
     """
 
     def __init__(self, keys: Collection[Key], enabled: bool) -> None:
-        """`keys` is a live view of the store's keys. Only rank 0 is `enabled`: other ranks may know only some keys."""
+        """Start without pending patterns.
+
+        `keys` is a live view of the store's keys. Only rank 0 is `enabled`: other ranks may know only some keys.
+        """
         self.pending: dict[tuple[str, bool], list[str]] = {}
         """The unchecked patterns, by argument and by whether the setting was for row-sparse keys' own optimizers."""
         self._keys = keys
         self._enabled = enabled
+
+        # These are the keys that were pushed since the last new pattern. A second push of one triggers the check.
         self._pushed: set[Key] = set()
         self._checked: set[tuple[str, str]] = set()
         """The (argument, pattern) pairs that were checked. A script that repeats a setting gets only one warning."""

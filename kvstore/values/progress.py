@@ -61,6 +61,7 @@ class LoggedMetrics:
 def _number(name: str, value: SupportsFloat) -> float:
     """Convert a number or a one-element array to a float, or raise ParameterError for the logged `name`."""
     try:
+        # Arrays and tensors are converted by their `item` method. Plain numbers have none.
         return float(getattr(value, "item", lambda: value)())
     except (TypeError, ValueError, RuntimeError):
         allowed = "a single number, such as the mean"

@@ -233,6 +233,8 @@ def _coalesced(template: Template, value: Any, key: Key, what: str) -> Rows:
         text = f"the sparse value has shape {sparse.shape}, but the key has shape {template.shape}"
         raise ArrayError(f"{what} of key {key!r}: {text}", key=key)
     ids = checked_ids(sparse.indices, count, key, what)
+
+    # An empty list has no shape or dtype to check.
     if not ids.size and isinstance(sparse.values, list | tuple) and not sparse.values:
         return Rows(ids, np.empty((0, width), template.dtype))
 
@@ -256,7 +258,8 @@ def _coalesced(template: Template, value: Any, key: Key, what: str) -> Rows:
     starts = _run_starts(ordered)
     total = rows.take(order[starts], axis=0).astype(accumulator(template.dtype), copy=False)
     if len(total) < len(rows):
-        # `add.at` adds in the order given, unlike `add.reduceat`, and is fast only on flat arrays of one dtype.
+        # `add.at` adds in the order given, unlike `add.reduceat`, and is fast only on flat arrays of one dtype. So
+        # `targets` has the flat position in `total` of each element of each repeat.
         targets = (np.cumsum(starts)[~starts, None] - 1) * width + np.arange(width)
         repeats = rows.take(order[~starts], axis=0).astype(total.dtype, copy=False)
         np.add.at(total.reshape(-1), targets.reshape(-1), repeats.reshape(-1))
@@ -328,9 +331,11 @@ def check_compression(policy: CompressionPolicy | None, key: Key, template: Temp
     if policy is None:
         return
     if not template.row_sparse:
+        # This call is made only for the error that it may raise.
         policy.params_for(key, 0, template.dtype)
         return
 
+    # Look at the `per_key` patterns alone, and then at the whole policy. The huge size passes any minimum size.
     named = CompressionPolicy(None, policy.per_key).params_for(key, 2**62, template.dtype)
     params = policy.params_for(key, 2**62, template.dtype)
     if named.type != "none" or params.momentum:
@@ -348,6 +353,7 @@ def check_compression(policy: CompressionPolicy | None, key: Key, template: Temp
 
 def rows_per_frame(template: Template, chunk_elements: int) -> int:
     """Return how many rows fit into a frame of the size of a float32 chunk; at least one."""
+    # A row takes 4 bytes for its id, plus its values. A float32 chunk has 4 bytes per element.
     return max(1, 4 * chunk_elements // (4 + width_of(template.shape) * accumulator(template.dtype).itemsize))
 
 
@@ -381,6 +387,8 @@ def rows_from_frame(frame: Frame, template: Template, count: int) -> Rows:
     """
     data = memoryview(frame).cast("B") if len(frame) else b""
     width = width_of(template.shape)
+
+    # The frame has all ids, at 4 bytes each, followed by all values.
     rows, rest = divmod(len(data), 4 + width * template.dtype.itemsize)
     if rest:
         raise PayloadError(f"{len(data)} bytes are not a whole number of rows of {width} {template.dtype.name}")

@@ -91,6 +91,7 @@ class SeededTable:
             draw = random.standard_normal if self.distribution == "normal" else random.random
             draw(dtype=values.dtype, out=values[offset : offset + BLOCK])
 
+        # Map [0, 1) to [-1, 1).
         if self.distribution == "uniform":
             values *= 2
             values -= 1

@@ -80,6 +80,7 @@ def joined(shape: tuple[int, ...], chunks: Sequence[tuple[int, Mapping[str, np.n
                 joint[name] = np.zeros(math.prod(shape), array.dtype)
             joint[name][start : start + array.size] = array
 
+    # Where only some chunks have master weights, the values of the others stand in for them.
     for start, arrays in chunks if MASTER in joint else ():
         if MASTER not in arrays:
             joint[MASTER][start : start + arrays[VALUE].size] = arrays[VALUE]

@@ -100,7 +100,8 @@ def free_slot(policy: Policy, table: SlotTable, register: Register) -> Slot | Wa
     if not free or not knows_all_servers:
         return Waiting(text="the job has no free slot for this worker yet")
 
-    # Until the first push, the servers may lack the job's keys and settings. An earlier joiner proves that push.
+    # Until the first push, the servers may lack the job's keys and settings. An earlier joiner, which has an
+    # incarnation above 0, proves that push.
     has_pushed = any(slot.has_entered or slot.incarnation > 0 for slot in table.workers.values())
     if policy.is_elastic and not has_pushed:
         return Waiting(text="the job has not begun its first round yet", extends=bool(table.live_workers()))

@@ -31,7 +31,8 @@ class ProgressNotices:
     def take(self, workers: Sequence[Slot], now: float) -> Progress | None:
         """Return the pending notice or a notice about busy workers, to send to all processes now.
 
-        Return None if there is neither, or if the previous notice was sent less than the notice's interval ago.
+        This clears `pending` and records the time. Return None, and change nothing, if there is neither notice, or if
+        the previous one was sent less than the notice's interval ago.
         """
         notice = self.pending or busy_notice(workers, self._config, now)
         if notice is None or now < self._sent_at + notice.every:
@@ -47,6 +48,7 @@ def busy_notice(workers: Sequence[Slot], config: Config, now: float) -> Progress
     Otherwise return None, so that calls fail after the ordinary timeout. That is the case if all workers wait (a
     deadlock), if one has stopped sending heartbeats, or if one has reached its time limit.
     """
+    # Both activities must occur, and no other.
     if {worker.activity for worker in workers} != {Activity.BUSY, Activity.WAITING}:
         return None
     if any(now - worker.last_seen > MISSED_HEARTBEATS * config.heartbeat for worker in workers):

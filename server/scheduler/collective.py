@@ -73,6 +73,7 @@ class Participants:
 
     @property
     def in_rounds(self) -> Set[int]:
+        """The ranks that take part in rounds: the original workers and the replacements that have pushed."""
         return self.original | self.replacements
 
     @classmethod
@@ -84,6 +85,7 @@ class Participants:
         gone = {}
 
         for slot in workers:
+            # A slot's incarnation counts its earlier processes, so 0 is a worker that began the job.
             if not slot.is_live:
                 if not tolerates_loss:
                     original.add(slot.rank)
@@ -173,6 +175,8 @@ class CollectiveCalls:
 
     def __init__(self, workers: int) -> None:
         self._workers = Participants(set(range(workers)))
+
+        # A *gathering* is one barrier or all-gather. `_unsettled` has those of `_gatherings` that have no outcome yet.
         self._gatherings: dict[_GatheringId, _Gathering] = {}
         self._unsettled: dict[_GatheringId, _Gathering] = {}
 
@@ -198,7 +202,7 @@ class CollectiveCalls:
 
     @property
     def turn(self) -> int:
-        """The turn of the barrier that workers wait in, or else of the next one."""
+        """The turn (number) of the earliest barrier that workers wait in, or else of the next one."""
         open_turns = [gathering.name.turn for gathering in self._open() if gathering.name.topic is None]
         return min(open_turns, default=self._next_barrier)
 
@@ -226,6 +230,8 @@ class CollectiveCalls:
         if name.topic is None:
             self._next_barrier = max(self._next_barrier, request.turn + 1)
 
+        # A *gathering* collects all workers' calls of one barrier or all-gather. A request that is sent again has the
+        # same sequence number as before.
         gathering = self._gatherings.setdefault(name, _Gathering(name, now, _last_step_of(request)))
         earlier = gathering.calls.get(request.rank)
         is_repeat = earlier is not None and earlier.incarnation == incarnation
@@ -235,6 +241,7 @@ class CollectiveCalls:
                 f"{request.sequence}"
             )
 
+        # The gathering is settled already, so the caller gets the same outcome as the others.
         if gathering.outcome is not None:
             gathering.missing.discard(request.rank)
             return [gathering.answer(request, is_late=not is_repeat)]
@@ -246,6 +253,8 @@ class CollectiveCalls:
         if isinstance(request, AllGather) and request.deadline is not None and request.rank in self._awaited(gathering):
             gathering.deadline = min(gathering.deadline, now + request.deadline)
 
+        # The new call may settle all-gathers that propose an earlier last step, or its own gathering. Otherwise it may
+        # have completed a deadlock.
         answers = self._settle_earlier_ends()
         if gathering.outcome is None:
             answers += self._settle_if_decided(gathering)
@@ -278,6 +287,8 @@ class CollectiveCalls:
             gathering.missing &= live
             if gathering.outcome is None:
                 gathering.calls = {rank: call for rank, call in gathering.calls.items() if rank in live}
+
+            # Only an unsettled gathering can have lost all its calls.
             if not gathering.calls:
                 del self._gatherings[gathering.name], self._unsettled[gathering.name]
 
@@ -299,6 +310,7 @@ class CollectiveCalls:
         for gathering in self._open():
             expires = min(call.expires for call in gathering.calls.values())
             if gathering.name.round is not None and now >= gathering.deadline:
+                # Excuse the workers that have missed the deadline, so that the gathering no longer awaits them.
                 expected = self._workers.in_rounds | self._stepping
                 self._absent = {gathering.name.round: expected - gathering.calls.keys()}
                 answers += self._settle_if_decided(gathering)
@@ -335,6 +347,7 @@ class CollectiveCalls:
 
         Return the replies.
         """
+        # A proposal is a last step, with the lowest rank that has proposed it.
         ends = [(one.last_step, min(one.calls)) for one in self._open() if one.last_step is not None]
         if len(ends) < 2:
             return []
@@ -383,6 +396,8 @@ class CollectiveCalls:
         topic, round, _ = gathering.name
         if round is not None:
             self._latest_round = round
+
+        # A single distinct value means that all workers agree.
         if topic is not None and topic.startswith(SETTINGS_TOPIC) and len(values.frames) == 1:
             self._settings.setdefault(topic, []).append(values)
         if topic in SUBJECTS:
@@ -415,6 +430,8 @@ class CollectiveCalls:
 
         None of them could complete then. Gatherings with a deadline are exempt.
         """
+        # There is no deadlock if some workers propose a last step while others are in an ordinary all-gather at a
+        # round.
         at_rounds = [gathering for gathering in self._open() if gathering.name.round is not None]
         if len({gathering.last_step is None for gathering in at_rounds}) > 1:
             return []  # The next heartbeat brings the workers that want to end to the others' round.
@@ -429,6 +446,8 @@ class CollectiveCalls:
             for rank, call in gathering.calls.items():
                 if call.request.sequence > self._answered.get((rank, call.incarnation), -1):
                     waiting[rank] = gathering.name
+
+        # It is a deadlock only if every awaited worker that is not gone waits in some call.
         if not waiting or not awaited - self._workers.gone.keys() <= waiting.keys():
             return []
 

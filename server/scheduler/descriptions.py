@@ -28,7 +28,10 @@ class Descriptions:
         self._parts: dict[str, list[Part]] = {topic: [] for topic in SUBJECTS}
 
     def record(self, request: AllGather) -> None:
-        """Record the part in the request of a worker that began the job, unless one is recorded for this turn."""
+        """Record the part in the request of a worker that began the job, unless one is recorded for this turn.
+
+        `request.turn` numbers the worker's calls on this subject from 1. An invalid part raises `ProtocolError`.
+        """
         if request.turn > len(self._parts[request.topic]):
             self._parts[request.topic].append(part_of(request))
 
@@ -50,6 +53,8 @@ class Descriptions:
         subject = SUBJECTS[request.topic]
         text = report(subject, f"worker {request.rank}", own, "the job", parts[-1])
         verdict = "It trains with its own" if own.accepts or subject is Subject.OPTIMIZER else "It is refused"
+
+        # The text comes from a worker, so limit its length and drop control characters.
         log.warning("%s. %s", "".join(filter(str.isprintable, text[:_MAX_REPORT_CHARS])), verdict)
         return parts[-1]
 

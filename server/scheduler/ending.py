@@ -28,6 +28,9 @@ class JobEndRules:
     def __init__(self, policy: Policy, table: SlotTable) -> None:
         self._policy = policy
         self._table = table
+
+        # `_short_since` is when the current shortage of workers began, or infinity without one. `_has_explained` says
+        # that it has been logged.
         self._short_since = math.inf
         self._has_explained = False
         self._extended_at = -math.inf
@@ -163,6 +166,8 @@ class JobEndRules:
         shortage = (
             f"the job has {len(self._table.live_workers())} of the {minimum} workers that it needs (--min-workers)"
         )
+
+        # The wait counts from the start of the shortage, or from the last call of `extend` if that is later.
         self._short_since = max(min(self._short_since, now), self._extended_at)
         if now >= self._short_since + SHORTAGE_LOG_DELAY_SECONDS and not (self._has_explained or is_quiet):
             self._has_explained = True

@@ -54,6 +54,7 @@ class Membership:
     """
 
     def __init__(self, config: Config, job: str, table: SlotTable | None = None) -> None:
+        """Create the state of a job that has not started, with vacant slots unless a `table` is given."""
         self.config = config
         self.job = job
         self.policy = Policy.of(config)
@@ -72,6 +73,8 @@ class Membership:
         self._collective = CollectiveCalls(config.num_workers)
         self._identical = IdenticalBatchDetector()
 
+        # The first flag is set for good once a heartbeat says that the workers, not the servers, hold the model. The
+        # second says that the exit of a refused worker has ended the job.
         self._workers_hold_model = False
         self._ends_by_refusal = False
         self._deferred: list[tuple[str, Barrier | AllGather | Exited]] = []
@@ -102,6 +105,8 @@ class Membership:
                 if slot is not None and slot.is_live:
                     self._progress.pending = message
                 return []
+
+            # Before the start, a process that leaves is only dropped from the rendezvous.
             case Leave() if sender in self.rendezvous.processes:
                 del self.rendezvous.processes[sender]
                 return [Send(sender, messages.Ack(sequences=[message.sequence]))]
@@ -222,6 +227,8 @@ class Membership:
         slot = self.table.of_node(sender)
         if slot is not None:
             return self.register_again(slot, process, now)
+
+        # A process that names a job has been a member of it under an earlier scheduler.
         if register.job and self.policy.scheduler_restarts:
             return self._reconnect(process, now)
 
@@ -252,6 +259,7 @@ class Membership:
         return self._start_if_complete(now)
 
     def _start_if_complete(self, now: float) -> list[Action]:
+        """Start the job and return the `Start` messages if the rendezvous is complete, and otherwise return []."""
         if not self.rendezvous.can_start(now):
             return []
         return self.start_job(now)
@@ -315,6 +323,7 @@ class Membership:
         slot = restart.reconnect(self.table, process, now)
         actions = self.send_start(slot, now) + self.update_collectives()
 
+        # Handle the deferred messages that can be attributed by now, and keep the others.
         deferred = self._deferred
         self._deferred = []
         for sender, message in deferred:
@@ -395,6 +404,8 @@ class Membership:
         call is deferred until then.
         """
         slot = self.slot_of_sender(sender, message, now)
+
+        # `slot` is an error here. A process that this scheduler does not know may have known its predecessor.
         if isinstance(slot, KVStoreError):
             may_reconnect = self.policy.scheduler_restarts and self.table.of_node(sender) is None
             if may_reconnect and isinstance(message, Barrier | AllGather):
@@ -407,6 +418,7 @@ class Membership:
         if isinstance(message, Barrier | AllGather):
             return self.call(slot, message, now)
 
+        # Heartbeats and departures both carry the process's latest report, and fingerprints of its batches.
         slot.report = message.report or slot.report
         if message.fingerprints:
             self._identical.add(slot.rank, message.fingerprints, now)
@@ -438,6 +450,8 @@ class Membership:
 
         self._workers_hold_model |= message.holds_model
         actions: list[Action] = []
+
+        # With its first push, a worker enters the rounds, so all-gathers at a round wait for it from here on.
         if message.trains and not slot.has_entered:
             slot.has_entered = True
             actions += self.update_collectives()
@@ -471,6 +485,7 @@ class Membership:
         if notice is None:
             return []
 
+        # Under `gradkv launch`, the notice also says whether none of the busy workers has pushed yet.
         if self.launcher is not None and self.config.num_servers and notice.busy:
             has_pushed = any(self.table.workers[rank].has_entered for rank in notice.busy)
             notice = structs.replace(notice, starting=not has_pushed)
@@ -493,6 +508,7 @@ class Membership:
         return self._answer(self._collective.set_participants(self.participants()))
 
     def participants(self) -> Participants:
+        """Group the workers' ranks by how they take part in barriers and all-gathers, from the current slots."""
         return Participants.of(self.table.workers.values(), self.policy.tolerates_loss)
 
     def _answer(self, answers: Iterable[CollectiveReply]) -> list[Action]:
@@ -533,6 +549,8 @@ class Membership:
         if slot.is_live:
             slot.exit_code = message.code
             slot.replaced = message.replaced
+
+            # `failed` means that the process has reported its exit itself, and not through its launcher.
             slot.failed |= slot is self.table.of_node(sender)
             slot.report = message.report or slot.report
             actions = self.remove([slot], SlotEvent.LOSE, now)
@@ -572,6 +590,7 @@ class Membership:
         return self._broadcast_roster()
 
     def _broadcast_roster(self) -> list[Action]:
+        """Return a message with the current roster for every active process."""
         roster = self.roster()
         return [Send(slot.node, roster) for slot in self.table.active()]
 
@@ -604,6 +623,7 @@ class Membership:
             actions += self._dismiss(self.table.live_workers(), SlotEvent.LOSE, failure, now)
             self.finished = True
         elif self._ending.waits_for_joiners or self._slow_start.awaited:
+            # A progress notice extends all deadlines. Ask for one several times per timeout, so that no call expires.
             self._progress.pending = messages.Progress(every=min(self.config.heartbeat, self.config.timeout / 8))
         return actions
 

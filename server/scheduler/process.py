@@ -25,6 +25,7 @@ class Identity:
 
     @classmethod
     def of(cls, register: Register) -> Identity:
+        """Take the requested rank, address, host and process id from a `Register` message."""
         return cls(register.rank, register.endpoint, register.host, register.pid)
 
     def __str__(self) -> str:
@@ -52,6 +53,7 @@ class RegisteredProcess:
     probed_at: float = -math.inf
 
     def note_heartbeat(self, now: float) -> None:
+        """Record `now` as the time of the last heartbeat, and mark the process as reachable again."""
         self.last_seen = now
         self.reachable = True
 

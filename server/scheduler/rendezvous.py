@@ -27,9 +27,12 @@ class StartRendezvous:
         self._config = config
         self._policy = policy
         self._sizes = {Role.SERVER: config.num_servers, Role.WORKER: policy.max_workers}
+
+        # This is the time since which the job could start with its minimum of workers, or infinity while it could not.
         self._has_minimum_since = math.inf
 
     def of_role(self, role: Role) -> list[RegisteredProcess]:
+        """Return the waiting processes of `role`, in the order of registration."""
         return [process for process in self.processes.values() if process.register.role is role]
 
     def ranks(self, role: Role) -> dict[str, int]:
@@ -115,6 +118,7 @@ class StartRendezvous:
         These are rank 0, which provides the initial values, and in a job with remote workers the launcher's own
         workers.
         """
+        # The ranks below `required` are needed. The launcher's own workers have the lowest ranks.
         required = 1
         if self._config.remote_workers:
             required = max(1, self._policy.max_workers - self._config.remote_workers)

@@ -56,6 +56,8 @@ def _learn_from(table: SlotTable, register: Register, now: float) -> None:
     The processes' copies differ in age, so the highest incarnation wins.
     """
     unconfirmed = {rank: slot for rank, slot in table.workers.items() if slot.process is None}
+
+    # First adopt the departures. A slot's incarnation counts the processes that held it before.
     for gone in register.roster.gone:
         slot = unconfirmed.get(gone.rank)
         if gone.role is not Role.WORKER or slot is None or gone.incarnation < slot.incarnation:
@@ -66,6 +68,7 @@ def _learn_from(table: SlotTable, register: Register, now: float) -> None:
         elif not gone.lost and slot.is_live:  # It has finished, and will never register again.
             table.apply(slot, SlotEvent.LEAVE, now)
 
+    # Then adopt the incarnations of the live replacements, and of the registering worker itself.
     live = {worker.rank: worker.incarnation for worker in register.roster.replacements}
     if register.role is Role.WORKER and register.rank is not None:
         live[register.rank] = register.incarnation

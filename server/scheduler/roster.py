@@ -131,6 +131,7 @@ class Slot:
         return self.identity is not None and self.identity.wanted_rank == rank
 
     def note_heartbeat(self, now: float) -> None:
+        """Record a heartbeat of the slot's process at `now`. Do nothing if no process has registered."""
         if self.process is not None:
             self.process.note_heartbeat(now)
 
@@ -253,9 +254,11 @@ class SlotTable:
     # --- queries ---------------------------------------------------------------------------------------------------
 
     def of_role(self, role: Role) -> Mapping[int, Slot]:
+        """Return the slots of `role` by rank. The mapping is empty for the scheduler's role."""
         return {Role.WORKER: self.workers, Role.SERVER: self.servers}.get(role, {})
 
     def of_node(self, node: str) -> Slot | None:
+        """Return the slot whose latest process has the transport id `node`, even if it is gone, or else None."""
         return self._by_node.get(node)
 
     def named_by(self, sender: str, report: Exited) -> Slot | None:
@@ -271,17 +274,22 @@ class SlotTable:
         # A launcher knows a process by the rank that it requested. In a gossip job, it may have got a higher one.
         requested = [other for other in slots.values() if other.is_live and other.was_requested_as(report.rank)]
         slot = max(requested, key=lambda other: other.rank, default=slot)
+
+        # A report about an earlier incarnation concerns a process that has been replaced since.
         if slot is not None and report.incarnation is not None and report.incarnation < slot.incarnation:
             return None
         return slot
 
     def slots(self) -> list[Slot]:
+        """Return all slots in any state, the workers' before the servers'."""
         return [*self.workers.values(), *self.servers.values()]
 
     def live(self) -> list[Slot]:
+        """Return the workers' and servers' slots that are active or reconnecting."""
         return [slot for slot in self.slots() if slot.is_live]
 
     def live_workers(self) -> list[Slot]:
+        """Return the workers' slots that are active or reconnecting."""
         return [slot for slot in self.workers.values() if slot.is_live]
 
     def active(self) -> list[Slot]:

@@ -90,6 +90,7 @@ def run_scheduler(
             grace = GracePeriod(config.signal_grace, "the scheduler")
             loop.run(lambda: grace.is_over(caught, scheduler.is_needed, time.monotonic()), after_step)
 
+            # The loop has ended for one of three reasons: the job must restart, it is over, or a signal has arrived.
             if scheduler.restart_reason:
                 reason = scheduler.restart_reason
                 if scheduler.launcher is None:  # `gradkv launch` knows more, and says what follows.

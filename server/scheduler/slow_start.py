@@ -36,6 +36,7 @@ class SlowStart:
 
         Log the wait after `FIRST_LOG_DELAY_SECONDS`, and then periodically.
         """
+        # If nothing was awaited before this call, a new wait begins.
         if not self.awaited:
             self._since = now
             self._log_at = now + FIRST_LOG_DELAY_SECONDS

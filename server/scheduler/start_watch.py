@@ -40,6 +40,8 @@ class StartWatch:
             if registered >= self._most:
                 self._most = registered
                 self._missing = missing
+
+        # Some processes had registered earlier, and all of them have gone.
         elif self._most:
             self._follow_deserted(now)
             return

@@ -48,6 +48,9 @@ class WorkerAddresses:
     def note(self, sender: str, message: messages.Declare) -> bool:
         """Record the address of a declaration's sender, and report its incarnation to the roster.
 
+        The incarnation counts the processes that held the rank before. The address is replaced only by a later
+        incarnation's.
+
         Returns:
             Whether this is a replacement worker's first declaration to this server.
 
@@ -85,6 +88,8 @@ class WorkerAddresses:
         if slot.gone is not None and slot.gone.lost:
             text = f"worker {message.rank} was declared lost, and rounds have continued without it"
             raise PeerLostError(text, role=Role.WORKER.value, rank=message.rank)
+
+        # An incarnation above 0 means that the rank was replaced. Only the replacement's address may then use it.
         if slot.incarnation and self._declared.get(message.rank) != (slot.incarnation, sender):
             text = f"worker {message.rank} was declared lost, and another process has replaced it"
             raise PeerLostError(text, role=Role.WORKER.value, rank=message.rank)

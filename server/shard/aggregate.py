@@ -80,10 +80,13 @@ class KeptPushes:
     """
 
     def __init__(self, max_bytes: int, memory: SpareMemory) -> None:
+        """Start with no payloads. Each one that is kept later reserves its size from `memory`."""
         self.pushed: dict[int, tuple[str, Payload]] | None = {}
         self.max_bytes = max_bytes
         self.memory = memory
         self._reservations: list[Reservation] = []
+
+        # `_kinds` has the values of `accumulates` that the round's codecs have shown. The sizes are in bytes.
         self._kinds: set[bool] = set()
         self._bytes = 0
         self._largest = 0
@@ -129,6 +132,7 @@ class Aggregate(Attendance):
     """
 
     def __init__(self, dtype: np.dtype[Any], new_array: NewArray = np.empty) -> None:
+        """Start a round without pushes for a key of `dtype`. The sum is allocated later, by `new_array`."""
         super().__init__()
         self.whole_key: Aggregate | None = None
         self.increments: Array | None = None
@@ -140,11 +144,14 @@ class Aggregate(Attendance):
         self.terms: dict[int, UpdateTerms] = {}
         self.pull_bits = 0
 
+        # `_span` is this chunk's slice of `whole_key`.
         self._span = slice(0, 0)
         self._dtype = accumulator(dtype)
         self._new_array = new_array
         self._held: dict[int, EncodedPush] = {}
         """By rank, the pushes that have not been added to the sum yet."""
+
+        # `_empty` has the ranks whose gradient is included in another worker's push.
         self._has_increments = False
         self._empty: set[int] = set()
         self._elements = 0
@@ -176,6 +183,7 @@ class Aggregate(Attendance):
         if self.kept is not None:
             self.kept.add(push)
 
+        # Encoded pushes are held until there is a batch of them. An uncompressed push is added as early as possible.
         if len(self._held) < DECODE_BATCH_SIZE and not isinstance(codec, NoneCodec):
             return
 
@@ -189,6 +197,7 @@ class Aggregate(Attendance):
                 break
             ready.append(held)
 
+        # Here `rank` is the rank at which the loop stopped, so it is the first whose push stays outside the sum.
         if len(ready) >= DECODE_BATCH_SIZE or isinstance(codec, NoneCodec):
             for held in ready:
                 self._fold([self._held.pop(held.context.rank)])
@@ -204,7 +213,8 @@ class Aggregate(Attendance):
     def add_empty(self, rank: int, elements: int) -> None:
         """Record an empty push by `rank`, whose gradient is included in another worker's push.
 
-        `elements` is the size of the chunk, which `finish` needs if all pushes are empty.
+        The rank counts as present, but adds nothing to the sum, and `missing_gradients` rises by one. `elements` is the
+        size of the chunk, which `finish` needs if all pushes are empty.
         """
         self._elements = elements
         self.ranks.add(rank)
@@ -256,11 +266,13 @@ class Aggregate(Attendance):
         The sum includes `increments` and this chunk's slice of `whole_key`. Call this only once. With `writable=False`,
         the result may share memory with a received push or with `increments`.
         """
+        # `increments` is the running sum of a codec that sends only changes. A round without such pushes discards it.
         if not (self._has_increments and self.accumulate()):
             self.increments = None
         if self._held:  # `accumulate` has removed the increments from `_held`.
             self._fold([self._held[rank] for rank in sorted(self._held)])
 
+        # If a part is the only summand, the sum borrows it without a copy, and is then not `_owned`.
         for part in (self.increments, self.whole_key.shared_sum[self._span] if self.whole_key else None):
             if part is not None:
                 self._sum, self._owned = (part, False) if self._sum is None else (np.add(self._sum, part), True)
@@ -284,6 +296,8 @@ class Aggregate(Attendance):
 
         assert self._sum is not None
         counts = np.bincount(np.concatenate([*self._sent_indices.values()]), minlength=self._sum.size)
+
+        # The pushes without indices count for every element.
         counts += self.gradients - len(self._sent_indices)
         return np.maximum(counts, 1, out=counts)
 
@@ -304,6 +318,8 @@ class Aggregate(Attendance):
         added = Aggregate(self._dtype)
         added._fold([self._held.pop(rank) for rank in ranks])
         assert added._sum is not None
+
+        # Add into a new array, because the sum of an earlier round may share the memory of `increments`.
         self.increments = added._sum if self.increments is None else np.add(self.increments, added._sum)
         return True
 

@@ -55,7 +55,10 @@ class Assignments:
         self._out = out
 
     def supply(self, sender: str, message: Supply, frames: Sequence[Frame]) -> None:
-        """Store the chunks of a `Supply` message for a later assignment, and acknowledge the message."""
+        """Store the chunks of a `Supply` message for a later assignment, and acknowledge the message.
+
+        Raises `ProtocolError` if the numbers of entries and frames differ.
+        """
         if len(frames) != len(message.entries):
             raise ProtocolError(f"supply of {len(message.entries)} chunks arrived with {len(frames)} frames")
 
@@ -88,6 +91,8 @@ class Assignments:
             None if the message is done. Otherwise, a function that builds the error to send if it times out.
         """
         pairs = zip(message.entries, frames, strict=True)
+
+        # This runs again on each retry. Chunks that an earlier attempt has set count as duplicates, and are left alone.
         waiting = [entry.key for entry, frame in pairs if not self._assign_chunk(entry, frame, message.sequence)]
         if waiting:
             text = f"broadcast of key {waiting[0]!r}: earlier rounds did not complete"
@@ -109,7 +114,9 @@ class Assignments:
         if found is not None:
             updates, old = found
 
-            # Ignore a duplicate. A later message of the same epoch is none: it retries an assignment that failed.
+            # Ignore a duplicate. The epoch counts the key's assignments, and `assigned` is the sequence number of the
+            # message that set the chunk. A later message of the same epoch is no duplicate: it retries an assignment
+            # that failed.
             if (old.epoch, old.assigned) >= (entry.epoch, sequence):
                 return True
 
@@ -143,8 +150,9 @@ class Assignments:
     def _replace_chunk(self, entry: AssignEntry, old: StoredChunk | None, fresh: StoredChunk) -> None:
         """Store `fresh` in place of the chunk `old`, and set its round count to that of the assignment.
 
-        The key is created again if its form has changed. `fresh` gets the next version after `old`, and takes over the
-        open rounds that still fit. The optimizer state of the whole key is cleared.
+        The key is created again if its shape, dtype, placement, storage type or `trainable` flag has changed. `fresh`
+        gets the next version after `old`, and takes over the open rounds that still fit. The optimizer state of the
+        whole key is cleared.
         """
         before = self._keys.stored.get(entry.key)
         reshaped = before is None or not _has_form(before, entry)
@@ -155,7 +163,8 @@ class Assignments:
             fresh.done = old.done
             fresh.version = old.version + 1
 
-            # Other ranks may have pushed the next rounds already. Those pushes carry over if they still fit.
+            # Other ranks may have pushed the next rounds already. Those pushes carry over if they still fit: in a dense
+            # key that was created again, only rounds without a push of the whole key do.
             if old.size == fresh.size and not reshaped:
                 fresh.open = dict(old.open)
             elif old.size == fresh.size and not (before.row_sparse or entry.row_sparse):
@@ -181,9 +190,11 @@ class Supplies:
         self._chunks: dict[Key, dict[int, Array]] = {}
 
     def add(self, key: Key, chunk: int, frame: Frame) -> None:
+        """Keep a copy of `frame` as the supplied bytes of this chunk, replacing any earlier ones."""
         self._chunks.setdefault(key, {})[chunk] = np.frombuffer(frame, np.uint8).copy()
 
     def forget(self, key: Key) -> None:
+        """Discard all supplied chunks of `key`, if there are any."""
         self._chunks.pop(key, None)
 
     def value(self, entry: AssignEntry, frame: Frame, elements: int) -> Array:
@@ -247,6 +258,7 @@ def check_assignment(
             needs_whole=needs_whole,
         )
 
+    # The epoch counts a key's assignments, so 1 is its `init`.
     if stored and entry.epoch == 1 and entry.chunk in stored.chunks and stored.chunks[entry.chunk].epoch > 1:
         raise KeyExistsError(
             f"key {entry.key!r} is already initialized; use broadcast to overwrite its value", key=entry.key
@@ -266,6 +278,8 @@ def _check_chunk(
 
     start, stop = chunk_range(entry.chunk, elements, chunk_elements)
     size = memoryview(frame).nbytes
+
+    # A chunk that is named by its digest comes without bytes, and counts as having the right size.
     if entry.digest and not size:
         size = (stop - start) * dtype.itemsize
     if size != (stop - start) * dtype.itemsize:

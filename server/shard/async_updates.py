@@ -57,6 +57,7 @@ class AsyncUpdates(KeyUpdater):
 
     def _is_complete(self, chunk: StoredChunk, owner: int) -> bool:
         """Return whether the next push of the worker `owner` has arrived or has been refused."""
+        # Open rounds are indexed by (owner, number). A rank is `settled` once its push has arrived or has been refused.
         open_round = chunk.open.get((owner, chunk.done[owner] + 1))
         return open_round is not None and owner in open_round.settled
 
@@ -100,6 +101,8 @@ class AsyncUpdates(KeyUpdater):
         not awaited.
         """
         stored = self.stored
+
+        # A negative `staleness` means that there is no bound.
         least = chunk.done[rank] - stored.staleness
         if stored.staleness < 0 or stored.on_stale != OnStale.BLOCK or least <= 0:
             return {}
@@ -122,7 +125,8 @@ class AsyncUpdates(KeyUpdater):
     def declare(self, rank: int, number: int, enters: bool) -> int:
         """Count the first `number` pushes of `rank` as done in all chunks, and return the round it continues after.
 
-        That is `number` for a worker that `enters`. For other workers, it is at least the key's latest round.
+        That is `number` for a worker that `enters` a running job. For other workers, it is the larger of `number` and
+        the key's latest round.
         """
         latest = max(number, self.stored.latest_round)
         for chunk in self.stored.chunks.values():

@@ -95,15 +95,20 @@ class HeldBuckets:
     def hold_pushes(
         self, sender: str, message: Push, frames: Sequence[Frame], now: float
     ) -> tuple[list[tuple[PushEntry, Frame]], list[HeldBucket]]:
-        """Hold every push of `message` that can be held.
+        """Buffer each push of `message` in the *hold* of its keys and rounds, if it can be held.
+
+        A hold collects all workers' pushes of one bucket, and is created if necessary. Nothing is summed here.
 
         Returns:
             The remaining pushes, split into single keys, and the holds that must end because at least one of their
             rounds is complete.
         """
         others: list[tuple[PushEntry, Frame]] = []
+
+        # This dictionary serves as an ordered set.
         ended: dict[HeldBucket, None] = {}
         for entry, frame in zip(message.entries, frames, strict=True):
+            # A single key's push is held only if its message has many pushes, or if the key is in a hold already.
             held = None
             if entry.bucket is not None:
                 held = self._find(entry.bucket.keys, entry.bucket.rounds)
@@ -145,9 +150,11 @@ class HeldBuckets:
         return list(dict.fromkeys(filter(None, map(self._by_key.get, keys))))
 
     def expired(self, now: float) -> list[HeldBucket]:
+        """Return the holds whose time limit has passed at `now`, without removing them."""
         return [held for held in self.of(self._by_key) if held.until <= now]
 
     def remove(self, holds: Iterable[HeldBucket]) -> None:
+        """Delete the keys of `holds` from the table. Their held pushes and pulls are not served here."""
         for held in holds:
             for key in held.keys:
                 del self._by_key[key]
@@ -165,6 +172,8 @@ class HeldBuckets:
         if quorum.deadline is not None or quorum.gone_for_good() or self._waiting.has_job_requests or self._is_traced:
             return None
 
+        # Each key must be at the requested round and have no open round, and no other hold may have messages for it. A
+        # member is (updater, chunk), and `JOINT` indexes the rounds that all workers share.
         members = []
         for key, number in zip(keys, rounds, strict=True):
             member = self._member(key)
@@ -198,6 +207,8 @@ class HeldBuckets:
         if self._quorum.gone_for_good() or self._quorum.has_late_workers:
             return 0, b""
 
+        # Check all keys before counting any. The epoch counts a key's assignments, and a pull names the one that it
+        # needs.
         found: list[tuple[StoredKey, StoredChunk]] = []
         columns = zip(bucket.keys, bucket.rounds, bucket.epochs, bucket.report_aborts_after, strict=True)
         for key, number, epoch, reported in columns:
@@ -212,6 +223,8 @@ class HeldBuckets:
 
         for stored, chunk in found:
             stored.pulled_bytes += chunk.size * chunk.dtype.itemsize
+
+            # This pull is not a lossless one, so record that the rank has made no request for lossless answers.
             if chunk.lossless.is_wanted:
                 chunk.lossless.note_terms(rank, None)
         values = np.concatenate([chunk.value for _, chunk in found])
@@ -223,24 +236,28 @@ def check_bucket(keys: Sequence[Key], columns: Iterable[Sequence[object]], has_i
 
     An empty bucket is refused too. `has_its_bytes` is the result of the caller's check of the frame's size.
     """
+    # The number of distinct keys and the length of each column must all equal the number of keys.
     if not (keys and has_its_bytes and {len(set(keys)), *map(len, columns)} == {len(keys)}):
         raise ProtocolError(f"a bucket of {len(keys)} keys is empty, repeats a key, or has lists of the wrong sizes")
 
 
 def _is_plain(entry: PushEntry) -> bool:
     """Return whether a single key's push could be part of a bucket: uncompressed or `2bit`, with no extra fields."""
+    # Rebuild the entry from the allowed fields alone. Any other field that is set makes the two differ.
     plain = PushEntry(entry.key, 0, entry.round, entry.codec, entry.meta, terms=entry.terms)
     return entry.codec in ("none", "2bit") and entry == plain
 
 
 def apply_together(holds: Sequence[HeldBucket]) -> set[HeldBucket]:
     """Sum and apply the complete `holds`, as many as possible in one pass. Return the holds that must be split."""
-    # Each bucket is a group of its own. Single keys are grouped if their dtype, ranks, codecs and terms are equal.
+    # Each bucket is a group of its own. Single keys are grouped if they have the same dtype, and each rank has pushed
+    # them with the same codec and `UpdateTerms` (rescaling and schedule position).
     alike = defaultdict(list)
     for held in holds:
         ways = [(rank, push.entry.codec, push.entry.terms) for rank, push in held.pushes.items()]
         alike[held.is_complete, held if len(held.keys) > 1 else held.members[0][1].dtype, *ways].append(held)
 
+    # `_apply` applies a complete group as a side effect, and returns False if it cannot.
     return {held for group in alike.values() if not (group[0].is_complete and _apply(group)) for held in group}
 
 
@@ -262,10 +279,12 @@ def _apply(holds: Sequence[HeldBucket]) -> bool:
     if not all(payload.codec == payloads[0].codec and is_valid(payload, elements) for payload in payloads):
         return False
 
+    # Update each key's statistics of the elements that were sent as nonzero.
     rounds = [number for held in holds for number in held.rounds]
     for payload in payloads:
         count_shares(payload, elements, rounds, (updates.stored.sent for updates, _ in members))
 
+    # The sum covers all keys. They share one `Aggregate`, which only says who has pushed, and with which settings.
     total = sum_payloads(payloads, elements)
     complete = Aggregate(total.dtype)
     complete.ranks.update(entries)
@@ -276,6 +295,7 @@ def _apply(holds: Sequence[HeldBucket]) -> bool:
     grids = list(map(_grid_of, thresholds)) or [None] * len(members)
     by_rank = dict(zip(entries, payloads, strict=True))
 
+    # Give each key its slice of the sum. `stop` counts elements and `payload_stop` bytes. A float32 has 4 bytes.
     stop = 0
     payload_stop = 0
     for index, ((updates, chunk), size, grid) in enumerate(zip(members, payloads[0].sizes, grids, strict=True)):

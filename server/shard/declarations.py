@@ -74,8 +74,9 @@ class Declarations:
         Returns:
             None if the message is done. If a key is still undefined, a function that builds the timeout error.
         """
+        # An incarnation above 0 is a replacement. If it has lost its rank since, nobody waits for the answer.
         if message.incarnation and not self._addresses.is_current(message.rank, sender):
-            return None  # The sender has died, so nobody waits for the answer.
+            return None
 
         if message.defines:
             self._define(message)
@@ -88,12 +89,14 @@ class Declarations:
                 require_rank_0(self._quorum.roster, f"initialized key {entry.key!r}")
                 return partial(self._timeout_error, message)
 
+        # Check all keys before applying the declaration to any of them.
         for entry in message.entries:
             check_declaration(entry, self.definitions[entry.key], message.rank, message.any_dtype)
         if message.enters:
             self._quorum.roster.note_replacement(message.rank, message.incarnation, has_entered=True)
         entries = [self._declare_key(message, entry) for entry in message.entries]
 
+        # A position is a point in the job's schedule of rounds, at which a worker that is behind can enter.
         position = self._schedule.reached()
         latest = self._schedule.latest
 
@@ -157,8 +160,8 @@ class Declarations:
     def forget_undefined_epochs(self) -> None:
         """Roll the epochs of all keys and chunks back to the last epoch that rank 0 has defined.
 
-        This is for a rank 0 that died during a broadcast. The broadcast of its replacement would otherwise be taken for
-        a duplicate.
+        An epoch counts a key's assignments. This is for a rank 0 that died during a broadcast. The broadcast of its
+        replacement would otherwise be taken for a duplicate. Values are not rolled back.
         """
         for key in self._keys.stored.keys() & self.definitions.keys():
             stored = self._keys.stored[key]
@@ -169,6 +172,7 @@ class Declarations:
     @property
     def arriving_chunks(self) -> int:
         """The number of chunks received so far for the assignments that rank 0 has not finished sending."""
+        # An assignment raises a chunk's epoch, and rank 0 defines that epoch only after it has sent all chunks.
         epochs = {key: definition.epoch for key, definition in self.definitions.items()}
         return sum(chunk.epoch > epochs.get(chunk.key, 0) for chunk in self._keys.chunks())
 
@@ -177,6 +181,7 @@ class Declarations:
         return entry.key not in self.definitions or self.definitions[entry.key].epoch < entry.epoch
 
     def _timeout_error(self, message: messages.Declare) -> KVStoreError:
+        """Return an `OperationTimeoutError` that counts the undefined keys of `message`, and names the first."""
         keys = [entry.key for entry in message.entries if self._is_undefined(entry)]
         text = f"worker 0 has not completed init or broadcast for {len(keys)} keys, first {keys[0]!r}"
         return OperationTimeoutError(text, key=keys[0])
@@ -216,6 +221,7 @@ def check_declaration(entry: KeyEntry, definition: KeyEntry, rank: int, any_dtyp
         text = f"rank {rank} has trainable={entry.trainable}, but rank 0 has trainable={definition.trainable}"
         raise MismatchError(f"key {entry.key!r}: {text}: pass the same on all ranks", key=entry.key, rank=rank)
 
+    # These settings belong to the whole store, and are sent with each key.
     for name in ("sync", "average", "staleness", "on_stale"):
         declared = getattr(entry, name)
         defined = getattr(definition, name)

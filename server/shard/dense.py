@@ -32,6 +32,7 @@ class DenseChunk(StoredChunk):
     _digest = 0, ""  # The cached digest of the value, after the version for which it was computed.
 
     def new_round(self, new_array: NewArray) -> Aggregate:
+        """Return an empty `Aggregate` of the chunk's dtype, whose sum will be allocated by `new_array`."""
         return Aggregate(self.dtype, new_array)
 
     def add_push(
@@ -71,6 +72,8 @@ class DenseChunk(StoredChunk):
             for chunk, open_round in rounds.items():
                 open_round.join(whole_key, chunk.span, rank)
 
+        # A machine's sum contains the gradients of `entry.workers` workers, and so makes up for the others' empty
+        # pushes.
         for open_round in rounds.values():
             open_round.missing_gradients -= entry.workers - 1
         for open_round, norm in zip(rounds.values(), entry.norms, strict=False):  # A plain gradient has no norms.
@@ -104,10 +107,13 @@ class DenseChunk(StoredChunk):
     def store_sum(self, stored: StoredKey, total: Array) -> None:
         """Publish a round's sum `total` as the chunk's new value, for a key that has no optimizer.
 
-        If the sum is stored unchanged, lossless pulls can use the round's recipe.
+        If the sum is stored unchanged, the round's *recipe*, the data from which lossless pulls are answered, is
+        completed too. A trainable key's step count advances.
         """
         is_plain_sum = self.unsent is None and stored.pull_codec is None  # `unsent` would be added to the sum.
         recipe = self._next_round(JOINT).recipe if is_plain_sum else None
+
+        # Withdraw the previous round's recipe before the value changes.
         self.lossless.take_recipe()
         publish(stored, self, total, is_sum=True)
         if recipe is not None:
@@ -130,9 +136,13 @@ class DenseChunk(StoredChunk):
         update = partial(
             rule.checked_update, key=stored.key, shape=stored.shape, offset=self.start, grad=total, step=self.step + 1
         )
+
+        # Before the update, withdraw each chunk's *recipe*, the data from which lossless pulls replay its previous
+        # update. Remember it and the optimizer state, to check later that the two updates follow each other.
         bits = self._next_round(owner).pull_bits
         earlier = [(chunk.lossless.take_recipe(), chunk.state) for chunk in chunks]
 
+        # A key on one server is updated as one array. Its chunks' states are views of the key's state.
         if stored.on_one_server:
             whole = np.concatenate([chunk.master for chunk in chunks])
             new, state = update(value=whole, state=stored.state)
@@ -182,12 +192,15 @@ class DenseChunk(StoredChunk):
         if asked.rows is not None:
             raise ProtocolError(f"key {self.key!r} is dense, but a request treats it as row-sparse", key=self.key)
 
+        # Record what the worker accepts in lossless answers, or that it does not ask for them.
         if asked.lossless is not None or self.lossless.is_wanted:
             self.lossless.note_terms(rank, asked.lossless)
 
         if asked.digest:
             digest = self._current_digest()
-            if digest in (asked.digest, ZEROS):  # the worker needs no payload
+
+            # The worker needs no payload if it has the value already, or if the value is all zeros.
+            if digest in (asked.digest, ZEROS):
                 return [(ValueEntry(asked, self.version, digest=digest), b"")]
 
         if asked.lossless is not None:
@@ -239,7 +252,8 @@ def _offer_update(
     if not is_replayable(rule):
         return
 
-    # Workers hold the state that the previous recipe led to. The update may have started from another one.
+    # A recipe is the data from which workers replay an update. They hold the optimizer state that the previous recipe
+    # led to, but this update may have started from another state.
     known_state = None if earlier_recipe is None else earlier_recipe.state
     if chunk.state and (known_state is None or known_state is not earlier_state):
         recipe.is_repeatable = False

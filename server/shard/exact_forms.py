@@ -41,7 +41,10 @@ class ExactForm(ABC):
     frame: bytes | None = None
 
     def cost(self, terms: LosslessTerms, own: int | None) -> float:
-        """Return the cost of this form in bytes: the answer's size plus the worker's prices for handling it."""
+        """Return the cost of this encoding in bytes: the answer's size plus the worker's prices for handling it.
+
+        `terms` has the worker's prices of one answer and of one decoding, in bytes. This default ignores `own`.
+        """
         return self.nbytes + terms.price_of_answer + terms.price_of_decode
 
     @abstractmethod
@@ -65,6 +68,7 @@ class LevelsForm(ExactForm):
     """
 
     def __init__(self, total: Array, grid: LevelGrid, table: Array) -> None:
+        """Keep references to the arrays and compute `nbytes`, without encoding anything yet."""
         self._total = total
         self._grid = grid
         self._table = table
@@ -76,6 +80,7 @@ class LevelsForm(ExactForm):
             self.frame = b"".join([self._table.data, codes.data])
 
     def release(self) -> None:
+        """Drop the reference to the sum. The table and any encoded frame are kept."""
         self._total = None
 
     def answer(self, own: int | None) -> tuple[LosslessEntry, Frame]:
@@ -88,14 +93,17 @@ class SparseSum(ExactForm):
     """A sum encoded by its non-zero elements. The worker divides them by `divisor`, or multiplies them by `factor`."""
 
     def __init__(self, total: Array, divisor: int, factor: float) -> None:
+        """Count the non-zero elements of `total` to bound `nbytes`, without encoding anything yet."""
         self._total = total
         self._entry = LosslessEntry("sparse", count_non_zeros(total), divisor, factor)
         self.nbytes = max_sparse_bytes(self._entry.count, total)
 
     def encode(self) -> None:
+        """Set `frame` to the sparse encoding of the sum's non-zero elements."""
         self.frame = encode_sparse(self._total)
 
     def release(self) -> None:
+        """Drop the reference to the sum. Any encoded frame is kept."""
         self._total = None
 
     def answer(self, own: int | None) -> tuple[LosslessEntry, Frame]:
@@ -118,15 +126,19 @@ class ForwardedPushes(ExactForm):
     """
 
     def __init__(self, pushed: Pushed, entry: LosslessEntry, context: Context, chunk: tuple[int, int]) -> None:
+        """Build each push's header and compute the frame's layout and size, without copying any payload."""
         self._pushed = pushed
         self._entry = entry
         self._context = context
+
+        # The *carrier* is the chunk whose answer has the pushes. The other chunks of a whole key get an empty frame.
         self._is_carrier = chunk[0] == context.chunk
 
         # The cost is prorated by size, so that all chunks of a key that is pushed whole choose the same form.
         self._share = chunk[1] / context.n
         self._records = [(push_header(rank, *pushed[rank]), pushed[rank][1]) for rank in sorted(pushed)]
 
+        # `_spans` has each rank's range of bytes in the frame. All pushes but the last two are then repeated.
         sizes = [len(header) + payload.nbytes for header, payload in self._records]
         self._size = sum(sizes)
         self._spans = {
@@ -138,6 +150,9 @@ class ForwardedPushes(ExactForm):
         """Return the slice of the frame that has every push except that of rank `own`, or all if `own` has none."""
         if own not in self._spans:
             return slice(0, self._size)
+
+        # For the last rank, take the pushes before its own. For any other rank, start after its own push and continue
+        # into the repeated pushes.
         start, stop = self._spans[own]
         return slice(0, start) if stop == self._size else slice(stop, self._size + start)
 
@@ -165,6 +180,7 @@ class ForwardedPushes(ExactForm):
         self.frame = b"".join([part for header, payload in records for part in (header, payload.data)])
 
     def release(self) -> None:
+        """Drop the references to the pushed payloads. Any encoded frame is kept."""
         self._pushed = {}
         self._records = []
 
@@ -177,7 +193,10 @@ class ForwardedPushes(ExactForm):
 
 
 def cheapest(forms: Iterable[ExactForm], terms: LosslessTerms, own: int | None, plain_bytes: int) -> ExactForm | None:
-    """Return the form with the lowest cost for a worker, or None if none beats the `plain_bytes` of raw values."""
+    """Return the encoding with the lowest cost for a worker, or None if none beats the `plain_bytes` of raw values.
+
+    `terms` has the worker's prices, and `own` is its rank if it still holds its own push. Nothing is encoded here.
+    """
     best: ExactForm | None = None
     least: float = plain_bytes
     for form in forms:

@@ -65,7 +65,10 @@ class OptimizerInstaller:
         self.current: str | None = None
 
     def has_turn(self, turn: int) -> bool:
-        """Return whether rank 0's call number `turn` has been received. The same call may arrive more than once."""
+        """Return whether rank 0's `set_optimizer` call number `turn` (from 1) has been received.
+
+        The same call may arrive more than once. Turn 0, which loads a checkpoint's optimizer, always gives False.
+        """
         return 0 < turn <= len(self._turns)
 
     def offer(self, rank: int, turn: int, spec: str, keys: Mapping[Key, StoredKey]) -> bool:
@@ -83,6 +86,7 @@ class OptimizerInstaller:
             ProtocolError: An earlier call of rank 0 is missing.
             ConfigError: The optimizer needs whole arrays, and a key is already spread over several chunks.
         """
+        # Rank 0 has made this call already, so repeat its outcome and compare the specifications.
         if self.has_turn(turn):
             installed, error = self._turns[turn - 1]
             if error is not None:
@@ -92,6 +96,7 @@ class OptimizerInstaller:
                 raise MismatchError(f"set_optimizer: rank {rank} passed {theirs}, but rank 0 passed {ours}", rank=rank)
             return True
 
+        # Other ranks wait for rank 0's call. Turn 0 loads a checkpoint: any rank may send it, and it is not recorded.
         if turn and rank != 0:
             return False
         if turn > len(self._turns) + 1:
@@ -133,6 +138,8 @@ class OptimizerInstaller:
         """Return whether `optimizer` would need the whole array of the key `stored`, which is already sharded."""
         if not stored.row_sparse:
             return optimizer.whole and not stored.on_one_server and stored.spread
+
+        # The store's optimizer does not apply to a row-sparse key that has its own.
         applies = self._key is not None or stored.key not in self._optimizers.own
         spread = any(isinstance(chunk, RowChunk) and chunk.table.parts > 1 for chunk in stored.chunks.values())
         return applies and spread and not is_elementwise(type(optimizer))

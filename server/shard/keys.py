@@ -78,7 +78,11 @@ class ServerKeys:
         )
 
     def set_policy(self, policy: CompressionPolicy | None, flush: bool) -> None:
-        """Set the compression policy, and choose every key's pull codec again. See `follow` for `flush`."""
+        """Set the compression policy, and choose every key's pull codec again.
+
+        `flush` is passed to `choose_pull_codec`, and says whether the compression error of earlier pulls is kept or
+        discarded.
+        """
         self.policy = policy
         for stored in self.stored.values():
             choose_pull_codec(stored, policy, flush)
@@ -99,5 +103,6 @@ class ServerKeys:
         return found
 
     def chunks(self) -> Iterator[StoredChunk]:
+        """Yield every chunk of every key that this server stores."""
         for stored in self.stored.values():
             yield from stored.chunks.values()

@@ -80,6 +80,7 @@ class LosslessPulls:
     __slots__ = ("_inherited_until", "_plain_bytes", "_recipe", "_rounds", "_terms", "is_wanted")
 
     def __init__(self, plain_bytes: int) -> None:
+        """Start without a recipe or any worker's terms, and with `is_wanted` set for the first rounds."""
         self.is_wanted = True
         """Whether the next round should be prepared for lossless pulls."""
         self._plain_bytes = plain_bytes
@@ -93,9 +94,11 @@ class LosslessPulls:
     # --- the workers' terms -------------------------------------------------------------------------------------------
 
     def note_terms(self, rank: int, terms: LosslessTerms | None) -> None:
-        """Record a worker's terms for the next round, or with None that it pulls uncompressed values.
+        """Record a worker's *terms* for the next round, or with None that it pulls uncompressed values.
 
-        This updates `is_wanted`, and drops the recipe if no worker wants lossless pulls.
+        The terms say how many bytes the worker's CPU time is worth, and how many arrays it can keep. This updates
+        `is_wanted`. If no worker wants lossless pulls and the first rounds are over, the latest round's recipe is
+        dropped.
         """
         if terms is None:
             self._terms.pop(rank, None)
@@ -122,10 +125,11 @@ class LosslessPulls:
     # --- a round ------------------------------------------------------------------------------------------------------
 
     def begin_recipe(self, recipe: ReplayRecipe, earlier_increments: Array | None) -> None:
-        """Encode the forms of a round's gradient that the workers would get under their latest terms.
+        """Encode the forms (exact encodings) of a round's gradient that the workers would get under their latest terms.
 
-        Call this before the update, which overwrites the gradient. `earlier_increments` is the running sum to which the
-        round's increments were added.
+        Call this before the update, which overwrites the gradient: all forms then release their arrays. Forms that fail
+        to encode are removed from `recipe`. `earlier_increments` is the running sum to which the round's increments
+        were added. The recipe is repeatable only if the previous recipe led to that sum.
         """
         if recipe.increments is not None:
             # An aborted round adds its increments too, and then no worker has their sum.
@@ -154,6 +158,7 @@ class LosslessPulls:
         except MemoryError:
             return False
 
+        # A reservation that the recipe does not keep is returned to the budget.
         if form.frame is not None:
             recipe.reservations.append(reservation)
         return form.frame is not None
@@ -193,6 +198,9 @@ class LosslessPulls:
         """
         terms = asked.lossless
         recipe = self._recipe
+
+        # `asked.held` is the version that the worker has. The recipe, the data for replaying a round, helps only if it
+        # leads to the current version.
         if asked.held == version:
             return ValueEntry(asked, version), b""
         if terms is None or recipe is None or recipe.version != version:
@@ -201,6 +209,8 @@ class LosslessPulls:
         # The worker's own push can be omitted only if this very process pushed it, in the recipe's round.
         is_own_round = asked.round == recipe.round > self._inherited_until.get(rank, 0)
         own = rank if terms.has_own_push and is_own_round else None
+
+        # A recipe with optimizer state or increments works only on the worker's copy of the directly preceding version.
         can_repeat = not recipe.needs_copy or (recipe.is_repeatable and asked.held == version - 1)
         form = cheapest(encoded(recipe.forms), terms, own, self._plain_bytes) if can_repeat else None
         if form is not None:
@@ -232,6 +242,8 @@ def _copy_for(
     arrays = dict(recipe.state or {})
     if recipe.increments is not None:
         arrays[INCREMENTS] = recipe.increments
+
+    # The worker would have to keep the master weights too, which is the 1 in the count.
     is_replaced = recipe.state is not None and recipe.state is not state
     if is_replaced or 1 + len(arrays) > terms.arrays:
         return None

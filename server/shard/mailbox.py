@@ -21,6 +21,7 @@ class ParcelMailbox:
     """
 
     def __init__(self) -> None:
+        # `_parcels` has each parcel's pieces by number, and `_rounds` the round of each parcel that belongs to one.
         self._parcels: dict[str, dict[int, bytes]] = {}
         self._rounds: dict[str, int] = {}
 
@@ -63,5 +64,6 @@ class ParcelMailbox:
         return piece
 
     def _drop(self, parcel: str) -> None:
+        """Delete all pieces of `parcel` and its round. An unknown parcel is ignored."""
         self._parcels.pop(parcel, None)
         self._rounds.pop(parcel, None)

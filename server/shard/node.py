@@ -80,6 +80,10 @@ class ServerStateMachine(MemberStateMachine):
         run: RunTasks = in_order,
         memory: SpareMemory | None = None,
     ) -> None:
+        """Create the shard, the mailbox and the checkpoint writers, and set `member.report`.
+
+        A resumed job's user state is read from its checkpoint. No thread is started, and the job is not joined yet.
+        """
         self.member = member
         self.shard = Shard(
             config=config, roster=member.roster, new_array=new_array, timer=timer, run=run, memory=memory
@@ -144,6 +148,7 @@ class ServerStateMachine(MemberStateMachine):
             self._early.append((sender, message, frames))
             return []
 
+        # Workers have no connections to each other, so the server forwards these messages to all other workers.
         passed_on: list[Action] = []
         if isinstance(message, messages.AnnounceSnapshot | WriteSnapshot | messages.Overwritten):
             passed_on = [Send(worker, message) for worker in self.shard.addresses.all() if worker != sender]
@@ -176,6 +181,7 @@ class ServerStateMachine(MemberStateMachine):
             case _:
                 return self.shard.receive(sender, message, frames, now)
 
+        # Only the cases that have started background work get here. The work may be done already.
         self._in_flight.append((sender, message, work))
         return passed_on + self._answer_done(now)
 
@@ -201,6 +207,8 @@ class ServerStateMachine(MemberStateMachine):
         """
         config = self._config
         job = job_hash(self.member.job)
+
+        # Each server writes one part of the checkpoint. `with_model` adds one more part.
         checkpoint = PeriodicCheckpoint(
             self._checkpoint_dir(), message.round, job, config.num_servers + message.with_model
         )
@@ -213,6 +221,8 @@ class ServerStateMachine(MemberStateMachine):
         A `SetCompression` whose kernels have been compiled is passed on to the shard, which applies and answers it.
         """
         actions: list[Action] = []
+
+        # A request is (sender, message, future).
         done = [request for request in self._in_flight if request[2].done()]
         self._in_flight = [request for request in self._in_flight if request not in done]
 
@@ -279,6 +289,7 @@ class ServerStateMachine(MemberStateMachine):
         totals: dict[str, int | float] = {
             "keys": len(keys),
             **sums,
+            # The keys' shares of elements sent as nonzero are weighted by their uncompressed bytes.
             "sent_share": sum(key["sent_share"] * key["raw_bytes"] for key in keys) / max(sums["raw_bytes"], 1),
             "rounds": max((key["rounds"] for key in keys), default=0),
             "arriving_chunks": self.shard.arriving_chunks,
@@ -338,6 +349,8 @@ def run_server(
 
     with caught_signals(transport.wake) as caught:
         try:
+            # Listen, and work out the address to announce. A server on a public address also offers a gateway, which
+            # accepts connections that are striped over several TCP streams.
             bound = [transport.bind(wanted) for wanted in bind_endpoints(config)]
             is_public = bound[0].startswith("tcp://") and not is_loopback(split_tcp(bound[0])[0])
             endpoint = advertise(config, bound, network.offer_gateway(bound[0]) if is_public else 0)
@@ -376,6 +389,8 @@ def run_server(
 
             if trace is not None:
                 trace.write(member.job, Role.SERVER, member.rank or 0)
+
+            # A signal decides the exit code only if the server had not left the job in the regular way.
             if caught and member.state is not MemberState.LEFT:
                 return SIGNAL_EXIT_BASE + cause(caught)
             if server.member.error is not None:

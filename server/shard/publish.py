@@ -90,6 +90,7 @@ def publish(
         feedback: The optimizer's `pull_feedback`, which says whether the compression error is sent later.
         bits: The number of bits that overrides the codec's, or 0 for no override.
     """
+    # Fast path: with no compression, no unsent error and no conversion, the value is the array `master` itself.
     is_raw = stored.pull_codec is None or not stored.pull_codec.compresses(stored.shape)
     if is_raw and chunk.unsent is None and master.dtype == chunk.dtype:
         chunk.set_value(master, master)
@@ -115,6 +116,9 @@ def _convert(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool,
 
     if bits:
         codec = make_codec(with_bits(codec.params, bits))
+
+    # A sum is encoded whole, and weights as their difference from the value that the workers hold. Without feedback,
+    # that difference starts from the weights rounded to the key's dtype.
     value = master if is_sum else chunk.value_to_change()
     target = master if feedback else kernels_for("outer", master).round_to(master, chunk.dtype)
     difference = master if is_sum else LazyDifference(target, value)

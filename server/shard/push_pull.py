@@ -68,11 +68,15 @@ class PushPullHandler:
         """
         if len(frames) != len(message.entries):
             raise ProtocolError(f"push of {len(message.entries)} chunks arrived with {len(frames)} frames")
+
+        # Validate all buckets before anything changes. A bucket without thresholds passes the length check with its
+        # keys.
         for entry, frame in zip(message.entries, frames, strict=True):
             if (bucket := entry.bucket) is not None:
                 columns = bucket.rounds, bucket.sizes, bucket.thresholds or bucket.keys
                 check_bucket(bucket.keys, columns, has_its_bytes=sum(bucket.sizes) == frame_bytes(frame))
 
+        # A *hold* buffers the workers' pushes of one bucket until all have arrived. The other pushes go key by key.
         pushes, ended = self._buckets.hold_pushes(sender, message, frames, now)
         self._end_holds(ended)
         self._push_each(sender, message, pushes)
@@ -90,7 +94,7 @@ class PushPullHandler:
         run([partial(self._push_chunk, sender, message, *push) for push in pushes])
 
     def _end_holds(self, holds: Sequence[HeldBucket]) -> None:
-        """End the `holds`: apply their pushes, and serve the pulls that have waited for them.
+        """End the `holds`, the buffered messages of buckets: apply their pushes, and serve the waiting pulls.
 
         A complete hold is summed whole if possible, and a bucket is then renewed for its next round. Other holds are
         split, and pushed key by key.
@@ -104,6 +108,7 @@ class PushPullHandler:
             elif len(held.keys) > 1:
                 self._buckets.renew(held)
 
+            # Retry the requests that wait for these keys, each of which has only chunk 0. Then serve the held pulls.
             self._waiting.job_changed = True
             for key in () if self._waiting.is_empty else held.keys:
                 self._waiting.retry((key, 0))
@@ -127,6 +132,7 @@ class PushPullHandler:
         # Only open rounds show which workers are missing, so these keys must not be held.
         self._end_holds(self._buckets.of([entry.key for _, entry in late]))
 
+        # Send one notice for each pair of a missing and a waiting rank. `reversed` makes the first late pull's key win.
         awaited = {(missing, rank): entry.key for rank, entry in reversed(late) for missing in self._missing(entry)}
         for (missing, rank), key in awaited.items():
             if (address := self._addresses.of(missing)) is not None:
@@ -153,6 +159,8 @@ class PushPullHandler:
         # The push may have completed a round, or aborted it.
         self._waiting.job_changed = True
         stored = self._keys.stored.get(entry.key)
+
+        # If the push covers the whole key, or the key is updated as one array, all its chunks may have changed.
         for index in stored.chunks if stored is not None and (stored.on_one_server or entry.whole) else (entry.chunk,):
             self._waiting.retry((entry.key, index))
 
@@ -162,6 +170,7 @@ class PushPullHandler:
         Each push must affect only its own, distinct chunk. At least one key must be large, and at least one push must
         need decoding.
         """
+        # Small keys are not worth the threads, and a push that affects a whole key is not independent.
         stored = self._keys.stored
         if all(entry.key in stored and stored[entry.key].elements < BLOCK for entry in entries):
             return False
@@ -176,15 +185,16 @@ class PushPullHandler:
     ) -> None:
         """Acknowledge a push, or delay the reply to slow down a worker that is far ahead.
 
-        This works because a worker limits its unacknowledged pushes. The reply waits until the push is at most `near`
-        rounds ahead. A push beyond `MAX_ROUNDS_AHEAD` was not kept. `near` then becomes that limit, and the reply is
-        `Again` instead of `Ack`.
+        This works because a worker limits its unacknowledged pushes. The reply waits until the push is at most
+        `allowed_ahead` rounds ahead. A push beyond `MAX_ROUNDS_AHEAD` was not kept. `allowed_ahead` then becomes that
+        limit, and the reply is `Again` instead of `Ack`.
         """
         distances = list(map(self._ahead, entries))
         most = max(distances, default=0)
         if most > MAX_ROUNDS_AHEAD:
             near = MAX_ROUNDS_AHEAD
 
+        # Retries carry the raised limit along, so it also records that the push has to be sent again.
         if most <= near:
             if near == MAX_ACK_ROUNDS_AHEAD:
                 self._out.done(sender, sequence)
@@ -226,6 +236,8 @@ class PushPullHandler:
         Otherwise reply with version 0, which announces separate answers, and serve the pull of each key.
         """
         version, frame = self._buckets.answer_pull(bucket, message.rank)
+
+        # The reply names the bucket only by its serial number.
         self._out.value(sender, ValueEntry(structs.replace(entry, bucket=PullBucket(bucket.serial)), version), frame)
         for member in () if version else bucket.split():
             self._pull_chunk(sender, message, member, None, arrived)
@@ -273,6 +285,8 @@ class PushPullHandler:
         if not updates.can_answer(chunk, rank, entry.round):
             return partial(self._timeout_error, message, entry)
 
+        # The age of the worker's next asynchronous push counts from this step. The answer also says whether the worker
+        # has missed the round deadline, or its push was left out of the round.
         chunk.seen[rank] = chunk.step
         late = self._quorum.is_late(rank, entry.key)
         left_out = rank in chunk.left_out.get(entry.round, ())
@@ -295,7 +309,11 @@ class PushPullHandler:
         return None
 
     def _find_assigned_chunk(self, entry: ChunkEntry) -> tuple[KeyUpdater, StoredChunk] | None:
-        """Return the `KeyUpdater` and the chunk that a pull asks for, or None until rank 0 has assigned that epoch."""
+        """Return the `KeyUpdater` and the chunk that a pull asks for, or None until rank 0 has assigned it.
+
+        The pull names the epoch that it needs, which counts the key's assignments. A chunk of an earlier epoch gives
+        None.
+        """
         found = self._keys.get(entry.key, entry.chunk)
         if found is None or found[1].epoch < entry.epoch:
             return None

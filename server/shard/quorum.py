@@ -82,6 +82,7 @@ class Quorum:
         `numbers` has one round number for each of `keys`. The set has both True and False if only some rounds are
         complete.
         """
+        # If every worker has pushed, or all workers have always taken part, counting the pushes is enough.
         if len(ranks) == self.num_workers or not any(map(self._entry_rounds.get, keys)):
             return {len(ranks) == self.num_workers}
         return {not self.awaited(key, number, ranks) for key, number in zip(keys, numbers, strict=True)}
@@ -132,6 +133,7 @@ class Quorum:
             if now - since < self.deadline:
                 continue
 
+            # Drop workers only if enough of the others have pushed. A late worker is withdrawn from all keys at once.
             active = self._active(key)
             if len(settled & active) < self._minimum:
                 continue
@@ -141,6 +143,7 @@ class Quorum:
                     self.withdraw(rank, each)
             dropped += late
 
+        # This also forgets the rounds that are no longer pending.
         self._open_since = open_since
         return dropped
 
@@ -204,9 +207,11 @@ class Quorum:
 
     @property
     def has_late_workers(self) -> bool:
+        """Whether any live worker is withdrawn from a key's rounds, for example after missing the deadline."""
         return any(self._late.values())
 
     def is_late(self, rank: int, key: Key) -> bool:
+        """Return whether `rank` is alive but withdrawn from the rounds of `key`, and has not entered them again."""
         return rank in self._late.get(key, ())
 
     def has_enough_workers(self, key: Key) -> bool:
@@ -253,6 +258,7 @@ class Attendance:
         return self.ranks | self.refused.keys() | self.absent
 
     def is_settled(self, rank: int) -> bool:
+        """Return whether the round no longer waits for `rank`: it has pushed, was refused, or is absent."""
         return rank in self.ranks or rank in self.refused or rank in self.absent
 
     @property
@@ -324,6 +330,7 @@ class OutlierDetector:
         self._non_finite: dict[int, KVStoreError] = {}
 
     def add(self, rank: int, magnitude: Magnitude) -> None:
+        """Record the magnitude of the finite pseudo-gradient of `rank`, replacing any earlier one."""
         self._finite[rank] = magnitude
 
     def add_non_finite(self, rank: int, error: KVStoreError) -> None:
@@ -339,6 +346,8 @@ class OutlierDetector:
         own = self._finite.get(rank)
         if own is None or not own.norm:
             return True
+
+        # If at least half of all workers have pushes that this one does not dwarf, it can never dwarf a majority.
         return 2 * sum(not own.dwarfs(other) for other in self._voters()) >= self._workers
 
     @property
@@ -355,6 +364,8 @@ class OutlierDetector:
 
     def faulty(self) -> frozenset[int]:
         """Return the ranks that the complete round leaves out: the outliers, and those with non-finite pushes."""
+        # Only a push that exceeds the smallest norm by its factor can dwarf any other, so only those are compared with
+        # all.
         voters = list(self._voters())
         smallest = min((voter.norm for voter in voters), default=0.0)
         suspects = {rank: own for rank, own in self._finite.items() if own.norm > own.factor * smallest}

@@ -33,6 +33,8 @@ class AnnouncedPositions:
     def __init__(self, stored: Mapping[Key, StoredKey]) -> None:
         self._stored = stored
         self._positions: deque[Position] = deque(maxlen=KEPT_POSITIONS)
+
+        # These are the times at which the last three positions were first announced, which give two intervals.
         self._announced_at: deque[float] = deque(maxlen=3)
 
     @property
@@ -56,6 +58,7 @@ class AnnouncedPositions:
             self._announced_at.append(now)
         self._positions.append(position)
 
+        # `reached` is called for its side effect of dropping the passed positions.
         self.reached()
         for stored in self._keys():
             stored.keeps_history = True
@@ -75,6 +78,8 @@ class AnnouncedPositions:
         The result is 0 if the round is overdue, or if fewer than two positions have been announced.
         """
         intervals = [later - earlier for earlier, later in itertools.pairwise(self._announced_at)]
+
+        # Wait until `MAX_WAIT_INTERVALS` of the shortest recent interval have passed since the last announcement.
         return max(self._announced_at[-1] + MAX_WAIT_INTERVALS * min(intervals) - now, 0.0) if intervals else 0.0
 
     def pending_rounds(self, latest: Position) -> Iterator[PendingRound]:

@@ -158,6 +158,7 @@ class Shard:
             self.addresses.check(sender, message)
 
         match message:
+            # A push may carry a pull, whose frames follow those of the push.
             case messages.Push(entries=entries, pull=pull):
                 self._push_pull.push(sender, message, frames if pull is None else frames[: len(entries)], now)
                 if pull is not None:
@@ -198,6 +199,7 @@ class Shard:
             case _:
                 raise ProtocolError(f"a server received an unexpected {type(message).__name__}")
 
+        # The message may have changed something that other requests wait for.
         self._waiting.retry_for_job()
         return self._out.take()
 

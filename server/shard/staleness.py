@@ -35,9 +35,11 @@ class StalenessTracker:
         The factor is 1 within the key's bound, or if `on_stale` is "block". `chunks` are the chunks that are updated
         together, and the greatest age among them counts.
         """
+        # `seen` has the chunk's update count at each worker's last pull.
         old = max(chunk.step - chunk.seen.get(rank, chunk.base) for chunk in chunks)
         self._counts[min(max(old, 0), MAX_HISTOGRAM_AGE)] += 1
 
+        # A negative `staleness` means that there is no bound.
         if stored.staleness < 0 or old <= stored.staleness or stored.on_stale == OnStale.BLOCK:
             return 1.0
         if stored.on_stale == OnStale.DROP:

@@ -89,6 +89,7 @@ class StoredChunk(ABC):
     _private: bool = False  # Whether `_value` has not been handed out, and so may be written in place.
 
     def __post_init__(self) -> None:
+        """Set `size` and `dtype` from the initial value, and create the chunk's state for lossless pulls."""
         self.size = self._value.size
         self.dtype = self._value.dtype
         self.lossless = LosslessPulls(self._value.nbytes)
@@ -180,6 +181,8 @@ class StoredChunk(ABC):
     def forget_worker(self, rank: int) -> None:
         """Drop the pull state of the process that had `rank`, so that it is not attributed to a replacement."""
         self.history.forget(rank)
+
+        # The old process may have pushed any round up to the highest open one.
         self.lossless.forget_worker(rank, max([self.round, *(number for _, number in self.open)]))
 
     @abstractmethod
@@ -321,6 +324,7 @@ class StoredKey:
         self.sent.count_raw(rows.values.size, round)
 
     def count_pull(self, frame: Frame) -> None:
+        """Add the size of the answer's `frame` to `pulled_bytes`."""
         self.pulled_bytes += frame_bytes(frame)
 
     def status(self) -> dict[str, Number]:

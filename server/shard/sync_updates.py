@@ -107,6 +107,7 @@ class SyncUpdates(KeyUpdater):
 
         `_scaled` describes the scaling. The round's kept payloads are released.
         """
+        # Read the grid of a 2-bit sum and the running sum of increments first, because `finish` changes their sources.
         rule = self._rule()
         grid = complete.grid() if chunk.lossless.is_wanted else None
         earlier_increments = complete.increments
@@ -142,10 +143,14 @@ class SyncUpdates(KeyUpdater):
         # Fast path for a plain sum: the result is the same as below, in a third of the time.
         if rule is None and not (chunk.lossless.is_wanted or stored.average or stored.extrapolated):
             publish(stored, chunk, total, is_sum=True)
+
+            # Only a trainable key counts steps.
             chunk.step += stored.trainable
             finish_round(chunk, JOINT, None)
             return
 
+        # Install the shared aggregate as this chunk's open round, where the update looks for it. Its recipe, the data
+        # for lossless pulls, may still be that of the bucket's previous key.
         complete.recipe = None
         chunk.open[JOINT, chunk.done[JOINT] + 1] = complete
         if chunk.lossless.is_wanted:
@@ -173,9 +178,10 @@ class SyncUpdates(KeyUpdater):
         pushed: Pushed | None,
         earlier_increments: Array | None,
     ) -> None:
-        """Build `complete.recipe` with the exact forms of the round's gradient, and encode those that workers need.
+        """Build `complete.recipe`, the data for lossless pulls of this round, and encode the forms that workers need.
 
-        The round is only counted if the chunk is empty, or if the key does not support lossless pulls.
+        A *form* is one exact encoding of the round's gradient. The round is only counted if the chunk is empty, or if
+        the key does not support lossless pulls.
 
         Args:
             chunk: The chunk whose next round is complete.
@@ -256,6 +262,7 @@ class SyncUpdates(KeyUpdater):
                 "it is true where any worker's value is" if is_bool else "the mean is rounded down",
             )
 
+        # Casting the sum of booleans back gives their logical OR.
         result: Array = (total if is_bool else mean).astype(stored.dtype, copy=False)
         return result
 
@@ -281,6 +288,7 @@ class SyncUpdates(KeyUpdater):
 
         Raises the error of a missing worker if the round can never complete, or was completed only for a checkpoint.
         """
+        # A checkpoint has completed these rounds without all workers, so their sums must not reach any pull.
         if chunk.index in self._saved_only:
             first, cause = self._saved_only[chunk.index]
             if number >= first:

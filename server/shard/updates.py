@@ -103,6 +103,8 @@ class KeyUpdater(ABC):
         if not 0 <= rank < num_workers:
             raise ProtocolError(f"push from rank {rank}, but the job has ranks 0 to {num_workers - 1}")
 
+        # The owner is `JOINT` for a synchronous key, and otherwise the rank. Check all covered chunks before opening
+        # any round.
         owner = self.owner(rank)
         rounds = {}
         chunks = _all_chunks(self.stored, entry, rank) if entry.whole else (chunk,)
@@ -114,6 +116,7 @@ class KeyUpdater(ABC):
             rounds[part] = self._open_round(part, owner, entry.round)
         self._admit(rounds.values(), rank, entry)
 
+        # Sum the push, record its `UpdateTerms` (rescaling and schedule position), and apply any complete rounds.
         with _UNTIMED if self._timer is None else self._timer(SUM, entry.key, entry.round):
             chunk.add_push(self.stored, rounds, rank, entry, frame)
             if entry.terms is not None:
@@ -199,6 +202,8 @@ class KeyUpdater(ABC):
         if complete.total is not None:
             return complete.total
 
+        # Lend the round the running sum of an accumulating codec (ef21). It is put back below, if the round still has
+        # one.
         complete.increments = chunk.increments.pop(owner, None)
         error, left_out = complete.verdict(key, number, tolerates_loss=self._quorum.min_workers > 0)
         if left_out:
@@ -207,6 +212,7 @@ class KeyUpdater(ABC):
             for oldest in sorted(chunk.left_out)[:-KEPT_FAILURES]:
                 del chunk.left_out[oldest]
 
+        # An aborted round still adds its increments, because the workers count them as sent.
         if error is None:
             complete.total = self._total(chunk, complete)
         else:
@@ -236,7 +242,8 @@ class KeyUpdater(ABC):
     ) -> KVStoreError | None:
         """Run the optimizer `rule` on `chunks` with the gradient `total`. Return None, or a `ServerError` on failure.
 
-        The store's default optimizer is first given the update terms that came with the round's pushes.
+        The store's default optimizer is first given the `rescale_grad` and the schedule position that came with the
+        round's pushes, their *terms*.
         """
         terms = chunks[0].open[owner, chunks[0].done[owner] + 1].terms
         try:
@@ -262,6 +269,7 @@ class KeyUpdater(ABC):
         if not chunk.open and not chunk.failures:
             return None
 
+        # Both dictionaries are indexed by (owner, round number).
         errors = {place: open_round.error for place, open_round in chunk.open.items() if open_round.error is not None}
         if not errors and not chunk.failures:
             return None

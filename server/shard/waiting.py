@@ -62,6 +62,7 @@ class PendingRequests:
 
     @property
     def is_empty(self) -> bool:
+        """Whether no request is waiting."""
         return not self._by_subject
 
     @property
@@ -107,6 +108,7 @@ class PendingRequests:
             return
         left = {same: waiter for same, waiter in waiters.items() if not self._try_to_answer(waiter)}
         if left:
+            # An attempt may have queued new requests under this subject. They go after the older ones.
             self._by_subject[subject] = left | self._by_subject.get(subject, {})
 
     def retry_all(self) -> None:
@@ -115,7 +117,10 @@ class PendingRequests:
             self.retry(subject)
 
     def extend(self, now: float) -> list[str]:
-        """Restart the timeout of every waiting request at `now`, and return the addresses of their senders."""
+        """Restart the timeout of every waiting request at `now`, and return the addresses of their senders.
+
+        No deadline is moved earlier. The addresses are sorted and distinct.
+        """
         waiters = [waiter for waiters in self._by_subject.values() for waiter in waiters.values()]
         for waiter in waiters:
             more = max(now + waiter.timeout - waiter.deadline, 0.0)
@@ -137,6 +142,7 @@ class PendingRequests:
         """Remove the requests whose deadline has passed, and send each sender its timeout error."""
         for subject, waiters in list(self._by_subject.items()):
             for same, waiter in list(waiters.items()):
+                # A request without `on_timeout`, such as a delayed acknowledgement, never expires.
                 if waiter.deadline <= now and waiter.on_timeout is not None:
                     del waiters[same]
                     self._out.failed(
@@ -167,6 +173,7 @@ class Outbox:
         self._values: list[tuple[str, ValueEntry, Frame]] = []
 
     def add(self, action: Action) -> None:
+        """Queue any message or other action, which `take` returns unchanged."""
         self._actions.append(action)
 
     def value(self, to: str, entry: ValueEntry, frame: Frame) -> None:

@@ -73,6 +73,7 @@ def write_state(
     Raises:
         CheckpointError: The names, sizes or dtypes do not fit the key or the optimizer. Nothing is changed.
     """
+    # Copy the arrays out of the frames, and validate them all before the chunk changes.
     received = from_frames(message.key, message.names, message.dtypes, frames)
     arrays = {name: array.copy() for name, array in received.items()}
     state = below(OPTIMIZER, arrays)
@@ -82,12 +83,15 @@ def write_state(
     value = arrays.get(VALUE)
     if value is not None:
         master = arrays.get(MASTER, value.astype(accumulator(value.dtype), copy=False))
+
+        # Without a step count, only the value is set, and the optimizer's state stays.
         if message.step is None:
             chunk.set_value(master)
             return
         chunk.set_value(master, value, unsent=arrays.get(UNSENT))
         chunk.increments = {int(rank): array for rank, array in below(SERVER_INCREMENTS, arrays).items()}
 
+    # Copy in place, because the arrays may be views of the whole key's state.
     for name, array in state.items():
         fresh[name][...] = array
     chunk.state = fresh or None
@@ -112,6 +116,7 @@ def _check(message: WriteState, arrays: Arrays, chunk: StoredChunk, fresh: Array
         raise CheckpointError(f"key {message.key!r}: without a step count, only the value can be set", key=message.key)
 
     for name, array in arrays.items():
+        # A running sum of increments may exist for any rank, so its name is matched by a pattern.
         like = chunk.master if _INCREMENTS.fullmatch(name) else expected.get(name)
         if like is None:
             raise CheckpointError(

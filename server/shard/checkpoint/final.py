@@ -20,6 +20,9 @@ class FinalWriter:
     def __init__(self, shard: Shard, num_servers: int) -> None:
         self._shard = shard
         self._num_servers = num_servers
+
+        # A *pack* is one file that a worker sends in numbered blocks. These are its name and the blocks received so
+        # far.
         self._pack = 0
         self._blocks: dict[int, bytes] = {}
 

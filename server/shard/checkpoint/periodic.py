@@ -104,6 +104,7 @@ class PartWriter:
         if self._part is None or _moment(self._part.request) != _moment(message):
             self._begin(message, shard, checkpoint, server, absent)
 
+        # A part *in reserve* stays in memory, unless a worker that is stopping has already asked for its round.
         if message.round in self._wanted_rounds:
             return self._write_part()
         if message.in_reserve:
@@ -135,7 +136,10 @@ class PartWriter:
         return _done()
 
     def write_reserve(self) -> None:
-        """Write the part that is in reserve, if there is one."""
+        """Have the current part written as soon as all its chunks are captured, even if it is only in reserve.
+
+        Do nothing if there is no part, or if it is already marked for writing.
+        """
         if self._part is not None:
             self._write_part()
 
@@ -172,6 +176,7 @@ class PartWriter:
                 f"a checkpoint of {len(message.keys)} keys was requested, but some of them are not on this server"
             )
 
+        # List each chunk with the round at which it is to be captured. A chunk that is past it cannot be saved.
         wanted = [
             (shard.stored[key], chunk, number)
             for key, number in zip(message.keys, message.rounds, strict=True)
@@ -215,6 +220,7 @@ class PartWriter:
         if part is not self._part:
             return
 
+        # A dense chunk is always captured. A row-sparse one is captured only if an optimizer makes its rows weights.
         own = part.own_optimizers.get(chunk.key)
         if not isinstance(chunk, RowChunk):
             part.chunks.append(_held(stored, chunk, part.sums))

@@ -38,12 +38,15 @@ class RowRound(Aggregate):
     """
 
     def __init__(self, table: Table) -> None:
+        """Start a round without pushes. Only the template and the row count of `table` are kept."""
         super().__init__(table.template.dtype)
         self.ids: Array = np.empty(0, np.int64)
         """The union of the pushed row numbers, set by `finish`."""
         self._template = table.template
         self._rows = table.rows
         self.pushes: dict[int, Rows] = {}
+
+        # By rank and piece number, these are the pieces of pushes that are not complete yet.
         self._pieces: dict[int, dict[int, Rows]] = {}
 
     def add_piece(self, rank: int, entry: PushEntry, frame: Frame) -> Rows:
@@ -120,6 +123,7 @@ class RowChunk(StoredChunk):
             text = f"a server does not have the memory for its part of key {key!r} ({error}): use more servers"
             raise ServerError(text, key=key) from None
 
+        # The base class takes the size and dtype from `value`. A broadcast zero gives both without using memory.
         master = self.table.master.reshape(-1)
         value = np.broadcast_to(np.zeros((), template.dtype), master.shape)
         super().__init__(key, entry.chunk, entry.chunk, master, value, entry.epoch, sequence)
@@ -147,6 +151,7 @@ class RowChunk(StoredChunk):
             open_round.forget_pieces(rank)
 
     def new_round(self, new_array: NewArray) -> Aggregate:
+        """Return an empty `RowRound` for this chunk's table. `new_array` is not used."""
         return RowRound(self.table)
 
     def add_push(
@@ -220,6 +225,8 @@ class RowChunk(StoredChunk):
         rows: Selection
         if ids is None:
             rows = self.row_range(query.start, query.count)
+
+        # A row id takes 4 bytes.
         elif len(ids) > 4 * self._frame_rows:
             text = f"a pull of key {self.key!r} asks for more than {self._frame_rows} rows at once"
             raise ProtocolError(text, key=self.key)
@@ -243,6 +250,7 @@ class RowChunk(StoredChunk):
         if own is not None:
             numbers = np.delete(numbers, np.searchsorted(numbers, _unchanged(self.table, own)))
 
+        # There is always at least one piece, so that an empty result is answered too.
         starts = range(0, max(numbers.size, 1), self._frame_rows)
         for piece, start in enumerate(starts):
             some = numbers[start : start + self._frame_rows]
@@ -317,6 +325,8 @@ class RowChunk(StoredChunk):
 def _unchanged(table: Table, pushed: Rows) -> NDArray:
     """Return the numbers of the pushed rows whose values in `table` equal the push bit for bit."""
     stored = table.read(pushed.ids)
+
+    # Compare as unsigned integers, so that -0.0 differs from 0.0 and a NaN equals itself.
     bits = np.dtype(f"u{stored.itemsize}")
     same = stored.view(bits) == pushed.values.astype(stored.dtype, copy=False).view(bits)
     unchanged: NDArray = pushed.ids[same.all(axis=1)]

@@ -59,6 +59,8 @@ def write_rows(message: WriteRows, frames: Sequence[Frame], chunk: StoredChunk) 
     part = _row_chunk(chunk)
     table = part.table
     seed = message.seed
+
+    # A message with a seed has no frame, and any other has exactly one.
     if len(frames) != (seed is None):
         raise ProtocolError(f"rows of key {chunk.key!r} arrived with {len(frames)} frames", key=chunk.key)
 
