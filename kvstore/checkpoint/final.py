@@ -118,17 +118,17 @@ def latest_model(folder: Path) -> tuple[PeriodicCheckpoint, Manifest] | None:
     has a manifest without files, whose `problem` says why.
     """
     # Index the complete sets of tensors as their manifests name them, and try the latest manifest first.
-    whole = {(one.round, one.job): one for one in complete(parts_in(folder))} if folder.is_dir() else {}
+    checkpoints = {(found.round, found.job): found for found in complete(parts_in(folder))} if folder.is_dir() else {}
     problem = "no worker has finished sending the model's files"
 
-    for _, name, path in _manifests(folder):
-        if name in whole:
+    for _, model_id, path in _manifests(folder):
+        if model_id in checkpoints:
             try:
-                return whole[name], Manifest.decode(path.read_bytes())
+                return checkpoints[model_id], Manifest.decode(path.read_bytes())
             except (OSError, CheckpointError) as error:
                 problem = f"{path} cannot be read: {error}"
 
-    return (max(whole.values()), Manifest(3, problem=problem)) if whole else None
+    return (max(checkpoints.values()), Manifest(3, problem=problem)) if checkpoints else None
 
 
 def pack_path(folder: Path, name: str) -> Path:
@@ -160,15 +160,15 @@ def write_manifest(final: PeriodicCheckpoint, manifest: Manifest) -> None:
     manifests of other models. Raises `CheckpointError`.
     """
     with _writing(final.folder):
-        earlier = _manifests(final.folder)
+        manifests = _manifests(final.folder)
         if manifest.is_floor:
             # Training has continued since those were written. If the disk is full, none may pass for this model.
-            for _, name, path in earlier:
-                if name != (final.round, final.job):
+            for _, model_id, path in manifests:
+                if model_id != (final.round, final.job):
                     path.unlink(missing_ok=True)
 
         # Each manifest gets a new name, because a mounted bucket cannot replace a file in one step.
-        number = earlier[0][0] + 1 if earlier else 1
+        number = manifests[0][0] + 1 if manifests else 1
         with atomic_write(final.folder / f"round-{final.round}.{final.job}.manifest-{number}") as file:
             file.write(manifest.encode())
         _remove_replaced(final)
@@ -195,16 +195,16 @@ def write_problem(folder: Path, problem: str) -> None:
 def _manifests(folder: Path) -> list[tuple[int, tuple[int, str], Path]]:
     """List the manifests in `folder`, the latest first, each as `(number, (round, ID), path)`."""
     # The groups are the round, the ID and the number, which a manifest of version 2 lacks.
-    names = ((_MANIFEST.fullmatch(path.name), path) for path in folder.glob("round-*.manifest*"))
-    found = [(int(name[3] or 0), (int(name[1]), name[2]), path) for name, path in names if name]
+    matches = ((_MANIFEST.fullmatch(path.name), path) for path in folder.glob("round-*.manifest*"))
+    found = [(int(match[3] or 0), (int(match[1]), match[2]), path) for match, path in matches if match]
     return sorted(found, reverse=True)
 
 
 def _remove_replaced(final: PeriodicCheckpoint) -> None:
     """Remove earlier models if `final` is now complete and the latest. Any server may write its last file."""
-    found = latest_model(final.folder)
-    if found is not None and found[0] == final and found[1].files:
-        _remove_unused(*found)
+    latest = latest_model(final.folder)
+    if latest is not None and latest[0] == final and latest[1].files:
+        _remove_unused(*latest)
 
 
 def _remove_unused(final: PeriodicCheckpoint, manifest: Manifest) -> None:

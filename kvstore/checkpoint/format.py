@@ -185,12 +185,12 @@ def write_checkpoint(path: str | os.PathLike[str], checkpoint: Checkpoint, pause
 
     # Tensors are named by kind and number. The manifest's entries say which array of which key each one is.
     tensors: dict[str, Array] = {}
-    places: list[_Tensor] = []
+    entries: list[_Tensor] = []
     for key, arrays in checkpoint.arrays.items():
         for name, array in arrays.items():
             kind, _, part = name.partition("/")
-            places.append(_Tensor(f"{kind}/{len(places)}", kind, key, part))
-            tensors[places[-1].name] = _storable(array, key)
+            entries.append(_Tensor(f"{kind}/{len(entries)}", kind, key, part))
+            tensors[entries[-1].name] = _storable(array, key)
     tensors |= {REGISTERED + name: state for name, state in checkpoint.registered.items()}
 
     # Use the lowest version that can hold the content.
@@ -198,7 +198,7 @@ def write_checkpoint(path: str | os.PathLike[str], checkpoint: Checkpoint, pause
     steps = list(checkpoint.steps.items())
     rounds = list(checkpoint.rounds.items())
     manifest = _Manifest(
-        tensors=places,
+        tensors=entries,
         steps=steps,
         optimizer=checkpoint.optimizer,
         extra=checkpoint.extra,
@@ -208,9 +208,9 @@ def write_checkpoint(path: str | os.PathLike[str], checkpoint: Checkpoint, pause
         tables=list(checkpoint.tables.items()) or msgspec.UNSET,
     )
 
-    text = msgspec.json.encode(manifest).decode()
+    manifest_json = msgspec.json.encode(manifest).decode()
     with atomic_write(Path(path)) as file:
-        _write(file, tensors, {"format": FORMAT, "version": str(version), "manifest": text}, pause_budget)
+        _write(file, tensors, {"format": FORMAT, "version": str(version), "manifest": manifest_json}, pause_budget)
 
 
 @contextlib.contextmanager
@@ -393,17 +393,17 @@ def _read(path: Path, verify: bool, with_arrays: bool, registered: bool) -> Chec
     """
     try:
         with path.open("rb") as file:
-            size = file.seek(0, os.SEEK_END)
+            file_size = file.seek(0, os.SEEK_END)
             file.seek(0)
 
             # The first 8 bytes give the length of the JSON header.
-            start = 8 + int.from_bytes(file.read(8), "little")
+            data_start = 8 + int.from_bytes(file.read(8), "little")
 
             # A file has at least 8 bytes of length, followed by the header '{}'.
-            if not 10 <= start <= min(size, MAX_HEADER):
+            if not 10 <= data_start <= min(file_size, MAX_HEADER):
                 _refuse(path, "is not a gradkv checkpoint, or is truncated")
 
-            tensors = msgspec.json.decode(file.read(start - 8), type=dict[str, dict[str, Any]])
+            tensors = msgspec.json.decode(file.read(data_start - 8), type=dict[str, dict[str, Any]])
             metadata = tensors.pop("__metadata__", {})
             if metadata.get("format") != FORMAT or DIGEST not in tensors:
                 _refuse(path, "is not a gradkv checkpoint, or is corrupt")
@@ -411,7 +411,7 @@ def _read(path: Path, verify: bool, with_arrays: bool, registered: bool) -> Chec
                 _refuse(path, f"has version {metadata.get('version')}, but this release reads versions 1 to {VERSION}")
 
             # After this read, the file's position is at the end of the stored digest.
-            digest = _read_array(file, start, size, tensors.pop(DIGEST)).tobytes()
+            digest = _read_array(file, data_start, file_size, tensors.pop(DIGEST)).tobytes()
             if verify and digest != _digest(file, file.tell() - DIGEST_BYTES):
                 _refuse(path, "is corrupt: its digest does not match its content")
 
@@ -430,19 +430,19 @@ def _read(path: Path, verify: bool, with_arrays: bool, registered: bool) -> Chec
 
             # Each tensor is removed from `tensors` as it is read, so any that remain belong to nothing.
             kept_open = _OpenFile(file, path)
-            for place in manifest.tensors:
-                if place.name not in tensors:
-                    _refuse(path, f"is missing the tensor {place.name!r}")
-                tensor = tensors.pop(place.name)
-                if with_arrays and place.key in checkpoint.tables:
-                    array: Any = kept_open.streamed(start, size, tensor)
+            for entry in manifest.tensors:
+                if entry.name not in tensors:
+                    _refuse(path, f"is missing the tensor {entry.name!r}")
+                tensor = tensors.pop(entry.name)
+                if with_arrays and entry.key in checkpoint.tables:
+                    array: Any = kept_open.streamed(data_start, file_size, tensor)
                 else:
-                    array = _read_array(file, start, size, tensor) if with_arrays else np.empty(0)
-                checkpoint.arrays.setdefault(place.key, {})[place.array] = array
+                    array = _read_array(file, data_start, file_size, tensor) if with_arrays else np.empty(0)
+                checkpoint.arrays.setdefault(entry.key, {})[entry.array] = array
 
             for name in [name for name in tensors if name.startswith(REGISTERED)]:
                 tensor = tensors.pop(name)
-                state = _read_array(file, start, size, tensor) if registered else np.empty(0)
+                state = _read_array(file, data_start, file_size, tensor) if registered else np.empty(0)
                 checkpoint.registered[name.removeprefix(REGISTERED)] = state
 
             if tensors:
@@ -476,12 +476,12 @@ class _OpenFile:
 
         def read(begin: int, stop: int) -> Array:
             """Read the tensor's flat elements from `begin` to `stop`. Raise `CheckpointError` if that fails."""
-            wanted = (stop - begin) * dtype.itemsize
+            nbytes = (stop - begin) * dtype.itemsize
             try:
-                data = os.pread(self._handle, wanted, start + first + begin * dtype.itemsize)
+                data = os.pread(self._handle, nbytes, start + first + begin * dtype.itemsize)
             except OSError as error:
                 _refuse(self._path, f"cannot be read: {error}", error)
-            if len(data) != wanted:
+            if len(data) != nbytes:
                 _refuse(self._path, "was truncated while it was being read")
             return np.frombuffer(data, dtype)
 
@@ -531,12 +531,12 @@ def _check(checkpoint: Checkpoint) -> None:
         value = arrays.get(VALUE)
         for name, array in arrays.items():
             # Master weights have the accumulator's dtype, and residuals are float32.
-            exact = accumulator(value.dtype) if name == MASTER and value is not None else np.dtype(np.float32)
-            if name in (MASTER, RESIDUAL) and array.dtype != exact:
-                raise ArrayError(f"key {key!r}: the {name} has dtype {array.dtype}, expected {exact}", key=key)
+            expected = accumulator(value.dtype) if name == MASTER and value is not None else np.dtype(np.float32)
+            if name in (MASTER, RESIDUAL) and array.dtype != expected:
+                raise ArrayError(f"key {key!r}: the {name} has dtype {array.dtype}, expected {expected}", key=key)
 
-            flat = name == RESIDUAL or name.startswith((UNSENT, OPTIMIZER, INCREMENTS))
-            if flat and array.ndim != 1:
+            must_be_flat = name == RESIDUAL or name.startswith((UNSENT, OPTIMIZER, INCREMENTS))
+            if must_be_flat and array.ndim != 1:
                 raise ArrayError(f"key {key!r}: the {name} has {array.ndim} dimensions, expected 1", key=key)
 
             if value is None:
@@ -546,7 +546,7 @@ def _check(checkpoint: Checkpoint) -> None:
                 fits = array.size % value.size == 0 if value.size else array.size == 0
             else:
                 # Flat arrays have the value's size, and master weights its shape. Any other array always fits.
-                fits = array.size == value.size if flat else name != MASTER or array.shape == value.shape
+                fits = array.size == value.size if must_be_flat else name != MASTER or array.shape == value.shape
             if not fits:
                 text = f"key {key!r}: the {name} has shape {array.shape}, which does not match {value.shape}"
                 raise ArrayError(text, key=key)

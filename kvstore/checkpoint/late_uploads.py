@@ -49,8 +49,8 @@ def spared(ages: Mapping[T, float], size: int, rate: float) -> set[T]:
     """
     retention = max(UPLOAD_TIME_MARGIN * upload_seconds(size, rate), MIN_RETENTION_SECONDS)
     oldest_first = sorted(ages, key=lambda checkpoint: -ages[checkpoint])
-    uploaded = sum(age >= retention for age in ages.values())
-    return set(oldest_first[max(uploaded - 1, 0) : uploaded + 1])
+    num_uploaded = sum(age >= retention for age in ages.values())
+    return set(oldest_first[max(num_uploaded - 1, 0) : num_uploaded + 1])
 
 
 def notice(directory: str, rate: float) -> str:

@@ -212,8 +212,8 @@ def read_for_resume(source: Source) -> Checkpoint:
             del arrays[name]
 
         # A dense key that was pushed stays even without arrays: restoring it tells the servers its round offset.
-        pushed = checkpoint.rounds.get(key) and key not in checkpoint.tables
-        if not (arrays or pushed):
+        was_pushed = checkpoint.rounds.get(key) and key not in checkpoint.tables
+        if not (arrays or was_pushed):
             del checkpoint.arrays[key]
     return checkpoint
 

@@ -113,13 +113,13 @@ class LocalDisk:
         This job's files come first, the latest first. Those of the job that it resumed from follow, by their distance
         from the resumed round: a machine that takes over may have written another last round than this one.
         """
-        found = [file for folder in self._folders() for file in worker_files_in(folder)]
-        own = sorted((file for file in found if file.job == self._job), key=lambda file: -file.round)
+        all_files = [file for folder in self._folders() for file in worker_files_in(folder)]
+        this_jobs = sorted((file for file in all_files if file.job == self._job), key=lambda file: -file.round)
 
-        if (start := self._resumed) is None:
-            return own
-        earlier = [file for file in found if file.job == start.job]
-        return own + sorted(earlier, key=lambda file: (abs(file.round - start.round), file.round))
+        if (resumed_from := self._resumed) is None:
+            return this_jobs
+        earlier = [file for file in all_files if file.job == resumed_from.job]
+        return this_jobs + sorted(earlier, key=lambda file: (abs(file.round - resumed_from.round), file.round))
 
     def latest_copy(self) -> PeriodicCheckpoint | None:
         """Return the latest local copy of the servers' part, from which this machine can take over, or None."""
@@ -181,7 +181,7 @@ class LocalDisk:
             pauses: The total seconds for which the writer may pause.
         """
         # `at_stake` says, for the warning, what is not kept if the current write fails.
-        loss = "its own state, such as its optimizer's, on this machine, and would resume without it"
+        at_stake = "its own state, such as its optimizer's, on this machine, and would resume without it"
         try:
             folder = self.ensure_folder()
             if not self._has_written:
@@ -194,23 +194,25 @@ class LocalDisk:
             if content is not None:
                 write_checkpoint(checkpoint.worker_file(rank), content, budget)
             if copy is not None:
-                loss = "the job's checkpoint on this machine, which therefore could not take over"
+                at_stake = "the job's checkpoint on this machine, which therefore could not take over"
                 write_checkpoint(checkpoint.part(0), copy, budget)
             if not self._has_written:
                 continuations.record(folder, [*self._earlier_jobs, self._job])
         except (OSError, CheckpointError) as error:
             if not self._has_warned:
                 self._has_warned = True
-                log.warning("worker %d cannot keep %s: %s. %s chooses another directory", rank, loss, error, STATE_DIR)
+                log.warning(
+                    "worker %d cannot keep %s: %s. %s chooses another directory", rank, at_stake, error, STATE_DIR
+                )
             self._remove_old_rounds()
             return
 
         if not self._has_written:
             self._has_written = True
-            more = (
+            copy_note = (
                 "" if copy is None else _describe_copy(_size(checkpoint.worker_file(rank)), _size(checkpoint.part(0)))
             )
-            inform("worker %d keeps its own state in %s, on this machine's disk%s", rank, folder, more)
+            inform("worker %d keeps its own state in %s, on this machine's disk%s", rank, folder, copy_note)
 
         for path in strays:
             with suppress(OSError):
@@ -279,8 +281,8 @@ class LocalDisk:
 
         # The list is sorted by age, so the most recently used trainings are kept.
         idle = sorted((age, folder) for folder, age in ages.items() if age > HOUR)
-        for place, (age, folder) in enumerate(idle):
-            if place >= KEPT_TRAININGS or age > KEPT_SECONDS:
+        for position, (age, folder) in enumerate(idle):
+            if position >= KEPT_TRAININGS or age > KEPT_SECONDS:
                 _remove_training(folder)
 
 
@@ -298,15 +300,15 @@ def match_files(visible: Mapping[int, Collection[int]]) -> dict[int, int]:
     """
     matched = {rank: rank for rank, files in visible.items() if rank in files}
     for rank in sorted(visible.keys() - matched.keys()):
-        if left := set(visible[rank]).difference(matched.values()):
-            matched[rank] = min(left)
+        if unused := set(visible[rank]).difference(matched.values()):
+            matched[rank] = min(unused)
             continue
 
         # No file is left for this worker. A worker that can read more files may give up its own and take another.
         for other, file in sorted(matched.items()):
-            if file in visible[rank] and (left := set(visible[other]).difference(matched.values())):
+            if file in visible[rank] and (unused := set(visible[other]).difference(matched.values())):
                 matched[rank] = file
-                matched[other] = min(left)
+                matched[other] = min(unused)
                 break
     return matched
 
@@ -316,10 +318,10 @@ def _describe_copy(own: int, copy: int) -> str:
 
     `own` and `copy` are the sizes in bytes of the worker's file and of the copy.
     """
-    most = (KEPT_ROUNDS + 1) * own + MAX_COPIES_ON_DISK * copy
+    max_bytes = (KEPT_ROUNDS + 1) * own + MAX_COPIES_ON_DISK * copy
     return (
         ", with a copy of the job's checkpoint from which this machine can take over. "
-        f"The copy has {describe_size(copy)}, and all files take up to {describe_size(most)}. "
+        f"The copy has {describe_size(copy)}, and all files take up to {describe_size(max_bytes)}. "
         "`gradkv join --no-local-checkpoints` keeps no copy"
     )
 

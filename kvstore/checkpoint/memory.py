@@ -29,9 +29,9 @@ class ReusedMemory:
         pool.
         """
         # Spare buffers stay, since each checkpoint that is being written needs one again.
-        fitting = [(buffer, user) for buffer, user in self._buffers if len(buffer) >= size]
-        buffer = next((buffer for buffer, user in fitting if user() is None), None)
-        self._buffers = [(other, user) for other, user in fitting if other is not buffer]
+        fitting = [(buffer, last_use) for buffer, last_use in self._buffers if len(buffer) >= size]
+        buffer = next((buffer for buffer, last_use in fitting if last_use() is None), None)
+        self._buffers = [(other, last_use) for other, last_use in fitting if other is not buffer]
         if buffer is None:
             buffer = np.empty(size + _SPARE_BYTES, np.uint8)
 

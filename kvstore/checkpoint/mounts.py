@@ -62,10 +62,10 @@ def mount_in(table: str, folder: Path) -> Mount:
 
     The result is an empty `Mount` if there is none.
     """
-    by_point = {}
+    mounts = {}
     for line in filter(None, table.split("\n")):
-        source, point, kind, *_ = line.split(" ")
+        source, mount_point, kind, *_ = line.split(" ")
 
         # The table escapes characters such as spaces in octal.
-        by_point[re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), point)] = Mount(kind, source)
-    return next((by_point[str(path)] for path in (folder, *folder.parents) if str(path) in by_point), Mount())
+        mounts[re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), mount_point)] = Mount(kind, source)
+    return next((mounts[str(path)] for path in (folder, *folder.parents) if str(path) in mounts), Mount())

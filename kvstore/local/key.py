@@ -126,13 +126,13 @@ class LocalKey:
         if (params := self.params(policy)) is None:
             return flats, ()
 
-        turn = self.counters.pushes + 1
+        push_number = self.counters.pushes + 1
         prepared = []
 
         # Each position, an array's index in the pushed list, has its own encoder and residual.
         for encoder, flat in zip(self.encoders_for(len(flats)), flats, strict=True):
             with device_context(flat):
-                prepared.append(encoder.prepare(flat, params, turn))
+                prepared.append(encoder.prepare(flat, params, push_number))
         return flats, prepared
 
     def params(self, policy: CompressionPolicy | None) -> Params | None:
@@ -142,8 +142,8 @@ class LocalKey:
         """
         dtype = self.template.dtype
         params = RAW if policy is None or not self.trainable else policy.params_for(self.key, self.n, dtype)
-        raw = params.type == RAW.type and not params.momentum
-        is_plain = not is_float(dtype) or (raw and all(encoder.residual is None for encoder in self.encoders))
+        is_raw = params.type == RAW.type and not params.momentum
+        is_plain = not is_float(dtype) or (is_raw and all(encoder.residual is None for encoder in self.encoders))
         return None if is_plain else params
 
     def encoders_for(self, positions: int) -> list[KeyEncoder]:
@@ -168,7 +168,8 @@ class LocalKey:
         """
         self._forget_increments()
         self._count_push(len(pushes))
-        self.counters.sent_bytes += sum(chunk.nbytes for position in chunks for chunk in position)
+        sent_bytes = sum(chunk.nbytes for position in chunks for chunk in position)
+        self.counters.sent_bytes += sent_bytes
         self.counters.encode_seconds += sum(push.done.seconds for push in pushes if push.done is not None)
         self.counters.decode_seconds += decode_seconds
 
@@ -207,9 +208,9 @@ class LocalKey:
         value = on_host(self.master)
         gradient = on_host(total)
         shape = self.template.shape
-        turn = self.step + 1
+        next_step = self.step + 1
         self.master, self.state = rule.checked_update(
-            key=self.key, shape=shape, offset=0, value=value, grad=gradient, state=self.state, step=turn
+            key=self.key, shape=shape, offset=0, value=value, grad=gradient, state=self.state, step=next_step
         )
         self.step += 1
 
@@ -237,8 +238,8 @@ class LocalKey:
         # length.
         encoder_states = [encoder.state() for encoder in self.encoders]
         if any(RESIDUAL in state for state in encoder_states):
-            nothing = np.zeros(self.n, np.float32)
-            arrays[RESIDUAL] = np.concatenate([state.pop(RESIDUAL, nothing) for state in encoder_states])
+            zero_residual = np.zeros(self.n, np.float32)
+            arrays[RESIDUAL] = np.concatenate([state.pop(RESIDUAL, zero_residual) for state in encoder_states])
         for position, state in enumerate(encoder_states):
             arrays |= prefixed(f"{CODEC}{position}/", state)
 
@@ -268,16 +269,16 @@ class LocalKey:
                 continue  # Servers' increments are useless without the files of their job's ranks.
 
             # The number in the name is a position, or for the running sum of ef21 the number of its summands.
-            summed = name.startswith(LOCAL_INCREMENTS)
-            number, _, part = name.removeprefix(LOCAL_INCREMENTS if summed else CODEC).partition("/")
+            is_increments = name.startswith(LOCAL_INCREMENTS)
+            number, _, entry_name = name.removeprefix(LOCAL_INCREMENTS if is_increments else CODEC).partition("/")
             if not (number.isdecimal() and int(number) <= MAX_POSITIONS):
                 text = f"{path}: key {self.key!r} has an unknown entry {name!r} in its codec state"
                 raise CheckpointError(text, path=path, key=self.key)
-            if summed:
+            if is_increments:
                 self.increments = array
                 self.contributors = int(number)
             else:
-                positions[int(number)][part] = array
+                positions[int(number)][entry_name] = array
 
         # Create the encoders of all positions up to the highest saved one, in order.
         for position in range(max(positions, default=-1) + 1):
@@ -296,8 +297,8 @@ class LocalKey:
     def _new_encoder(self) -> KeyEncoder:
         """Return a new encoder for the next position, without appending it to `encoders`."""
         template = self.template
-        place = len(self.encoders)
-        return KeyEncoder(self.key, self.n, template.dtype, place=place, shape=template.shape, raw_on_error=True)
+        position = len(self.encoders)
+        return KeyEncoder(self.key, self.n, template.dtype, place=position, shape=template.shape, raw_on_error=True)
 
     def _forget_increments(self) -> None:
         """Discard the running sum of an accumulating codec (ef21), if there is one, and the encoders' codec state."""
@@ -320,24 +321,24 @@ class LocalKey:
 
         total = np.zeros_like(flats[0], accumulator(self.template.dtype), shape=(self.n,))
         if accumulates:
-            before = np.zeros_like(total) if self.increments is None else self.increments
-            self.increments = moved_to(total, before)
+            previous_sum = np.zeros_like(total) if self.increments is None else self.increments
+            self.increments = moved_to(total, previous_sum)
             self.contributors = len(flats)
 
         # Encode lazily, one chunk of every position at a time.
-        sources = [steps_on(push.flat, push.encoder.encode(push)) for push in prepared]
+        chunk_streams = [steps_on(push.flat, push.encoder.encode(push)) for push in prepared]
         for _ in range(prepared[0].parts):
-            start = time.perf_counter()
-            chunks = [next(source) for source in sources]
-            middle = time.perf_counter()
+            started_at = time.perf_counter()
+            chunks = [next(stream) for stream in chunk_streams]
+            encoded_at = time.perf_counter()
             self._sum_chunk(chunks, total)
-            self.counters.encode_seconds += middle - start
-            self.counters.decode_seconds += time.perf_counter() - middle
+            self.counters.encode_seconds += encoded_at - started_at
+            self.counters.decode_seconds += time.perf_counter() - encoded_at
             self.counters.sent_bytes += sum(chunk.nbytes for chunk in chunks)
 
         # Exhaust the generators, so that each encoder finishes its bookkeeping of the residual.
-        for source in sources:
-            next(source, None)
+        for stream in chunk_streams:
+            next(stream, None)
         return total
 
     def _sum_chunk(self, chunks: Sequence[EncodedChunk], total: Any) -> None:
@@ -347,17 +348,20 @@ class LocalKey:
         """
         span = slice(chunks[0].offset, chunks[0].offset + chunks[0].n)
         key = self.key
-        turn = self.counters.pushes
+        push_number = self.counters.pushes
         dtype = self.template.dtype
 
         # The positions' chunks may have different codecs. Neighbours with the same codec are decoded in one call.
         accumulated = False
         for codec, group in itertools.groupby(chunks, key=lambda chunk: chunk.decoder):
             opened = [
-                codec.open(chunk.payload, Context(key, chunk.n, chunk.index, chunk.offset, round=turn, dtype=dtype))
+                codec.open(
+                    chunk.payload, Context(key, chunk.n, chunk.index, chunk.offset, round=push_number, dtype=dtype)
+                )
                 for chunk in group
             ]
-            codec.add_all(opened, (self.increments if codec.accumulates else total)[span])
+            target = self.increments if codec.accumulates else total
+            codec.add_all(opened, target[span])
             accumulated |= codec.accumulates
         if accumulated:
             total[span] += self.increments[span]

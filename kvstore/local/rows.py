@@ -57,10 +57,10 @@ class LocalRowKey(LocalKey):
         Without `outs`, return them as a `RowSparse`.
         """
         ids = np.arange(rows.start, rows.stop) if isinstance(rows, slice) else rows.copy()
-        found = Rows(ids, self.table.read(rows))
+        pulled = Rows(ids, self.table.read(rows))
         self.counters.pulls += 1
-        self.counters.pulled_bytes += found.values.nbytes
-        return pulled_rows(self.template, found, outs, self.key)
+        self.counters.pulled_bytes += pulled.values.nbytes
+        return pulled_rows(self.template, pulled, outs, self.key)
 
     def prepare_push(
         self, arrays: Sequence[Any], policy: CompressionPolicy | None, on_device: bool

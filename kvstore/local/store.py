@@ -140,21 +140,21 @@ class LocalStore(KVStore):
         self._push(gradients)
 
         # A row-sparse key may return only the rows that this push has updated. All other keys are read whole.
-        rows = {
+        updated_rows = {
             local: local.read_rows(local.touched)
             for (local, targets), (_, values) in zip(outs, pairs, strict=True)
             if isinstance(local, LocalRowKey) and returns_rows(local.template, values, targets)
         }
-        found = rows | _read([(local, targets) for local, targets in outs if local not in rows])
-        results = [found[local] for local, _ in outs]
+        result_by_key = updated_rows | _read([(local, targets) for local, targets in outs if local not in updated_rows])
+        results = [result_by_key[local] for local, _ in outs]
         return mirrored(key, results) if out is None else out
 
     @_locked
     def row_sparse_pull(self, key: Keys, out: Array = None, row_ids: Array = None, priority: int = 0) -> Any:
         check_priority(priority)
         out = outs_in(key, out)
-        asked = self._keys.with_row_ids(key, out, row_ids)
-        results = [cast(LocalRowKey, local).read_rows(ids, targets) for local, targets, ids in asked]
+        requests = self._keys.with_row_ids(key, out, row_ids)
+        results = [cast(LocalRowKey, local).read_rows(ids, targets) for local, targets, ids in requests]
         return mirrored(key, results) if out is None else out
 
     @_locked
@@ -166,15 +166,17 @@ class LocalStore(KVStore):
         check_priority(priority)
 
         # Build and validate all keys first, so that an error leaves the store unchanged.
-        keys = {name: self._new_key(name, array, trainable=trainable) for name, array in pairs}
-        check_outs(outs, {name: local.template for name, local in keys.items()})
-        self._keys.update(keys)
+        new_keys = {name: self._new_key(name, array, trainable=trainable) for name, array in pairs}
+        check_outs(outs, {name: local.template for name, local in new_keys.items()})
+        self._keys.update(new_keys)
         self._update_schedule_position()
 
         # A seeded table may be huge, so it is read only into an explicit `out`.
-        seeded = {name for name, array in pairs if isinstance(array, SeededTable)}
-        found = _read([(keys[name], targets) for name, targets in outs if targets or name not in seeded])
-        results = [found.get(keys[name]) for name, _ in outs]
+        seeded_keys = {name for name, array in pairs if isinstance(array, SeededTable)}
+        result_by_key = _read(
+            [(new_keys[name], targets) for name, targets in outs if targets or name not in seeded_keys]
+        )
+        results = [result_by_key.get(new_keys[name]) for name, _ in outs]
         return mirrored(key, results) if out is None else out
 
     @_locked
@@ -224,12 +226,12 @@ class LocalStore(KVStore):
             return
 
         # Build all new rules before installing any, so that an error changes nothing.
-        changed = {}
+        new_rules = {}
         for local in self._keys.row_sparse(keys, "set_learning_rate with keys"):
             if (rule := self._own_optimizer(local)) is None:
                 raise no_own_optimizer_error(local.key)
-            changed[local.key] = create_optimizer(with_learning_rate(rule.spec, learning_rate, multipliers))
-        self._own_optimizers |= changed
+            new_rules[local.key] = create_optimizer(with_learning_rate(rule.spec, learning_rate, multipliers))
+        self._own_optimizers |= new_rules
         self._pattern_check.expect_multipliers(multipliers, of_tables=True)
 
     @_locked
@@ -299,9 +301,8 @@ class LocalStore(KVStore):
     @_locked
     def save_optimizer_states(self, path: str | PathLike[str], dump_optimizer: bool = False) -> None:
         # The store needs no optimizer if a row-sparse key has its own.
-        optimizer = (
-            self._optimizer if any(self._tables().values()) else self._require_optimizer("save_optimizer_states")
-        )
+        has_own_optimizer = any(self._tables().values())
+        optimizer = self._optimizer if has_own_optimizer else self._require_optimizer("save_optimizer_states")
         checkpoint = optimizer_part(self._checkpoint(dump_optimizer))
         save_state(path, checkpoint, optimizer.spec if optimizer else None, dump_optimizer)
 
@@ -324,8 +325,8 @@ class LocalStore(KVStore):
         """
         if self._optimizer is None or self._optimizer.spec.schedule is None:
             return []
-        updated = (local for local in keys if local.trainable and is_float(local.template.dtype))
-        return [local for local in updated if self._own_optimizer(local) is None]
+        optimized = (local for local in keys if local.trainable and is_float(local.template.dtype))
+        return [local for local in optimized if self._own_optimizer(local) is None]
 
     def _update_schedule_position(self) -> None:
         """Recompute the schedule's position from the keys' update counts."""
@@ -401,15 +402,15 @@ class LocalStore(KVStore):
         If a key of this name exists, the new one inherits its counters, and its `trainable` unless that is given.
         """
         template = template or describe_value(value, key, CHUNK_ELEMENTS)
-        before = self._keys.get(key)
-        trainable = is_trainable(trainable, key, template, before)
+        old_key = self._keys.get(key)
+        trainable = is_trainable(trainable, key, template, old_key)
         check_compression(self._policy, key, template)
 
         local = LocalRowKey(key, template, value) if template.row_sparse else LocalKey(key, value)
         local.trainable = trainable
-        if before is not None:
-            local.counters = replace(before.counters)
-            local.raw = before.raw
+        if old_key is not None:
+            local.counters = replace(old_key.counters)
+            local.raw = old_key.raw
         return local
 
     def _push(self, pairs: Sequence[tuple[LocalKey, list[Any]]]) -> None:
@@ -426,28 +427,28 @@ class LocalStore(KVStore):
             pairs = list(zip(dict(pairs), downloaded([arrays for _, arrays in pairs]), strict=True))
 
         # Validate and prepare all keys: CuPy arrays in one batch where possible, and the others one by one.
-        together = self._gpu_push(pairs)
-        others = [pair for pair in pairs if together is None or pair[0] not in together.keys]
-        fits = {
+        gpu_push = self._gpu_push(pairs)
+        others = [pair for pair in pairs if gpu_push is None or pair[0] not in gpu_push.keys]
+        prepared_by_key = {
             local: local.prepare_push(arrays, self._policy, on_device=self._kind == DEVICE) for local, arrays in others
         }
 
         # Warn of compression settings that do not suit the gradients.
         if self._policy is not None:
-            firsts = [prepared[0] for _, prepared in fits.values() if prepared]
-            self._policy.watch.check(firsts if together is None else firsts + together.first_positions)
+            first_prepared = [prepared[0] for _, prepared in prepared_by_key.values() if prepared]
+            self._policy.watch.check(first_prepared if gpu_push is None else first_prepared + gpu_push.first_positions)
 
         # Advance the schedule first, so that all keys of one call get the same rate.
         for local in self._scheduled(local for local, _ in pairs):
             self._position = max(self._position, local.step + 1)
 
-        totals = {} if together is None else together.reduce()
+        totals = {} if gpu_push is None else gpu_push.reduce()
         if self._optimizer is not None or self._updater is not None:  # They compute on the host.
             totals = dict(zip(totals, downloaded([[*totals.values()]])[0], strict=True))
 
         for local, arrays in pairs:
             try:
-                total = totals.pop(local) if local in totals else local.reduce(*fits[local])
+                total = totals.pop(local) if local in totals else local.reduce(*prepared_by_key[local])
             except Exception as error:
                 if not isinstance(arrays[0], PseudoGradient):
                     raise
@@ -455,8 +456,8 @@ class LocalStore(KVStore):
                 # A pseudo-gradient is the push of a round of local steps, whose caller can continue after an aborted
                 # round.
                 text = f"encoding key {local.key!r} failed ({error!r}), so this round is aborted"
-                number = local.counters.pushes
-                raise KVStoreError(f"{text}: continue with the next step", key=local.key, round=number) from error
+                round_number = local.counters.pushes
+                raise KVStoreError(f"{text}: continue with the next step", key=local.key, round=round_number) from error
 
             # Apply the sum. It replaces the value if the key is not trainable, or if no optimizer or updater applies.
             rule = self._own_optimizer(local) or self._optimizer
@@ -496,12 +497,12 @@ def _read(outs: Sequence[tuple[LocalKey, list[Any]]]) -> dict[LocalKey, Any]:
 
     Half-precision keys on a GPU are converted from their float32 master copies in one batch.
     """
-    halves = [local for local, _ in outs if is_cupy(local.master) and local.master.dtype != local.template.dtype]
-    halves = [local for local in halves if can_compute(local.master)]
-    values = converted([local.master for local in halves], [local.template.dtype for local in halves])
+    half_keys = [local for local, _ in outs if is_cupy(local.master) and local.master.dtype != local.template.dtype]
+    half_keys = [local for local in half_keys if can_compute(local.master)]
+    values = converted([local.master for local in half_keys], [local.template.dtype for local in half_keys])
 
     writes = WriteBatch()
-    by_key = dict(zip(halves, values, strict=True))
-    results = {local: local.read(targets, writes, by_key.get(local)) for local, targets in outs}
+    converted_values = dict(zip(half_keys, values, strict=True))
+    results = {local: local.read(targets, writes, converted_values.get(local)) for local, targets in outs}
     writes.flush()
     return results

@@ -74,10 +74,9 @@ class Table:
 
         `VALUE` is the master array, in the accumulator's dtype. If the key's dtype differs, `MASTER` names it too.
         """
-        views = {OPTIMIZER + name: array.reshape(self.master.shape) for name, array in (self.state or {}).items()}
-        return (
-            {VALUE: self.master} | ({MASTER: self.master} if self.master.dtype != self.template.dtype else {}) | views
-        )
+        state_views = {OPTIMIZER + name: array.reshape(self.master.shape) for name, array in (self.state or {}).items()}
+        master_entry = {MASTER: self.master} if self.master.dtype != self.template.dtype else {}
+        return {VALUE: self.master} | master_entry | state_views
 
     def read(self, rows: Selection, name: str = VALUE) -> NDArray:
         """Return a copy of some rows of the array `name`. Rows of the value are cast to the key's dtype."""
@@ -99,13 +98,13 @@ class Table:
         `whole` is the array of the entire key, and is read piece by piece.
         """
         stop = self.rows if stop is None else stop
-        stride = max(1, PIECE // (self.width * self.parts))
-        for first in range(start, stop, stride):
-            end = min(first + stride, stop)
+        rows_per_piece = max(1, PIECE // (self.width * self.parts))
+        for first in range(start, stop, rows_per_piece):
+            end = min(first + rows_per_piece, stop)
 
             # Local row i is row `i * parts + part` of the whole key. Read that range, and keep every `parts`-th row.
-            span = first * self.parts + self.part, (end - 1) * self.parts + self.part + 1
-            self.write(slice(first, end), row_range(whole, self.width, *span)[:: self.parts], name)
+            global_span = first * self.parts + self.part, (end - 1) * self.parts + self.part + 1
+            self.write(slice(first, end), row_range(whole, self.width, *global_span)[:: self.parts], name)
 
     def replace(self, total: Rows) -> None:
         """Make the sum `total` the new value: its rows are written, and all other rows become zero."""
@@ -143,7 +142,7 @@ class Table:
         gradient = np.zeros_like(self.master)
         gradient[total.ids] = total.values
         value = self.master.reshape(-1)
-        flat = gradient.reshape(-1)
+        flat_gradient = gradient.reshape(-1)
 
         spans = [slice(0, value.size)]
         if chunk_elements is not None and not rule.whole:
@@ -152,18 +151,18 @@ class Table:
 
         # The new values replace the gradient, and are written only after all chunks have succeeded.
         for span in spans:
-            views = {name: array[span] for name, array in state.items()}
-            flat[span], views = rule.checked_update(
+            chunk_state = {name: array[span] for name, array in state.items()}
+            flat_gradient[span], chunk_state = rule.checked_update(
                 key=self.key,
                 shape=self._shape_for(rule),
                 offset=span.start,
                 value=value[span],
-                grad=flat[span],
-                state=views,
+                grad=flat_gradient[span],
+                state=chunk_state,
                 step=step,
             )
             for name, array in state.items():  # The rule may have put new arrays into the dictionary.
-                array[span] = views[name]
+                array[span] = chunk_state[name]
 
         self.write(slice(0, self.rows), gradient)
         self.state = state
@@ -173,19 +172,19 @@ class Table:
         """Apply `rule` to only the rows of `total`: gather their values and state, update them, and write them back."""
         ids = total.ids
         shape = total.values.shape
-        tables = {name: array.reshape(self.master.shape) for name, array in state.items()}
-        gathered = {name: table.take(ids, axis=0).reshape(-1) for name, table in tables.items()}
+        state_tables = {name: array.reshape(self.master.shape) for name, array in state.items()}
+        row_state = {name: table.take(ids, axis=0).reshape(-1) for name, table in state_tables.items()}
         value = self.master.take(ids, axis=0).reshape(-1)
         gradient = total.values.reshape(-1)
 
-        new, gathered = rule.checked_update(
-            key=self.key, shape=self._shape_for(rule), offset=0, value=value, grad=gradient, state=gathered, step=step
+        new_values, row_state = rule.checked_update(
+            key=self.key, shape=self._shape_for(rule), offset=0, value=value, grad=gradient, state=row_state, step=step
         )
 
         # Write the values first: `write` also saves the old state of these rows for any checkpoint in progress.
-        self.write(ids, new.reshape(shape))
-        for name, table in tables.items():
-            put_rows(table, ids, gathered[name].reshape(shape))
+        self.write(ids, new_values.reshape(shape))
+        for name, table in state_tables.items():
+            put_rows(table, ids, row_state[name].reshape(shape))
         self.state = state
 
     def _shape_for(self, rule: Optimizer[Any]) -> tuple[int, ...]:
@@ -204,22 +203,22 @@ class Table:
 
         # `MASTER` is the same array as `VALUE`, so the snapshot keeps it once. The readers returned below keep the
         # snapshot alive.
-        view = _TableSnapshot({name: array for name, array in arrays.items() if name != MASTER})
-        self._frozen.append(weakref.ref(view))
+        snapshot = _TableSnapshot({name: array for name, array in arrays.items() if name != MASTER})
+        self._frozen.append(weakref.ref(snapshot))
 
         def read(name: str, start: int, stop: int) -> NDArray:
             """Return the rows `start` to `stop` of the snapshot's array `name`, the value in the key's dtype."""
-            return _cast(view.read(VALUE if name == MASTER else name, start, stop), name, self.template)
+            return _cast(snapshot.read(VALUE if name == MASTER else name, start, stop), name, self.template)
 
         dtypes = {name: array.dtype for name, array in arrays.items()} | {VALUE: self.template.dtype}
         return {name: Streamed.of_rows(self.rows, self.width, dtypes[name], partial(read, name)) for name in arrays}
 
     def _set_aside(self, rows: Selection) -> None:
         """Save the current content of `rows` in each live snapshot, before they change, and forget freed snapshots."""
-        views = [view for reference in self._frozen if (view := reference()) is not None]
-        self._frozen = [weakref.ref(view) for view in views]
-        for view in views:
-            view.set_aside(np.arange(rows.start, rows.stop) if isinstance(rows, slice) else rows)
+        snapshots = [snapshot for reference in self._frozen if (snapshot := reference()) is not None]
+        self._frozen = [weakref.ref(snapshot) for snapshot in snapshots]
+        for snapshot in snapshots:
+            snapshot.set_aside(np.arange(rows.start, rows.stop) if isinstance(rows, slice) else rows)
 
 
 def _cast(rows: NDArray, name: str, template: Template) -> NDArray:

@@ -52,27 +52,29 @@ def make_bounded_spec(optimizer: Any, params: Mapping[str, Any], config: Config)
     That rate follows from the staleness and smoothness in `config`, and `learning_rate='theory'` selects it. Raises
     ConfigError if 'theory' is requested without both settings.
     """
-    bound = updates_behind(config)
+    staleness = updates_behind(config)
     smoothness = config.smoothness
-    largest = math.inf if bound is None or smoothness is None else largest_learning_rate(smoothness, bound)
+    largest_rate = math.inf if staleness is None or smoothness is None else largest_learning_rate(smoothness, staleness)
 
     # The rate may be given under MXNet's name or PyTorch's.
-    if asked := [name for name in ("learning_rate", "lr") if canonical(params.get(name), ["theory"]) == "theory"]:
-        if largest == math.inf:
+    if theory_names := [
+        name for name in ("learning_rate", "lr") if canonical(params.get(name), ["theory"]) == "theory"
+    ]:
+        if largest_rate == math.inf:
             raise ConfigError(
                 "learning_rate='theory' needs the settings staleness (KVSTORE_STALENESS) and smoothness "
                 "(KVSTORE_SMOOTHNESS, the Lipschitz constant of the loss's gradient)"
             )
-        params = {**params, asked[0]: largest}
+        params = {**params, theory_names[0]: largest_rate}
 
     spec = make_spec(optimizer, **params)
     rate = float(spec.params["learning_rate"])
 
     # The small tolerance allows for rounding.
-    if rate > largest * (1 + 1e-12):
+    if rate > largest_rate * (1 + 1e-12):
         text = (
-            f"learning rate {rate:.4g} exceeds {largest:.4g}, the largest for which convergence is proven with "
-            f"staleness {bound} and smoothness {smoothness:.4g}; learning_rate='theory' selects that rate"
+            f"learning rate {rate:.4g} exceeds {largest_rate:.4g}, the largest for which convergence is proven with "
+            f"staleness {staleness} and smoothness {smoothness:.4g}; learning_rate='theory' selects that rate"
         )
         warnings.warn(text, UserWarning, stacklevel=2)
     return spec

@@ -37,32 +37,32 @@ def translate(optimizer: str, fields: Collection[str], params: Mapping[str, obje
         ParameterError: A parameter is given under two names, or PyTorch's argument has no equivalent.
     """
     owner = f"optimizer {optimizer!r}"
-    different = _DIFFERENT.get(optimizer, {})
-    same = _SAME | _OF_RULE.get(optimizer, {})
+    unsupported = _DIFFERENT.get(optimizer, {})
+    synonyms = _SAME | _OF_RULE.get(optimizer, {})
     translated: dict[str, object] = {}
     given_as: dict[str, str] = {}
 
-    for given, value in params.items():
-        name = canonical(given, (*fields, *same, *different, "betas", "eps"))
+    for given_name, value in params.items():
+        name = canonical(given_name, (*fields, *synonyms, *unsupported, "betas", "eps"))
         if name in fields:
-            meant = {name: value}
-        elif name in different:
+            own_params = {name: value}
+        elif name in unsupported:
             # A value of 0 or False has no effect and is dropped, except that `eps` is always rejected here.
             if value or name == "eps":
-                raise wrong_parameter(owner, given, value, different[name])
-            meant = {}
+                raise wrong_parameter(owner, given_name, value, unsupported[name])
+            own_params = {}
         elif name == "betas" and "beta1" in fields and "beta2" in fields:
-            meant = dict(zip(("beta1", "beta2"), _pair(value, owner), strict=True))
+            own_params = dict(zip(("beta1", "beta2"), _pair(value, owner), strict=True))
         elif name == "eps" and "bias_corrected_epsilon" in fields:
-            meant = {"epsilon": value, "bias_corrected_epsilon": True}
+            own_params = {"epsilon": value, "bias_corrected_epsilon": True}
         else:
-            meant = {same.get(name, name): value}
+            own_params = {synonyms.get(name, name): value}
 
         # Reject two arguments that set the same field, such as `lr` and `learning_rate`.
-        for field in meant:
-            if given_as.setdefault(field, given) != given:
-                raise given_twice(owner, given_as[field], given)
-        translated |= meant
+        for field in own_params:
+            if given_as.setdefault(field, given_name) != given_name:
+                raise given_twice(owner, given_as[field], given_name)
+        translated |= own_params
     return translated
 
 

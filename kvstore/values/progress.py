@@ -43,9 +43,9 @@ class LoggedMetrics:
                 raise wrong_parameter("log", "values", list(numbers), f"at most {MAX_LOGGED_NAMES} names per worker")
 
             for name, number in numbers.items():
-                untold = self._untold.setdefault(name, [0.0, 0.0])
-                untold[0] += number
-                untold[1] += 1
+                sum_and_count = self._untold.setdefault(name, [0.0, 0.0])
+                sum_and_count[0] += number
+                sum_and_count[1] += 1
                 if not math.isfinite(number):
                     self.non_finite = {**self.non_finite, name: self.non_finite.get(name, 0) + 1}
             self.latest |= numbers
@@ -53,9 +53,9 @@ class LoggedMetrics:
     def take(self) -> dict[str, float]:
         """Return the mean of each name's values since the last call, and start new means."""
         with self._guard:
-            untold = self._untold
+            unreported = self._untold
             self._untold = {}
-        return {name: total / count for name, (total, count) in untold.items()}
+        return {name: total / count for name, (total, count) in unreported.items()}
 
 
 def _number(name: str, value: SupportsFloat) -> float:
@@ -97,9 +97,9 @@ def replaced_user_state(old: Mapping[str, int | float | str], new: object) -> Us
 
     `TRAINING_RUN` always comes from `old`.
     """
-    checked = dict(check_user_state(new))
-    checked.pop(TRAINING_RUN, None)  # A run that loads another's checkpoint keeps its place in the script.
-    return {name: value for name, value in old.items() if name in _OWN} | checked
+    new_state = dict(check_user_state(new))
+    new_state.pop(TRAINING_RUN, None)  # A run that loads another's checkpoint keeps its place in the script.
+    return {name: value for name, value in old.items() if name in _OWN} | new_state
 
 
 def check_user_state(state: object) -> UserState:

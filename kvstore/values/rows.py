@@ -222,17 +222,17 @@ def _coalesced(template: Template, value: Any, key: Key, what: str) -> Rows:
 
     If the ids needed sorting, the values have the accumulator's dtype. Otherwise they may share the input's memory.
     """
-    count = template.shape[0] if template.shape else 0
+    num_rows = template.shape[0] if template.shape else 0
     width = width_of(template.shape)
     if not is_row_sparse(value):
         check_match(template, value, key, what)
-        return Rows(np.arange(count), host_view(value, key, template.dtype).reshape(count, width))
+        return Rows(np.arange(num_rows), host_view(value, key, template.dtype).reshape(num_rows, width))
 
     sparse = _unpacked(value, key)
     if sparse.shape != template.shape or not sparse.shape:
         text = f"the sparse value has shape {sparse.shape}, but the key has shape {template.shape}"
         raise ArrayError(f"{what} of key {key!r}: {text}", key=key)
-    ids = checked_ids(sparse.indices, count, key, what)
+    ids = checked_ids(sparse.indices, num_rows, key, what)
 
     # An empty list has no shape or dtype to check.
     if not ids.size and isinstance(sparse.values, list | tuple) and not sparse.values:
@@ -255,15 +255,15 @@ def _coalesced(template: Template, value: Any, key: Key, what: str) -> Rows:
     # Start from the first row of each id, and add its repeats.
     order = np.argsort(ids, kind="stable")
     ordered = ids[order]
-    starts = _run_starts(ordered)
-    total = rows.take(order[starts], axis=0).astype(accumulator(template.dtype), copy=False)
+    is_first = _run_starts(ordered)
+    total = rows.take(order[is_first], axis=0).astype(accumulator(template.dtype), copy=False)
     if len(total) < len(rows):
         # `add.at` adds in the order given, unlike `add.reduceat`, and is fast only on flat arrays of one dtype. So
         # `targets` has the flat position in `total` of each element of each repeat.
-        targets = (np.cumsum(starts)[~starts, None] - 1) * width + np.arange(width)
-        repeats = rows.take(order[~starts], axis=0).astype(total.dtype, copy=False)
+        targets = (np.cumsum(is_first)[~is_first, None] - 1) * width + np.arange(width)
+        repeats = rows.take(order[~is_first], axis=0).astype(total.dtype, copy=False)
         np.add.at(total.reshape(-1), targets.reshape(-1), repeats.reshape(-1))
-    return Rows(ordered[starts], total)
+    return Rows(ordered[is_first], total)
 
 
 def put_rows(array: NDArray, rows: NDArray | slice, values: NDArray) -> None:
@@ -273,8 +273,8 @@ def put_rows(array: NDArray, rows: NDArray | slice, values: NDArray) -> None:
     """
     same_layout = values.dtype == array.dtype and array.flags.c_contiguous and values.flags.c_contiguous
     if same_layout and not isinstance(rows, slice) and values.shape == (rows.size, array.shape[1]):
-        row = np.dtype((np.void, array.shape[1] * array.itemsize))
-        array.view(row).put(rows, values.view(row))
+        row_dtype = np.dtype((np.void, array.shape[1] * array.itemsize))
+        array.view(row_dtype).put(rows, values.view(row_dtype))
     else:
         array[rows] = values
 
@@ -336,10 +336,10 @@ def check_compression(policy: CompressionPolicy | None, key: Key, template: Temp
         return
 
     # Look at the `per_key` patterns alone, and then at the whole policy. The huge size passes any minimum size.
-    named = CompressionPolicy(None, policy.per_key).params_for(key, 2**62, template.dtype)
+    per_key_params = CompressionPolicy(None, policy.per_key).params_for(key, 2**62, template.dtype)
     params = policy.params_for(key, 2**62, template.dtype)
-    if named.type != "none" or params.momentum:
-        parameter, given = ("momentum", params.momentum) if params.momentum else ("type", named.type)
+    if per_key_params.type != "none" or params.momentum:
+        parameter, given = ("momentum", params.momentum) if params.momentum else ("type", per_key_params.type)
         allowed = (
             f"none for key {key!r}, which is row-sparse: exclude it with per_key={{{str(key)!r}: {{'type': 'none'}}}}"
         )
@@ -389,8 +389,8 @@ def rows_from_frame(frame: Frame, template: Template, count: int) -> Rows:
     width = width_of(template.shape)
 
     # The frame has all ids, at 4 bytes each, followed by all values.
-    rows, rest = divmod(len(data), 4 + width * template.dtype.itemsize)
+    num_rows, rest = divmod(len(data), 4 + width * template.dtype.itemsize)
     if rest:
         raise PayloadError(f"{len(data)} bytes are not a whole number of rows of {width} {template.dtype.name}")
-    values = from_bytes(data[4 * rows :], template.dtype).reshape(rows, width)
-    return Rows(ids_from_frame(data[: 4 * rows], count), values)
+    values = from_bytes(data[4 * num_rows :], template.dtype).reshape(num_rows, width)
+    return Rows(ids_from_frame(data[: 4 * num_rows], count), values)

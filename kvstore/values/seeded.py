@@ -61,10 +61,10 @@ class SeededTable:
         self.scale: float = float(scale)
         self.seed: int = int(seed)
 
-        found = Template((), DTYPES["float32"]) if like is None else arrays.describe(like, "like")
-        self.template: Template = replace(found, shape=self.shape)
-        if distribution != "zeros" and not is_float(found.dtype):
-            raise ArrayError(f"SeededTable: {distribution!r} needs a floating-point dtype, got {found.dtype.name}")
+        prototype = Template((), DTYPES["float32"]) if like is None else arrays.describe(like, "like")
+        self.template: Template = replace(prototype, shape=self.shape)
+        if distribution != "zeros" and not is_float(prototype.dtype):
+            raise ArrayError(f"SeededTable: {distribution!r} needs a floating-point dtype, got {prototype.dtype.name}")
 
     def __repr__(self) -> str:
         return f"SeededTable({self.shape}, {self.distribution!r}, scale={self.scale}, seed={self.seed})"

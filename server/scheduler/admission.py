@@ -46,15 +46,15 @@ def check_settings(config: Config, register: Register) -> None:
     if register.role is Role.SERVER and not register.endpoint:
         raise JoinError(f"{who} did not report the address that it listens on", role=register.role)
 
-    shared = ["num_workers"]
+    shared_settings = ["num_workers"]
     if config.num_servers:
-        shared += ["num_servers", "chunk_elements"]
-    for name in shared:
-        found = getattr(register, name)
+        shared_settings += ["num_servers", "chunk_elements"]
+    for name in shared_settings:
+        given = getattr(register, name)
         expected = getattr(config, name)
         variable = ENVIRONMENT[name]
-        if found != expected:
-            text = f"{who} was started with {variable}={found}, the scheduler with {variable}={expected}"
+        if given != expected:
+            text = f"{who} was started with {variable}={given}, the scheduler with {variable}={expected}"
             raise MismatchError(f"{text}: give every process of a job the same value", role=register.role)
 
 
@@ -89,15 +89,15 @@ def free_slot(policy: Policy, table: SlotTable, register: Register) -> Slot | Wa
     A worker gets the rank that it requests. A worker that requests no rank replaces one that requested none either,
     since the others are replaced by their launchers. In an elastic job, workers wait until the first round has begun.
     """
-    free = [slot for slot in table.workers.values() if slot.is_free]
+    free_slots = [slot for slot in table.workers.values() if slot.is_free]
     if register.rank is None:
-        free = [slot for slot in free if slot.was_requested_as(None)]
+        free_slots = [slot for slot in free_slots if slot.was_requested_as(None)]
     else:
-        free = [slot for slot in free if slot.rank == register.rank]
+        free_slots = [slot for slot in free_slots if slot.rank == register.rank]
 
     # A restarted scheduler learns the servers' addresses, and the latest incarnations, only as the servers reconnect.
     knows_all_servers = all(server.endpoint for server in table.servers.values())
-    if not free or not knows_all_servers:
+    if not free_slots or not knows_all_servers:
         return Waiting(text="the job has no free slot for this worker yet")
 
     # Until the first push, the servers may lack the job's keys and settings. An earlier joiner, which has an
@@ -105,7 +105,7 @@ def free_slot(policy: Policy, table: SlotTable, register: Register) -> Slot | Wa
     has_pushed = any(slot.has_entered or slot.incarnation > 0 for slot in table.workers.values())
     if policy.is_elastic and not has_pushed:
         return Waiting(text="the job has not begun its first round yet", extends=bool(table.live_workers()))
-    return free[0]
+    return free_slots[0]
 
 
 def rank_taken(register: Register, holder: str) -> JoinError:

@@ -216,28 +216,28 @@ class CollectiveCalls:
             ProtocolError: The worker calls one turn twice, or its value is invalid.
         """
         if isinstance(request, Barrier):
-            name = _GatheringId(None, None, request.turn)
+            call_id = _GatheringId(None, None, request.turn)
         else:
-            name = _GatheringId(request.topic, request.round, request.turn)
+            call_id = _GatheringId(request.topic, request.round, request.turn)
 
         # Some calls are answered immediately, without a gathering.
         if isinstance(request, AllGather) and request.topic in SUBJECTS:
             part_of(request)  # An invalid description must not get into a gathering.
             if incarnation or request.topic == Subject.OPTIMIZER.topic:
                 return [self._description(request, incarnation).answer(request, is_late=True)]
-        if incarnation and name.round is None:
+        if incarnation and call_id.round is None:
             return [self._recorded_settings(request).answer(request, is_late=True)]
-        if name.topic is None:
+        if call_id.topic is None:
             self._next_barrier = max(self._next_barrier, request.turn + 1)
 
         # A *gathering* collects all workers' calls of one barrier or all-gather. A request that is sent again has the
         # same sequence number as before.
-        gathering = self._gatherings.setdefault(name, _Gathering(name, now, _last_step_of(request)))
-        earlier = gathering.calls.get(request.rank)
-        is_repeat = earlier is not None and earlier.incarnation == incarnation
-        if earlier is not None and is_repeat and earlier.request.sequence != request.sequence:
+        gathering = self._gatherings.setdefault(call_id, _Gathering(call_id, now, _last_step_of(request)))
+        previous = gathering.calls.get(request.rank)
+        is_repeat = previous is not None and previous.incarnation == incarnation
+        if previous is not None and is_repeat and previous.request.sequence != request.sequence:
             raise ProtocolError(
-                f"worker {request.rank} called {name} twice, with sequence numbers {earlier.request.sequence} and "
+                f"worker {request.rank} called {call_id} twice, with sequence numbers {previous.request.sequence} and "
                 f"{request.sequence}"
             )
 
@@ -248,7 +248,7 @@ class CollectiveCalls:
         if is_repeat:
             return []
 
-        self._unsettled[name] = gathering
+        self._unsettled[call_id] = gathering
         gathering.calls[request.rank] = _Call(request, incarnation, now + request.timeout)
         if isinstance(request, AllGather) and request.deadline is not None and request.rank in self._awaited(gathering):
             gathering.deadline = min(gathering.deadline, now + request.deadline)
@@ -348,10 +348,12 @@ class CollectiveCalls:
         Return the replies.
         """
         # A proposal is a last step, with the lowest rank that has proposed it.
-        ends = [(one.last_step, min(one.calls)) for one in self._open() if one.last_step is not None]
-        if len(ends) < 2:
+        proposals = [
+            (gathering.last_step, min(gathering.calls)) for gathering in self._open() if gathering.last_step is not None
+        ]
+        if len(proposals) < 2:
             return []
-        step, rank = max(ends)
+        step, rank = max(proposals)
         return self.note_step(rank, step)
 
     def _description(self, request: AllGather, incarnation: int) -> _Values:
@@ -416,13 +418,13 @@ class CollectiveCalls:
         original = self._workers.original
         ranks = sorted(gathering.calls, key=lambda rank: (rank not in awaited, rank not in original, rank))
 
-        frame_of: dict[str, int] = {}
+        frame_by_value: dict[str, int] = {}
         values = _Values()
         for rank in ranks:
             request = gathering.calls[rank].request
             if isinstance(request, AllGather):
-                values.ranks.append((rank, frame_of.setdefault(request.value, len(frame_of))))
-        values.frames = [value.encode() for value in frame_of]
+                values.ranks.append((rank, frame_by_value.setdefault(request.value, len(frame_by_value))))
+        values.frames = [value.encode() for value in frame_by_value]
         return values
 
     def _settle_deadlock(self) -> list[CollectiveReply]:
@@ -454,9 +456,9 @@ class CollectiveCalls:
         ranks_by_call: dict[_GatheringId, list[int]] = {}
         for rank in sorted(waiting):
             ranks_by_call.setdefault(waiting[rank], []).append(rank)
-        places = [f"worker {listed_ranks(ranks)} in {name}" for name, ranks in ranks_by_call.items()]
+        waits = [f"worker {listed_ranks(ranks)} in {name}" for name, ranks in ranks_by_call.items()]
         error = MismatchError(
-            f"deadlock: the workers are waiting for each other in different calls: {'; '.join(places[:_CALLS_SHOWN])}. "
+            f"deadlock: the workers are waiting for each other in different calls: {'; '.join(waits[:_CALLS_SHOWN])}. "
             "Make these calls on every rank, in the same order"
         )
 

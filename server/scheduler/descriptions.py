@@ -40,19 +40,19 @@ class Descriptions:
 
         A mismatch is logged here, since `launch` does not show the output of remote workers.
         """
-        own = part_of(request)
+        worker_part = part_of(request)
         parts = self._parts[request.topic]
 
         # A joiner repeats the start of its script, so any recorded part is right for it.
         for part in parts:
-            if not differences(own, part):
+            if not differences(worker_part, part):
                 return part
         if not parts:
             return None
 
         subject = SUBJECTS[request.topic]
-        text = report(subject, f"worker {request.rank}", own, "the job", parts[-1])
-        verdict = "It trains with its own" if own.accepts or subject is Subject.OPTIMIZER else "It is refused"
+        text = report(subject, f"worker {request.rank}", worker_part, "the job", parts[-1])
+        verdict = "It trains with its own" if worker_part.accepts or subject is Subject.OPTIMIZER else "It is refused"
 
         # The text comes from a worker, so limit its length and drop control characters.
         log.warning("%s. %s", "".join(filter(str.isprintable, text[:_MAX_REPORT_CHARS])), verdict)

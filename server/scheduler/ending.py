@@ -44,8 +44,8 @@ class JobEndRules:
             return []
 
         coming = [rank for rank, slot in self._table.workers.items() if slot.is_free and rank in starting]
-        live = len(self._table.live_workers())
-        return coming if live < quorum <= live + len(coming) else []
+        num_live = len(self._table.live_workers())
+        return coming if num_live < quorum <= num_live + len(coming) else []
 
     def extend(self, now: float) -> None:
         """Restart, at `now`, the timeout of the wait for a joiner or a replacement."""
@@ -67,8 +67,8 @@ class JobEndRules:
 
         last_change = max(slot.changed_at for slot in self._table.slots())
         if not self._table.live():
-            returns = [slot.last_seen + self._policy.return_timeout for slot in self._may_return()]
-            return max([last_change, *returns])
+            return_deadlines = [slot.last_seen + self._policy.return_timeout for slot in self._may_return()]
+            return max([last_change, *return_deadlines])
 
         if self.job_is_over:
             return last_change + LINGER
@@ -131,8 +131,8 @@ class JobEndRules:
         """Return the workers of an elastic job that closed their stores, while others continued to later rounds."""
         if not self._policy.is_elastic:
             return []
-        latest = max((_round_of(slot) for slot in self._table.live_workers() if slot.has_entered), default=0)
-        return [slot for slot in self._finished_workers() if _round_of(slot) < latest]
+        latest_round = max((_round_of(slot) for slot in self._table.live_workers() if slot.has_entered), default=0)
+        return [slot for slot in self._finished_workers() if _round_of(slot) < latest_round]
 
     def stranded_joiners(self) -> list[Slot]:
         """Return the joiners that remain after training has finished, if they are too few to run a round.

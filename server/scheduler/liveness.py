@@ -28,11 +28,11 @@ class FailureDetector:
         """
         # When all processes fall silent together, the scheduler's own link is the likely cause. If rounds continue
         # without the scheduler, it then waits as long as the others wait for it, and leaves them time to reconnect.
-        half = self._config.dead_after / 2
-        if self._policy.replaces_workers and all(now - slot.last_seen > half for slot in live):
+        half_timeout = self._config.dead_after / 2
+        if self._policy.replaces_workers and all(now - slot.last_seen > half_timeout for slot in live):
             self._cut_off_at = now
 
-        if now - self._cut_off_at < half:
+        if now - self._cut_off_at < half_timeout:
             limit = self._policy.return_timeout
         else:
             limit = silence_limit(self._config)

@@ -577,9 +577,9 @@ class Membership:
             self.table.apply(slot, event, now)
 
         # The original worker 0, unlike a replacement, gives the job its initial values and settings.
-        first = self.table.workers[0]
-        is_needed = first.incarnation == 0 and not first.has_entered
-        if self.policy.replaces_workers and first in removed and first.is_free and is_needed:
+        worker_0 = self.table.workers[0]
+        is_needed = worker_0.incarnation == 0 and not worker_0.has_entered
+        if self.policy.replaces_workers and worker_0 in removed and worker_0.is_free and is_needed:
             return self._restart_job("worker 0 ended before the first round")
 
         self.finished |= now >= self._ending.exit_at()

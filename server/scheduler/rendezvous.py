@@ -37,13 +37,13 @@ class StartRendezvous:
 
     def ranks(self, role: Role) -> dict[str, int]:
         """Return, by node id, the rank of each waiting process of `role`: the one it requested, or the lowest free."""
-        wanted = {process.node: process.register.rank for process in self.of_role(role)}
-        free = iter(sorted(set(range(self._sizes[role])) - set(wanted.values())))
+        requested = {process.node: process.register.rank for process in self.of_role(role)}
+        free_ranks = iter(sorted(set(range(self._sizes[role])) - set(requested.values())))
 
         ranks = {}
-        for node, rank in wanted.items():
+        for node, rank in requested.items():
             if rank is None:
-                ranks[node] = next(free)
+                ranks[node] = next(free_ranks)
             else:
                 ranks[node] = rank
         return ranks
@@ -59,12 +59,12 @@ class StartRendezvous:
         A resumed job starts with its minimum of workers, once the other expected workers have had `dead_after` seconds
         to arrive.
         """
-        workers = len(self.of_role(Role.WORKER))
-        if workers < self._policy.min_workers or self._missing(Role.SERVER) or self._missing_required_workers():
+        num_workers = len(self.of_role(Role.WORKER))
+        if num_workers < self._policy.min_workers or self._missing(Role.SERVER) or self._missing_required_workers():
             self._has_minimum_since = math.inf
             return False
 
-        if workers >= self._policy.initial_workers:
+        if num_workers >= self._policy.initial_workers:
             return True
         self._has_minimum_since = min(self._has_minimum_since, now)
         return bool(self._config.resume) and now >= self._has_minimum_since + self._config.dead_after
@@ -102,9 +102,9 @@ class StartRendezvous:
 
         # The start of an elastic job does not wait for all slots.
         if self._policy.is_elastic:
-            needed = self._policy.initial_workers - len(self.of_role(Role.WORKER))
-            awaited = max(needed, len(self._missing_required_workers()))
-            for rank in self._missing(Role.WORKER)[awaited:]:
+            num_needed = self._policy.initial_workers - len(self.of_role(Role.WORKER))
+            num_awaited = max(num_needed, len(self._missing_required_workers()))
+            for rank in self._missing(Role.WORKER)[num_awaited:]:
                 rows.append(ProcessStatus(Role.WORKER, rank, str(SlotState.VACANT), 0.0, "", "", 0))
         return rows
 

@@ -69,10 +69,10 @@ def _learn_from(table: SlotTable, register: Register, now: float) -> None:
             table.apply(slot, SlotEvent.LEAVE, now)
 
     # Then adopt the incarnations of the live replacements, and of the registering worker itself.
-    live = {worker.rank: worker.incarnation for worker in register.roster.replacements}
+    incarnations = {worker.rank: worker.incarnation for worker in register.roster.replacements}
     if register.role is Role.WORKER and register.rank is not None:
-        live[register.rank] = register.incarnation
-    for rank, incarnation in live.items():
+        incarnations[register.rank] = register.incarnation
+    for rank, incarnation in incarnations.items():
         slot = unconfirmed.get(rank)
         if slot is None or incarnation <= slot.incarnation:
             continue

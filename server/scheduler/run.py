@@ -61,7 +61,7 @@ def run_scheduler(
         JoinError: The job has not started, and its other processes have given up.
     """
     observer = observer or Observer()
-    scheduler, file = _membership(config, journal)
+    scheduler, journal_file = _membership(config, journal)
     transport = ZmqTransport(config)
     watch = StartWatch(scheduler.policy.join_timeout, time.monotonic())
 
@@ -69,12 +69,12 @@ def run_scheduler(
         """After each step of the loop, watch an unsupervised start, update the journal, and inform the observer."""
         if not (is_supervised or scheduler.started):
             watch.follow(len(scheduler.rendezvous.processes), scheduler.rendezvous.waiting_text(), time.monotonic())
-        if file is not None:
-            file.update()
+        if journal_file is not None:
+            journal_file.update()
         observer.look(scheduler.status)
 
     try:
-        with caught_signals(transport.wake) as caught:
+        with caught_signals(transport.wake) as signals:
             endpoint = _bind(transport, config)
             _log.info("the scheduler of job %s is listening at %s", scheduler.job, endpoint)
             ready(endpoint)
@@ -83,12 +83,12 @@ def run_scheduler(
             # Serve until the job ends or a signal arrives, and then through the grace period.
             loop = Loop.for_job(config, scheduler, transport, scheduler.job)
             loop.after_refusals = release_memory
-            loop.run(lambda: bool(caught or watch.failure), after_step)
+            loop.run(lambda: bool(signals or watch.failure), after_step)
             if watch.failure:
                 raise JoinError(watch.failure, role=str(Role.SCHEDULER), rank=0)
 
             grace = GracePeriod(config.signal_grace, "the scheduler")
-            loop.run(lambda: grace.is_over(caught, scheduler.is_needed, time.monotonic()), after_step)
+            loop.run(lambda: grace.is_over(signals, scheduler.is_needed, time.monotonic()), after_step)
 
             # The loop has ended for one of three reasons: the job must restart, it is over, or a signal has arrived.
             if scheduler.restart_reason:
@@ -103,8 +103,8 @@ def run_scheduler(
             if scheduler.finished:
                 # The final status names the lost workers.
                 loop.send(Send(STARTER, scheduler.status(LAST, time.monotonic())))
-                if file is not None:
-                    file.remove()
+                if journal_file is not None:
+                    journal_file.remove()
                 if scheduler.failure and not is_supervised:
                     _log.error(
                         "%s. A process is lost if it fails, is unreachable, or ends without closing its store",
@@ -113,8 +113,8 @@ def run_scheduler(
                     return 1
                 return 0
 
-            loop.perform(scheduler.abandon(f"it was terminated by {cause(caught).name}"))
-            return SIGNAL_EXIT_BASE + cause(caught)
+            loop.perform(scheduler.abandon(f"it was terminated by {cause(signals).name}"))
+            return SIGNAL_EXIT_BASE + cause(signals)
     finally:
         transport.close(flush=FLUSH_SECONDS)
         observer.close()
@@ -135,18 +135,18 @@ def _membership(config: Config, journal: Path | None) -> tuple[Membership, Journ
     if journal is None:
         return Coordinator(config, job), None
 
-    known = read_journal(journal, config.job)
-    scheduler = Coordinator(config, known.job if known else job)
-    if known is not None:
-        scheduler.resume(known, time.monotonic())
-        inform("resuming job %s at round %d", known.job, known.round)
+    saved = read_journal(journal, config.job)
+    scheduler = Coordinator(config, saved.job if saved else job)
+    if saved is not None:
+        scheduler.resume(saved, time.monotonic())
+        inform("resuming job %s at round %d", saved.job, saved.round)
     return scheduler, JournalFile(journal, scheduler.journal, lambda: scheduler.final)
 
 
 def _bind(transport: Transport, config: Config) -> str:
     """Listen on all configured addresses, each with the port of the first, and return the first endpoint."""
-    first, *more = bind_endpoints(config)
+    first, *others = bind_endpoints(config)
     endpoint = transport.bind(first)
-    for address in more:
+    for address in others:
         transport.bind(join_tcp(split_tcp(address)[0], split_tcp(endpoint)[1]))
     return endpoint

@@ -189,18 +189,18 @@ class Aggregate(Attendance):
 
         # Collect the pushes that are next in rank order. Stop at one that is missing, that is summed only at the end of
         # the round, or that may still turn out to be an outlier.
-        ready: list[EncodedPush] = []
+        ready_pushes: list[EncodedPush] = []
         for rank in (rank for rank in itertools.count(self._next) if rank not in self._empty):
-            if (held := self._held.get(rank)) is None or held.codec.linear or held.codec.accumulates:
+            if (held_push := self._held.get(rank)) is None or held_push.codec.linear or held_push.codec.accumulates:
                 break
             if self.screen is not None and not self.screen.is_safe(rank):
                 break
-            ready.append(held)
+            ready_pushes.append(held_push)
 
         # Here `rank` is the rank at which the loop stopped, so it is the first whose push stays outside the sum.
-        if len(ready) >= DECODE_BATCH_SIZE or isinstance(codec, NoneCodec):
-            for held in ready:
-                self._fold([self._held.pop(held.context.rank)])
+        if len(ready_pushes) >= DECODE_BATCH_SIZE or isinstance(codec, NoneCodec):
+            for held_push in ready_pushes:
+                self._fold([self._held.pop(held_push.context.rank)])
             self._next = rank
 
     def widen(self) -> None:
@@ -273,9 +273,9 @@ class Aggregate(Attendance):
             self._fold([self._held[rank] for rank in sorted(self._held)])
 
         # If a part is the only summand, the sum borrows it without a copy, and is then not `_owned`.
-        for part in (self.increments, self.whole_key.shared_sum[self._span] if self.whole_key else None):
-            if part is not None:
-                self._sum, self._owned = (part, False) if self._sum is None else (np.add(self._sum, part), True)
+        for summand in (self.increments, self.whole_key.shared_sum[self._span] if self.whole_key else None):
+            if summand is not None:
+                self._sum, self._owned = (summand, False) if self._sum is None else (np.add(self._sum, summand), True)
 
         # All pushes are empty if the workers that should have pushed their machines' sums were lost.
         if self._sum is None:
@@ -315,12 +315,12 @@ class Aggregate(Attendance):
         if not ranks:
             return False
 
-        added = Aggregate(self._dtype)
-        added._fold([self._held.pop(rank) for rank in ranks])
-        assert added._sum is not None
+        round_sum = Aggregate(self._dtype)
+        round_sum._fold([self._held.pop(rank) for rank in ranks])
+        assert round_sum._sum is not None
 
         # Add into a new array, because the sum of an earlier round may share the memory of `increments`.
-        self.increments = added._sum if self.increments is None else np.add(self.increments, added._sum)
+        self.increments = round_sum._sum if self.increments is None else np.add(self.increments, round_sum._sum)
         return True
 
     def _fold(self, pushes: list[EncodedPush]) -> None:

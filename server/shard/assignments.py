@@ -93,10 +93,10 @@ class Assignments:
         pairs = zip(message.entries, frames, strict=True)
 
         # This runs again on each retry. Chunks that an earlier attempt has set count as duplicates, and are left alone.
-        waiting = [entry.key for entry, frame in pairs if not self._assign_chunk(entry, frame, message.sequence)]
-        if waiting:
-            text = f"broadcast of key {waiting[0]!r}: earlier rounds did not complete"
-            return lambda: OperationTimeoutError(text, key=waiting[0])
+        blocked_keys = [entry.key for entry, frame in pairs if not self._assign_chunk(entry, frame, message.sequence)]
+        if blocked_keys:
+            text = f"broadcast of key {blocked_keys[0]!r}: earlier rounds did not complete"
+            return lambda: OperationTimeoutError(text, key=blocked_keys[0])
 
         self._out.done(sender, message.sequence)
         return None
@@ -110,9 +110,9 @@ class Assignments:
             False if the assignment must wait, because earlier rounds are still open.
         """
         old = None
-        found = self._keys.get(entry.key, entry.chunk)
-        if found is not None:
-            updates, old = found
+        existing = self._keys.get(entry.key, entry.chunk)
+        if existing is not None:
+            updater, old = existing
 
             # Ignore a duplicate. The epoch counts the key's assignments, and `assigned` is the sequence number of the
             # message that set the chunk. A later message of the same epoch is no duplicate: it retries an assignment
@@ -122,8 +122,8 @@ class Assignments:
 
             # A chunk of an even older epoch is a leftover, and has no rounds to wait for: in between, the key had a
             # shape without this chunk on this server.
-            if old.epoch == entry.epoch - 1 and updates.rounds_until(old, entry.round) > 0:
-                error = updates.permanent_error(old)
+            if old.epoch == entry.epoch - 1 and updater.rounds_until(old, entry.round) > 0:
+                error = updater.permanent_error(old)
                 if error is not None:
                     raise error.fresh()
                 return False
@@ -154,12 +154,12 @@ class Assignments:
         gets the next version after `old`, and takes over the open rounds that still fit. The optimizer state of the
         whole key is cleared.
         """
-        before = self._keys.stored.get(entry.key)
-        reshaped = before is None or not _has_form(before, entry)
+        old_key = self._keys.stored.get(entry.key)
+        reshaped = old_key is None or not _has_form(old_key, entry)
         if reshaped:
             self._keys.add(new_key(entry))
 
-        if before is not None and old is not None:
+        if old_key is not None and old is not None:
             fresh.done = old.done
             fresh.version = old.version + 1
 
@@ -167,8 +167,10 @@ class Assignments:
             # key that was created again, only rounds without a push of the whole key do.
             if old.size == fresh.size and not reshaped:
                 fresh.open = dict(old.open)
-            elif old.size == fresh.size and not (before.row_sparse or entry.row_sparse):
-                fresh.open = {place: pushes for place, pushes in old.open.items() if pushes.whole_key is None}
+            elif old.size == fresh.size and not (old_key.row_sparse or entry.row_sparse):
+                fresh.open = {
+                    round_id: open_round for round_id, open_round in old.open.items() if open_round.whole_key is None
+                }
 
         stored = self._keys.stored[entry.key]
         stored.chunks[entry.chunk] = fresh
@@ -179,8 +181,8 @@ class Assignments:
 
 def _has_form(stored: StoredKey, entry: AssignEntry) -> bool:
     """Return whether `stored` has the shape, dtype, placement, storage type and `trainable` flag of `entry`."""
-    form = entry.shape, named_dtype(entry.dtype, entry.key), entry.on_one_server, entry.row_sparse, entry.trainable
-    return (stored.shape, stored.dtype, stored.on_one_server, stored.row_sparse, stored.trainable) == form
+    layout = entry.shape, named_dtype(entry.dtype, entry.key), entry.on_one_server, entry.row_sparse, entry.trainable
+    return (stored.shape, stored.dtype, stored.on_one_server, stored.row_sparse, stored.trainable) == layout
 
 
 class Supplies:

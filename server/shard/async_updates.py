@@ -103,19 +103,19 @@ class AsyncUpdates(KeyUpdater):
         stored = self.stored
 
         # A negative `staleness` means that there is no bound.
-        least = chunk.done[rank] - stored.staleness
-        if stored.staleness < 0 or stored.on_stale != OnStale.BLOCK or least <= 0:
+        min_pushes = chunk.done[rank] - stored.staleness
+        if stored.staleness < 0 or stored.on_stale != OnStale.BLOCK or min_pushes <= 0:
             return {}
 
-        slow = [other for other in range(self._quorum.num_workers) if chunk.done[other] < least]
-        return {other: chunk.done[other] for other in slow if self._quorum.roster.worker(other).in_rounds}
+        slow_ranks = [other for other in range(self._quorum.num_workers) if chunk.done[other] < min_pushes]
+        return {other: chunk.done[other] for other in slow_ranks if self._quorum.roster.worker(other).in_rounds}
 
     def waiting_text(self, chunk: StoredChunk, rank: int, number: int) -> str:
         """Explain, for a timeout error, why a pull waits: its push is missing, or other ranks are too far behind."""
-        slow = self.lagging_ranks(chunk, rank)
-        if not slow:
+        lagging = self.lagging_ranks(chunk, rank)
+        if not lagging:
             return f"this worker's push {number} has not arrived"
-        listed = ", ".join(f"rank {slower} has pushed {done} times" for slower, done in slow.items())
+        listed = ", ".join(f"rank {lagging_rank} has pushed {pushes} times" for lagging_rank, pushes in lagging.items())
         return f"rank {rank} has pushed {number} times, {listed}, and the staleness bound is {self.stored.staleness}"
 
     def restart_at(self, chunk: StoredChunk, number: int) -> None:
@@ -146,7 +146,7 @@ class AsyncUpdates(KeyUpdater):
             return
 
         chunk.done[rank] = number
-        for owner, pushed in list(chunk.open):
-            if owner == rank and pushed <= number:
-                del chunk.open[owner, pushed]
+        for owner, push_number in list(chunk.open):
+            if owner == rank and push_number <= number:
+                del chunk.open[owner, push_number]
         self._advance(chunk, rank)

@@ -103,31 +103,31 @@ class HeldBuckets:
             The remaining pushes, split into single keys, and the holds that must end because at least one of their
             rounds is complete.
         """
-        others: list[tuple[PushEntry, Frame]] = []
+        unheld_pushes: list[tuple[PushEntry, Frame]] = []
 
         # This dictionary serves as an ordered set.
         ended: dict[HeldBucket, None] = {}
         for entry, frame in zip(message.entries, frames, strict=True):
             # A single key's push is held only if its message has many pushes, or if the key is in a hold already.
-            held = None
+            hold = None
             if entry.bucket is not None:
-                held = self._find(entry.bucket.keys, entry.bucket.rounds)
+                hold = self._find(entry.bucket.keys, entry.bucket.rounds)
             elif (len(frames) >= MIN_SINGLE_PUSHES or entry.key in self._by_key) and _is_plain(entry):
-                held = self._find([entry.key], [entry.round])
+                hold = self._find([entry.key], [entry.round])
 
-            if held is None or message.rank >= self._quorum.num_workers:
-                others += entry.split(frame)
+            if hold is None or message.rank >= self._quorum.num_workers:
+                unheld_pushes += entry.split(frame)
                 continue
 
-            held.pushes.setdefault(message.rank, HeldPush(sender, message, entry, frame))  # A duplicate is ignored.
-            held.until = min(held.until, now + MAX_HOLD_SECONDS)
+            hold.pushes.setdefault(message.rank, HeldPush(sender, message, entry, frame))  # A duplicate is ignored.
+            hold.until = min(hold.until, now + MAX_HOLD_SECONDS)
 
             # The hold ends as soon as any of its rounds is complete. It can be summed whole only if all of them are.
-            completeness = self._quorum.completeness(held.keys, held.rounds, held.pushes)
+            completeness = self._quorum.completeness(hold.keys, hold.rounds, hold.pushes)
             if True in completeness:
-                held.is_complete = False not in completeness
-                ended[held] = None
-        return others, list(ended)
+                hold.is_complete = False not in completeness
+                ended[hold] = None
+        return unheld_pushes, list(ended)
 
     def serve_pull(self, bucket: PullBucket, serve: Callable[[], None], now: float, timeout: float) -> None:
         """Call `serve` when the hold of the pulled rounds ends, or immediately if these rounds cannot be held.
@@ -175,9 +175,9 @@ class HeldBuckets:
         # Each key must be at the requested round and have no open round, and no other hold may have messages for it. A
         # member is (updater, chunk), and `JOINT` indexes the rounds that all workers share.
         members = []
-        for key, number in zip(keys, rounds, strict=True):
+        for key, round_number in zip(keys, rounds, strict=True):
             member = self._member(key)
-            if member is None or member[1].open or member[1].done[JOINT] + 1 != number:
+            if member is None or member[1].open or member[1].done[JOINT] + 1 != round_number:
                 return None
             if (held := self._by_key.get(key)) is not None and (held.pushes or held.pulls):
                 return None
@@ -209,26 +209,26 @@ class HeldBuckets:
 
         # Check all keys before counting any. The epoch counts a key's assignments, and a pull names the one that it
         # needs.
-        found: list[tuple[StoredKey, StoredChunk]] = []
+        ready_keys: list[tuple[StoredKey, StoredChunk]] = []
         columns = zip(bucket.keys, bucket.rounds, bucket.epochs, bucket.report_aborts_after, strict=True)
-        for key, number, epoch, reported in columns:
+        for key, round_number, epoch, aborts_reported in columns:
             if (member := self._member(key)) is None:
                 return 0, b""
             updates, chunk = member
-            is_due = chunk.done[JOINT] >= number and chunk.epoch >= epoch and number not in chunk.left_out
-            is_aborted = chunk.failures and updates.why_aborted(chunk, rank, reported, number)
-            if not is_due or is_aborted or (found and chunk.dtype != found[0][1].dtype):
+            is_ready = chunk.done[JOINT] >= round_number and chunk.epoch >= epoch and round_number not in chunk.left_out
+            is_aborted = chunk.failures and updates.why_aborted(chunk, rank, aborts_reported, round_number)
+            if not is_ready or is_aborted or (ready_keys and chunk.dtype != ready_keys[0][1].dtype):
                 return 0, b""
-            found.append((updates.stored, chunk))
+            ready_keys.append((updates.stored, chunk))
 
-        for stored, chunk in found:
+        for stored, chunk in ready_keys:
             stored.pulled_bytes += chunk.size * chunk.dtype.itemsize
 
             # This pull is not a lossless one, so record that the rank has made no request for lossless answers.
             if chunk.lossless.is_wanted:
                 chunk.lossless.note_terms(rank, None)
-        values = np.concatenate([chunk.value for _, chunk in found])
-        return sum([chunk.version for _, chunk in found]), values.view(np.uint8).data
+        values = np.concatenate([chunk.value for _, chunk in ready_keys])
+        return sum([chunk.version for _, chunk in ready_keys]), values.view(np.uint8).data
 
 
 def check_bucket(keys: Sequence[Key], columns: Iterable[Sequence[object]], has_its_bytes: bool = True) -> None:
@@ -252,13 +252,14 @@ def apply_together(holds: Sequence[HeldBucket]) -> set[HeldBucket]:
     """Sum and apply the complete `holds`, as many as possible in one pass. Return the holds that must be split."""
     # Each bucket is a group of its own. Single keys are grouped if they have the same dtype, and each rank has pushed
     # them with the same codec and `UpdateTerms` (rescaling and schedule position).
-    alike = defaultdict(list)
+    groups = defaultdict(list)
     for held in holds:
-        ways = [(rank, push.entry.codec, push.entry.terms) for rank, push in held.pushes.items()]
-        alike[held.is_complete, held if len(held.keys) > 1 else held.members[0][1].dtype, *ways].append(held)
+        push_settings = [(rank, push.entry.codec, push.entry.terms) for rank, push in held.pushes.items()]
+        bucket_or_dtype = held if len(held.keys) > 1 else held.members[0][1].dtype
+        groups[held.is_complete, bucket_or_dtype, *push_settings].append(held)
 
     # `_apply` applies a complete group as a side effect, and returns False if it cannot.
-    return {held for group in alike.values() if not (group[0].is_complete and _apply(group)) for held in group}
+    return {held for group in groups.values() if not (group[0].is_complete and _apply(group)) for held in group}
 
 
 def _apply(holds: Sequence[HeldBucket]) -> bool:
@@ -286,9 +287,9 @@ def _apply(holds: Sequence[HeldBucket]) -> bool:
 
     # The sum covers all keys. They share one `Aggregate`, which only says who has pushed, and with which settings.
     total = sum_payloads(payloads, elements)
-    complete = Aggregate(total.dtype)
-    complete.ranks.update(entries)
-    complete.terms = {rank: entry.terms for rank, entry in entries.items() if entry.terms is not None}
+    shared_round = Aggregate(total.dtype)
+    shared_round.ranks.update(entries)
+    shared_round.terms = {rank: entry.terms for rank, entry in entries.items() if entry.terms is not None}
 
     # Lossless pulls can use the grid on which a sum of `2bit` pushes lies, or the pushes themselves.
     thresholds = zip(*(payload.thresholds for payload in payloads), strict=True)
@@ -298,16 +299,18 @@ def _apply(holds: Sequence[HeldBucket]) -> bool:
     # Give each key its slice of the sum. `stop` counts elements and `payload_stop` bytes. A float32 has 4 bytes.
     stop = 0
     payload_stop = 0
-    for index, ((updates, chunk), size, grid) in enumerate(zip(members, payloads[0].sizes, grids, strict=True)):
+    for index, ((updates, chunk), payload_size, grid) in enumerate(zip(members, payloads[0].sizes, grids, strict=True)):
         updates.stored.raw_bytes += 4 * chunk.size * len(payloads)
-        updates.stored.received_bytes += size * len(payloads)
+        updates.stored.received_bytes += payload_size * len(payloads)
         stop += chunk.size
-        payload_stop += size
+        payload_stop += payload_size
 
         is_forwardable = chunk.lossless.is_wanted and payloads[0].thresholds
-        pushed = _pushes_of_key(by_rank, index, slice(payload_stop - size, payload_stop)) if is_forwardable else None
-        own_total = total[stop - chunk.size : stop].copy()  # A view would keep the whole sum alive.
-        updates.apply_sum(chunk, complete, own_total, grid, pushed)
+        pushed = (
+            _pushes_of_key(by_rank, index, slice(payload_stop - payload_size, payload_stop)) if is_forwardable else None
+        )
+        key_total = total[stop - chunk.size : stop].copy()  # A view would keep the whole sum alive.
+        updates.apply_sum(chunk, shared_round, key_total, grid, pushed)
     return True
 
 

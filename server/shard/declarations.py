@@ -98,16 +98,18 @@ class Declarations:
 
         # A position is a point in the job's schedule of rounds, at which a worker that is behind can enter.
         position = self._schedule.reached()
-        latest = self._schedule.latest
+        latest_position = self._schedule.latest
 
         # If the rounds cannot continue without this worker, it must not wait for the next round.
-        wait = 0.0
+        wait_seconds = 0.0
         if all(self._quorum.has_enough_workers(entry.key) for entry in message.entries):
-            wait = self._schedule.next_expected_in(now)
-            if latest is not None and latest.final:  # The other workers have agreed to finish without it.
-                position = latest
+            wait_seconds = self._schedule.next_expected_in(now)
+            if (
+                latest_position is not None and latest_position.final
+            ):  # The other workers have agreed to finish without it.
+                position = latest_position
 
-        answer = messages.Declared(sequence=message.sequence, entries=entries, position=position, wait=wait)
+        answer = messages.Declared(sequence=message.sequence, entries=entries, position=position, wait=wait_seconds)
         self._out.add(Send(sender, answer))
         return None
 
@@ -123,17 +125,17 @@ class Declarations:
             # In its current shape, the key has no chunk on this server. Use a temporary object without chunks.
             updates = self._keys.new_updates(new_key(definition))
 
-        latest = updates.declare(message.rank, entry.round, message.enters)
+        latest_round = updates.declare(message.rank, entry.round, message.enters)
         if message.enters:
-            self._quorum.enter(message.rank, entry.key, latest)
+            self._quorum.enter(message.rank, entry.key, latest_round)
             updates.apply_complete_rounds()
         elif message.withdraws:
             self._quorum.withdraw(message.rank, entry.key)
             updates.apply_complete_rounds()
 
-        for index in updates.stored.chunks:
-            self._waiting.retry((entry.key, index))
-        return DeclaredEntry(definition, latest, updates.stored.earlier)
+        for chunk_index in updates.stored.chunks:
+            self._waiting.retry((entry.key, chunk_index))
+        return DeclaredEntry(definition, latest_round, updates.stored.earlier)
 
     def _define(self, message: messages.Declare) -> None:
         """Record rank 0's definitions of keys, add the keys to the quorum, and drop their supplied chunks.
@@ -144,10 +146,10 @@ class Declarations:
         if message.rank != 0:
             raise ProtocolError(f"keys defined by rank {message.rank}: only rank 0 may define keys", rank=message.rank)
 
-        server = max((entry.first for entry in message.entries), default=0)
-        if server >= self._num_servers:
+        highest_server = max((entry.first for entry in message.entries), default=0)
+        if highest_server >= self._num_servers:
             raise ProtocolError(
-                f"a key is placed on server {server}, but the job has {self._num_servers} servers", rank=0
+                f"a key is placed on server {highest_server}, but the job has {self._num_servers} servers", rank=0
             )
 
         for entry in message.entries:
@@ -214,8 +216,8 @@ def check_declaration(entry: KeyEntry, definition: KeyEntry, rank: int, any_dtyp
         )
 
     if entry.row_sparse != definition.row_sparse:
-        mine, theirs = ("row-sparse", "dense") if entry.row_sparse else ("dense", "row-sparse")
-        text = f"rank {rank} gave a {mine} value, rank 0 a {theirs} one: give the same storage type on all ranks"
+        kind, rank0_kind = ("row-sparse", "dense") if entry.row_sparse else ("dense", "row-sparse")
+        text = f"rank {rank} gave a {kind} value, rank 0 a {rank0_kind} one: give the same storage type on all ranks"
         raise MismatchError(f"key {entry.key!r}: {text}", key=entry.key, rank=rank)
     if entry.trainable != definition.trainable:
         text = f"rank {rank} has trainable={entry.trainable}, but rank 0 has trainable={definition.trainable}"

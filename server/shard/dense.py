@@ -43,9 +43,9 @@ class DenseChunk(StoredChunk):
         `rounds` maps those chunks to their open rounds. It has only this chunk, unless the push encodes the whole key.
         An entry with `workers=0` is recorded as an empty push.
         """
-        own_round = rounds[self]
+        chunk_round = rounds[self]
         if not entry.workers:
-            own_round.add_empty(rank, self.size)
+            chunk_round.add_empty(rank, self.size)
             return
 
         elements = self.size
@@ -63,11 +63,11 @@ class DenseChunk(StoredChunk):
         push = EncodedPush(self._codec_of(entry, rank), Payload(frame, entry.meta), context)
 
         if len(rounds) == 1:
-            own_round.add(push)
+            chunk_round.add(push)
         else:
             # A push of the whole key is summed once for all chunks. Each chunk then takes its slice of the sum.
-            whole_key = own_round.whole_key or _round_of_whole_key(stored, own_round)
-            whole_key.screen = own_round.screen
+            whole_key = chunk_round.whole_key or _round_of_whole_key(stored, chunk_round)
+            whole_key.screen = chunk_round.screen
             whole_key.add(push)
             for chunk, open_round in rounds.items():
                 open_round.join(whole_key, chunk.span, rank)
@@ -139,20 +139,20 @@ class DenseChunk(StoredChunk):
 
         # Before the update, withdraw each chunk's *recipe*, the data from which lossless pulls replay its previous
         # update. Remember it and the optimizer state, to check later that the two updates follow each other.
-        bits = self._next_round(owner).pull_bits
+        pull_bits = self._next_round(owner).pull_bits
         earlier = [(chunk.lossless.take_recipe(), chunk.state) for chunk in chunks]
 
         # A key on one server is updated as one array. Its chunks' states are views of the key's state.
         if stored.on_one_server:
-            whole = np.concatenate([chunk.master for chunk in chunks])
-            new, state = update(value=whole, state=stored.state)
+            whole_value = np.concatenate([chunk.master for chunk in chunks])
+            new_value, state = update(value=whole_value, state=stored.state)
             stored.state = state
             for chunk in chunks:
-                publish(stored, chunk, new[chunk.span], is_sum=False, feedback=rule.pull_feedback, bits=bits)
+                publish(stored, chunk, new_value[chunk.span], is_sum=False, feedback=rule.pull_feedback, bits=pull_bits)
                 chunk.state = {name: array[chunk.span] for name, array in state.items()}
         else:
-            new, state = update(value=self.master, state=self.state)
-            publish(stored, self, new, is_sum=False, feedback=rule.pull_feedback, bits=bits)
+            new_value, state = update(value=self.master, state=self.state)
+            publish(stored, self, new_value, is_sum=False, feedback=rule.pull_feedback, bits=pull_bits)
             self.state = state
 
         # Offer the update to lossless pulls, and count the step.
@@ -204,8 +204,8 @@ class DenseChunk(StoredChunk):
                 return [(ValueEntry(asked, self.version, digest=digest), b"")]
 
         if asked.lossless is not None:
-            short = self.lossless.answer(asked, rank, self.version, self.master, self.state)
-            return [short or (ValueEntry(asked, self.version), self.value.view(np.uint8).data)]
+            shorter_answer = self.lossless.answer(asked, rank, self.version, self.master, self.state)
+            return [shorter_answer or (ValueEntry(asked, self.version), self.value.view(np.uint8).data)]
         return [value_for(self, asked)]
 
     def _current_digest(self) -> str:
@@ -265,5 +265,7 @@ def _offer_update(
 
 def _pushes_to(chunk: StoredChunk, owner: int) -> ChunkPushes:
     """Summarize the pushes of a chunk's next round for the optimizer: their number, norms and local steps."""
-    complete = chunk.open[owner, chunk.done[owner] + 1]
-    return ChunkPushes(chunk.span, complete.gradients, list(complete.norms.values()), list(complete.work.values()))
+    next_round = chunk.open[owner, chunk.done[owner] + 1]
+    return ChunkPushes(
+        chunk.span, next_round.gradients, list(next_round.norms.values()), list(next_round.work.values())
+    )

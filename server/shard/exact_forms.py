@@ -161,8 +161,8 @@ class ForwardedPushes(ExactForm):
 
         The cost is infinite if the worker does not accept pushes, or if they exceed the size limit of a frame.
         """
-        sent = self._slice_for(own)
-        size: int = sent.stop - sent.start
+        sent_slice = self._slice_for(own)
+        size: int = sent_slice.stop - sent_slice.start
         if not terms.takes_pushes or size > Limits.frame:
             return math.inf
         return size * self._share + terms.price_of_answer + len(self._spans) * terms.price_of_decode
@@ -198,11 +198,11 @@ def cheapest(forms: Iterable[ExactForm], terms: LosslessTerms, own: int | None, 
     `terms` has the worker's prices, and `own` is its rank if it still holds its own push. Nothing is encoded here.
     """
     best: ExactForm | None = None
-    least: float = plain_bytes
+    lowest_cost: float = plain_bytes
     for form in forms:
-        if (cost := form.cost(terms, own)) < least:
+        if (cost := form.cost(terms, own)) < lowest_cost:
             best = form
-            least = cost
+            lowest_cost = cost
     return best
 
 

@@ -57,12 +57,12 @@ class DeltaHistory:
 
         # A difference's `base` is the version to which it applies. The chain must start at a version that a worker
         # holds.
-        needed = set(self._held.values())
-        while differences and (self.nbytes >= limit or differences[0].base not in needed):
+        held_versions = set(self._held.values())
+        while differences and (self.nbytes >= limit or differences[0].base not in held_versions):
             self.nbytes -= frame_bytes(differences.popleft().frame)
 
     def between(self, held: int, version: int) -> list[EncodedDelta]:
         """Return the differences that lead from version `held` to the current `version`, or [] if any is missing."""
         # The stored differences are consecutive, so it suffices to check both ends.
-        found = [difference for difference in self._differences if difference.base >= held]
-        return found if found and (found[0].base, found[-1].base + 1) == (held, version) else []
+        chain = [difference for difference in self._differences if difference.base >= held]
+        return chain if chain and (chain[0].base, chain[-1].base + 1) == (held, version) else []

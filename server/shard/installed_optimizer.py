@@ -92,8 +92,10 @@ class OptimizerInstaller:
             if error is not None:
                 raise error
             if spec != installed:
-                theirs, ours = differences([spec, installed])
-                raise MismatchError(f"set_optimizer: rank {rank} passed {theirs}, but rank 0 passed {ours}", rank=rank)
+                passed, expected = differences([spec, installed])
+                raise MismatchError(
+                    f"set_optimizer: rank {rank} passed {passed}, but rank 0 passed {expected}", rank=rank
+                )
             return True
 
         # Other ranks wait for rank 0's call. Turn 0 loads a checkpoint: any rank may send it, and it is not recorded.
@@ -123,12 +125,12 @@ class OptimizerInstaller:
         if self._key is not None:
             keys = {key: stored for key, stored in keys.items() if key == self._key}
 
-        spread = [key for key, stored in keys.items() if self._is_too_spread(stored, optimizer)]
-        if spread:
+        sharded = [key for key, stored in keys.items() if self._is_too_spread(stored, optimizer)]
+        if sharded:
             raise ConfigError(
-                f"optimizer {spec_from_json(spec).name!r} requires whole arrays, but key {spread[0]!r} is already "
+                f"optimizer {spec_from_json(spec).name!r} requires whole arrays, but key {sharded[0]!r} is already "
                 "sharded across servers: call set_optimizer before init",
-                key=spread[0],
+                key=sharded[0],
             )
 
         self._optimizers.install(optimizer, keys.values(), self._key)
@@ -141,8 +143,8 @@ class OptimizerInstaller:
 
         # The store's optimizer does not apply to a row-sparse key that has its own.
         applies = self._key is not None or stored.key not in self._optimizers.own
-        spread = any(isinstance(chunk, RowChunk) and chunk.table.parts > 1 for chunk in stored.chunks.values())
-        return applies and spread and not is_elementwise(type(optimizer))
+        is_sharded = any(isinstance(chunk, RowChunk) and chunk.table.parts > 1 for chunk in stored.chunks.values())
+        return applies and is_sharded and not is_elementwise(type(optimizer))
 
     def set_learning_rate(self, learning_rate: float | None, multipliers: Mapping[str, float] | None) -> None:
         """Change the installed optimizer's learning rate or `multipliers`, and keep its state.

@@ -55,12 +55,12 @@ class ServerKeys:
 
         The key gets the pull codec of the current policy, and is registered with the quorum.
         """
-        updates = self.new_updates(stored)
+        updater = self.new_updates(stored)
         self.stored[stored.key] = stored
-        self.updates[stored.key] = updates
+        self.updates[stored.key] = updater
         choose_pull_codec(stored, self.policy)
         self._quorum.add_key(stored.key)
-        return updates
+        return updater
 
     def new_updates(self, stored: StoredKey) -> KeyUpdater:
         """Create a `SyncUpdates` or an `AsyncUpdates` for the key `stored`, without adding the key to the table."""
@@ -89,10 +89,10 @@ class ServerKeys:
 
     def get(self, key: Key, index: int) -> tuple[KeyUpdater, StoredChunk] | None:
         """Return the `KeyUpdater` object of `key` and its chunk `index`, or None if this server lacks that chunk."""
-        updates = self.updates.get(key)
-        if updates is None or (chunk := updates.stored.chunks.get(index)) is None:
+        updater = self.updates.get(key)
+        if updater is None or (chunk := updater.stored.chunks.get(index)) is None:
             return None
-        return updates, chunk
+        return updater, chunk
 
     def find(self, key: Key, index: int) -> tuple[KeyUpdater, StoredChunk]:
         """Return the `KeyUpdater` object of `key` and its chunk `index`, or raise `KeyNotInitializedError`."""

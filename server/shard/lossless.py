@@ -133,14 +133,14 @@ class LosslessPulls:
         """
         if recipe.increments is not None:
             # An aborted round adds its increments too, and then no worker has their sum.
-            known = None if self._recipe is None else self._recipe.increments
-            recipe.is_repeatable = known is not None and known is earlier_increments
+            known_increments = None if self._recipe is None else self._recipe.increments
+            recipe.is_repeatable = known_increments is not None and known_increments is earlier_increments
 
         # Encode each worker's cheapest form. If that fails, discard the form and try the next cheapest.
         forms = recipe.forms
         for rank, terms in self._terms.items():
-            own = rank if terms.has_own_push else None
-            while (form := cheapest(forms, terms, own, self._plain_bytes)) is not None:
+            own_rank = rank if terms.has_own_push else None
+            while (form := cheapest(forms, terms, own_rank, self._plain_bytes)) is not None:
                 if form.frame is not None or self._encode(form, recipe):
                     break
                 forms.remove(form)
@@ -208,19 +208,19 @@ class LosslessPulls:
 
         # The worker's own push can be omitted only if this very process pushed it, in the recipe's round.
         is_own_round = asked.round == recipe.round > self._inherited_until.get(rank, 0)
-        own = rank if terms.has_own_push and is_own_round else None
+        own_rank = rank if terms.has_own_push and is_own_round else None
 
         # A recipe with optimizer state or increments works only on the worker's copy of the directly preceding version.
         can_repeat = not recipe.needs_copy or (recipe.is_repeatable and asked.held == version - 1)
-        form = cheapest(encoded(recipe.forms), terms, own, self._plain_bytes) if can_repeat else None
+        form = cheapest(encoded(recipe.forms), terms, own_rank, self._plain_bytes) if can_repeat else None
         if form is not None:
-            entry, frame = form.answer(own)
+            entry, frame = form.answer(own_rank)
             entry = structs.replace(entry, update=recipe.update, checksum=recipe.checksum)
             return ValueEntry(asked, version, base=asked.held if recipe.needs_copy else 0, lossless=entry), frame
 
         # A copy is worth its bytes if a next round like this one would have a short form.
-        own = rank if terms.has_own_push else None
-        if recipe.needs_copy and cheapest(recipe.forms, terms, own, self._plain_bytes) is not None:
+        own_rank = rank if terms.has_own_push else None
+        if recipe.needs_copy and cheapest(recipe.forms, terms, own_rank, self._plain_bytes) is not None:
             return _copy_for(asked, terms, recipe, master, state)
         return None
 

@@ -149,16 +149,16 @@ class ServerStateMachine(MemberStateMachine):
             return []
 
         # Workers have no connections to each other, so the server forwards these messages to all other workers.
-        passed_on: list[Action] = []
+        forwarded: list[Action] = []
         if isinstance(message, messages.AnnounceSnapshot | WriteSnapshot | messages.Overwritten):
-            passed_on = [Send(worker, message) for worker in self.shard.addresses.all() if worker != sender]
+            forwarded = [Send(worker, message) for worker in self.shard.addresses.all() if worker != sender]
 
         match message:
             case messages.AnnounceSnapshot():
                 self._announcements.append(message)
-                return [*passed_on, Send(sender, messages.Ack(sequences=[message.sequence]))]
+                return [*forwarded, Send(sender, messages.Ack(sequences=[message.sequence]))]
             case messages.Overwritten():
-                return [*passed_on, Send(sender, messages.Ack(sequences=[message.sequence]))]
+                return [*forwarded, Send(sender, messages.Ack(sequences=[message.sequence]))]
             case messages.Declare(incarnation=0) if sender not in self.shard.addresses.all():
                 # Send a new worker the announcements that it has missed. A joiner gets none, since it has no part in
                 # the earlier rounds.
@@ -168,22 +168,22 @@ class ServerStateMachine(MemberStateMachine):
                 return [self._mailbox.receive(sender, message, frames)]
             case SetCompression():
                 policy = policy_from_json(message.params)  # An invalid setting is refused here.
-                work = self._compile(lambda: warm_up(policy))
+                future = self._compile(lambda: warm_up(policy))
             case TakeSnapshot():
-                work = self._take_checkpoint(message)
+                future = self._take_checkpoint(message)
             case WriteFinal():
                 folder = self._checkpoint_dir() / final.FOLDER
                 job = self.member.job
                 rank = self.member.rank or 0
-                work = self._write(self._final.receive(message, b"".join(frames), folder, job, rank))
+                future = self._write(self._final.receive(message, b"".join(frames), folder, job, rank))
             case WriteSnapshot():
-                work = self._checkpoints.write(message.round)
+                future = self._checkpoints.write(message.round)
             case _:
                 return self.shard.receive(sender, message, frames, now)
 
         # Only the cases that have started background work get here. The work may be done already.
-        self._in_flight.append((sender, message, work))
-        return passed_on + self._answer_done(now)
+        self._in_flight.append((sender, message, future))
+        return forwarded + self._answer_done(now)
 
     def unreachable(self, to: str, now: float) -> list[Action]:
         """Ignore a broken connection to a worker. The worker will ask again, or the scheduler will report it lost."""
@@ -226,8 +226,8 @@ class ServerStateMachine(MemberStateMachine):
         done = [request for request in self._in_flight if request[2].done()]
         self._in_flight = [request for request in self._in_flight if request not in done]
 
-        for sender, message, work in done:
-            error = work.exception()
+        for sender, message, future in done:
+            error = future.exception()
             if isinstance(message, SetCompression) and error is not None:
                 text = f"{self.member.name} cannot use the codecs of {message.params}: {type(error).__name__}: {error}"
                 error = ServerError(text)
@@ -278,26 +278,28 @@ class ServerStateMachine(MemberStateMachine):
 
     def _report(self) -> Report | None:
         """Return the staleness histogram as a report for the scheduler, or None if the histogram is empty."""
-        ages = self.shard.staleness.histogram()
-        return Report(staleness=ages) if ages else None
+        histogram = self.shard.staleness.histogram()
+        return Report(staleness=histogram) if histogram else None
 
     def _status(self, message: messages.AskStatus) -> messages.Status:
         """Build the reply to `AskStatus`: this server's settings and traffic totals, and per-key figures on request."""
-        keys = [stored.status() for stored in self.shard.stored.values()]
-        summed = ("elements", "raw_bytes", "received_bytes", "pulled_bytes")
-        sums = {name: sum(key[name] for key in keys) for name in summed}
+        key_stats = [stored.status() for stored in self.shard.stored.values()]
+        summed_fields = ("elements", "raw_bytes", "received_bytes", "pulled_bytes")
+        sums = {name: sum(key[name] for key in key_stats) for name in summed_fields}
         totals: dict[str, int | float] = {
-            "keys": len(keys),
+            "keys": len(key_stats),
             **sums,
             # The keys' shares of elements sent as nonzero are weighted by their uncompressed bytes.
-            "sent_share": sum(key["sent_share"] * key["raw_bytes"] for key in keys) / max(sums["raw_bytes"], 1),
-            "rounds": max((key["rounds"] for key in keys), default=0),
+            "sent_share": sum(key["sent_share"] * key["raw_bytes"] for key in key_stats) / max(sums["raw_bytes"], 1),
+            "rounds": max((key["rounds"] for key in key_stats), default=0),
             "arriving_chunks": self.shard.arriving_chunks,
             "dropped_pushes": self.shard.staleness.dropped,
             "scaled_pushes": self.shard.staleness.scaled,
         }
 
-        per_key = {name: [key[name] for key in keys] for name in keys[0]} if keys and message.keys else {}
+        per_key = (
+            {name: [key[name] for key in key_stats] for name in key_stats[0]} if key_stats and message.keys else {}
+        )
         return messages.Status(
             sequence=message.sequence,
             role=Role.SERVER,
@@ -347,11 +349,11 @@ def run_server(
     writer = ThreadPoolExecutor(1, "snapshots")
     grace = GracePeriod(config.signal_grace, "a server")
 
-    with caught_signals(transport.wake) as caught:
+    with caught_signals(transport.wake) as signals:
         try:
             # Listen, and work out the address to announce. A server on a public address also offers a gateway, which
             # accepts connections that are striped over several TCP streams.
-            bound = [transport.bind(wanted) for wanted in bind_endpoints(config)]
+            bound = [transport.bind(address) for address in bind_endpoints(config)]
             is_public = bound[0].startswith("tcp://") and not is_loopback(split_tcp(bound[0])[0])
             endpoint = advertise(config, bound, network.offer_gateway(bound[0]) if is_public else 0)
             ready(bound[0])
@@ -380,19 +382,19 @@ def run_server(
             loop = Loop.for_job(config, server, transport)
             loop.perform(server.member.join(time.monotonic()))
             loop.after_refusals = release_memory
-            loop.run(lambda: bool(caught))
+            loop.run(lambda: bool(signals))
 
             # Keep serving during the grace period. Checkpoints are written without pauses from here on, because the
             # machine may be gone in seconds.
             in_a_hurry.set()
-            loop.run(lambda: grace.is_over(caught, server.is_needed, time.monotonic()))
+            loop.run(lambda: grace.is_over(signals, server.is_needed, time.monotonic()))
 
             if trace is not None:
                 trace.write(member.job, Role.SERVER, member.rank or 0)
 
             # A signal decides the exit code only if the server had not left the job in the regular way.
-            if caught and member.state is not MemberState.LEFT:
-                return SIGNAL_EXIT_BASE + cause(caught)
+            if signals and member.state is not MemberState.LEFT:
+                return SIGNAL_EXIT_BASE + cause(signals)
             if server.member.error is not None:
                 if member.rank is None and (refused := why_refused(member.scheduler, config)):
                     log.error("%s: %s", *refused)
@@ -402,7 +404,7 @@ def run_server(
             compiler.shutdown(wait=False, cancel_futures=True)
 
             # After a signal, the scheduler has usually exited too, so there is no point in flushing.
-            transport.close(flush=0.0 if caught else FLUSH_SECONDS)
+            transport.close(flush=0.0 if signals else FLUSH_SECONDS)
 
             # Wait for the writer while signals are still caught, so that none cuts a checkpoint short.
             writer.shutdown()

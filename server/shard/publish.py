@@ -43,12 +43,12 @@ def choose_pull_codec(stored: StoredKey, policy: CompressionPolicy | None, flush
     Only dense, synchronous, trainable keys get a codec. If the key loses its codec, its value becomes the master
     weights. With `flush`, the compression error of earlier sums is kept, and sent with the next sum.
     """
-    before = stored.pull_codec
+    old_codec = stored.pull_codec
     stored.pull_codec = None
     if policy is not None and stored.sync and stored.trainable and not stored.row_sparse:
         stored.pull_codec = policy.pull_codec_for(stored.key, stored.elements, stored.dtype)
 
-    if before is not None and stored.pull_codec is None:
+    if old_codec is not None and stored.pull_codec is None:
         for chunk in stored.chunks.values():
             chunk.set_value(chunk.master, unsent=chunk.unsent if flush else None)
 
@@ -164,8 +164,8 @@ def _restarted(master: Array, rounded: Array, value: Array) -> Array:
     """
     if value.dtype == master.dtype:
         return value
-    kept: Array = kernels_for("outer", value).keep_remainder(master, rounded, value)
-    return kept
+    new_master: Array = kernels_for("outer", value).keep_remainder(master, rounded, value)
+    return new_master
 
 
 def _decoded(codec: Codec, payload: Payload, context: Context) -> Array:

@@ -77,10 +77,10 @@ class PushPullHandler:
                 check_bucket(bucket.keys, columns, has_its_bytes=sum(bucket.sizes) == frame_bytes(frame))
 
         # A *hold* buffers the workers' pushes of one bucket until all have arrived. The other pushes go key by key.
-        pushes, ended = self._buckets.hold_pushes(sender, message, frames, now)
-        self._end_holds(ended)
-        self._push_each(sender, message, pushes)
-        self._acknowledge(sender, message.sequence, [entry for entry, _ in pushes])
+        unheld_pushes, ended_holds = self._buckets.hold_pushes(sender, message, frames, now)
+        self._end_holds(ended_holds)
+        self._push_each(sender, message, unheld_pushes)
+        self._acknowledge(sender, message.sequence, [entry for entry, _ in unheld_pushes])
 
     def _push_each(self, sender: str, message: messages.Push, pushes: Sequence[tuple[PushEntry, Frame]]) -> None:
         """Add the pushes of individual keys to their rounds, in parallel if they are independent.
@@ -110,7 +110,8 @@ class PushPullHandler:
 
             # Retry the requests that wait for these keys, each of which has only chunk 0. Then serve the held pulls.
             self._waiting.job_changed = True
-            for key in () if self._waiting.is_empty else held.keys:
+            keys_to_retry = () if self._waiting.is_empty else held.keys
+            for key in keys_to_retry:
                 self._waiting.retry((key, 0))
             for serve in held.pulls:
                 serve()
@@ -127,16 +128,20 @@ class PushPullHandler:
         If that worker is itself waiting, its timeout error can then say why.
         """
         self.split_buckets(now)
-        late = self._waiting.take_late_pulls(now)
+        late_pulls = self._waiting.take_late_pulls(now)
 
         # Only open rounds show which workers are missing, so these keys must not be held.
-        self._end_holds(self._buckets.of([entry.key for _, entry in late]))
+        self._end_holds(self._buckets.of([entry.key for _, entry in late_pulls]))
 
         # Send one notice for each pair of a missing and a waiting rank. `reversed` makes the first late pull's key win.
-        awaited = {(missing, rank): entry.key for rank, entry in reversed(late) for missing in self._missing(entry)}
-        for (missing, rank), key in awaited.items():
-            if (address := self._addresses.of(missing)) is not None:
-                self._out.add(Send(address, messages.Awaited(rank=rank, key=key)))
+        awaited = {
+            (missing_rank, waiting_rank): entry.key
+            for waiting_rank, entry in reversed(late_pulls)
+            for missing_rank in self._missing(entry)
+        }
+        for (missing_rank, waiting_rank), key in awaited.items():
+            if (address := self._addresses.of(missing_rank)) is not None:
+                self._out.add(Send(address, messages.Awaited(rank=waiting_rank, key=key)))
 
     def _missing(self, entry: ChunkEntry) -> list[int]:
         """Return the ranks whose pushes a pull waits for. There are none if the key is asynchronous or unassigned."""
@@ -181,7 +186,7 @@ class PushPullHandler:
         return distinct and any(entry.codec not in ("none", ROWS) for entry in entries)
 
     def _acknowledge(
-        self, sender: str, sequence: int, entries: Sequence[PushEntry], near: int = MAX_ACK_ROUNDS_AHEAD
+        self, sender: str, sequence: int, entries: Sequence[PushEntry], allowed_ahead: int = MAX_ACK_ROUNDS_AHEAD
     ) -> None:
         """Acknowledge a push, or delay the reply to slow down a worker that is far ahead.
 
@@ -190,30 +195,30 @@ class PushPullHandler:
         limit, and the reply is `Again` instead of `Ack`.
         """
         distances = list(map(self._ahead, entries))
-        most = max(distances, default=0)
-        if most > MAX_ROUNDS_AHEAD:
-            near = MAX_ROUNDS_AHEAD
+        max_ahead = max(distances, default=0)
+        if max_ahead > MAX_ROUNDS_AHEAD:
+            allowed_ahead = MAX_ROUNDS_AHEAD
 
         # Retries carry the raised limit along, so it also records that the push has to be sent again.
-        if most <= near:
-            if near == MAX_ACK_ROUNDS_AHEAD:
+        if max_ahead <= allowed_ahead:
+            if allowed_ahead == MAX_ACK_ROUNDS_AHEAD:
                 self._out.done(sender, sequence)
             else:
                 self._out.add(Send(sender, messages.Again(sequence=sequence)))
             return
 
         # Wait for the chunk that is furthest behind. The retry may wait again, for another chunk.
-        far = entries[distances.index(most)]
-        attempt = partial(self._acknowledge, sender, sequence, entries, near)
-        self._waiting.keep((far.key, far.chunk), PendingRequest(sender, sequence, math.inf, attempt))
+        furthest = entries[distances.index(max_ahead)]
+        attempt = partial(self._acknowledge, sender, sequence, entries, allowed_ahead)
+        self._waiting.keep((furthest.key, furthest.chunk), PendingRequest(sender, sequence, math.inf, attempt))
 
     def _ahead(self, entry: PushEntry) -> int:
         """Return how many joint rounds its chunk must apply to reach the round of a push, or 0 for an unknown chunk."""
         found = self._keys.get(entry.key, entry.chunk)
         if found is None:
             return 0
-        updates, chunk = found
-        return updates.rounds_until(chunk, entry.round)
+        updater, chunk = found
+        return updater.rounds_until(chunk, entry.round)
 
     def pull(self, sender: str, message: messages.Pull, frames: Sequence[Frame], now: float) -> None:
         """Serve a `Pull` message: answer each chunk or bucket now, or let it wait for its round."""
@@ -238,7 +243,8 @@ class PushPullHandler:
         version, frame = self._buckets.answer_pull(bucket, message.rank)
 
         # The reply names the bucket only by its serial number.
-        self._out.value(sender, ValueEntry(structs.replace(entry, bucket=PullBucket(bucket.serial)), version), frame)
+        reply_entry = structs.replace(entry, bucket=PullBucket(bucket.serial))
+        self._out.value(sender, ValueEntry(reply_entry, version), frame)
         for member in () if version else bucket.split():
             self._pull_chunk(sender, message, member, None, arrived)
 
@@ -278,32 +284,32 @@ class PushPullHandler:
             require_rank_0(self._quorum.roster, f"initialized key {entry.key!r}")
             return partial(self._timeout_error, message, entry)
 
-        updates, chunk = found
-        error = updates.why_aborted(chunk, rank, entry.report_aborts_after, entry.round)
+        updater, chunk = found
+        error = updater.why_aborted(chunk, rank, entry.report_aborts_after, entry.round)
         if error is not None:
             raise error.fresh()  # A raised error that a local variable holds would keep the frames alive.
-        if not updates.can_answer(chunk, rank, entry.round):
+        if not updater.can_answer(chunk, rank, entry.round):
             return partial(self._timeout_error, message, entry)
 
         # The age of the worker's next asynchronous push counts from this step. The answer also says whether the worker
         # has missed the round deadline, or its push was left out of the round.
         chunk.seen[rank] = chunk.step
-        late = self._quorum.is_late(rank, entry.key)
-        left_out = rank in chunk.left_out.get(entry.round, ())
+        is_late = self._quorum.is_late(rank, entry.key)
+        is_left_out = rank in chunk.left_out.get(entry.round, ())
 
         # The round of a replacement may contain its predecessor's push.
         pusher = None if entry.rows is None or self._quorum.roster.worker(rank).incarnation else rank
 
-        for value, frame in chunk.answer(entry, ids, updates.owner(rank), pusher, rank):
+        for value, frame in chunk.answer(entry, ids, updater.owner(rank), pusher, rank):
             # A worker that is catching up asks for the same differences again after a reconnection.
             if value.missed:
                 chunk.history.note(rank, entry.held)
             else:
                 chunk.history.note(rank, value.version)
 
-            updates.stored.count_pull(frame)
-            if late or left_out:
-                self._out.value(sender, structs.replace(value, late=late, left_out=left_out), frame)
+            updater.stored.count_pull(frame)
+            if is_late or is_left_out:
+                self._out.value(sender, structs.replace(value, late=is_late, left_out=is_left_out), frame)
             else:
                 self._out.value(sender, value, frame)
         return None

@@ -107,7 +107,7 @@ class Quorum:
             return missing
 
         # With too few workers in the rounds, wait also for those that have not entered.
-        not_entered = sum(first == NOT_ENTERED for first in entry_rounds.values())
+        not_entered = sum(entry_round == NOT_ENTERED for entry_round in entry_rounds.values())
         if self.num_workers - not_entered < self._minimum:
             return missing
 
@@ -128,9 +128,9 @@ class Quorum:
         dropped = []
         open_since = {}
         for key, chunk, number, settled in pending:
-            since = self._open_since.get((key, chunk, number), now)
-            open_since[key, chunk, number] = since
-            if now - since < self.deadline:
+            opened_at = self._open_since.get((key, chunk, number), now)
+            open_since[key, chunk, number] = opened_at
+            if now - opened_at < self.deadline:
                 continue
 
             # Drop workers only if enough of the others have pushed. A late worker is withdrawn from all keys at once.
@@ -139,8 +139,8 @@ class Quorum:
                 continue
             late = [rank for rank in self.awaited(key, number, settled) if rank in active]
             for rank in late:
-                for each in keys:
-                    self.withdraw(rank, each)
+                for other_key in keys:
+                    self.withdraw(rank, other_key)
             dropped += late
 
         # This also forgets the rounds that are no longer pending.
@@ -343,12 +343,12 @@ class OutlierDetector:
 
         Until then, the push must not be added to the sum.
         """
-        own = self._finite.get(rank)
-        if own is None or not own.norm:
+        magnitude = self._finite.get(rank)
+        if magnitude is None or not magnitude.norm:
             return True
 
         # If at least half of all workers have pushes that this one does not dwarf, it can never dwarf a majority.
-        return 2 * sum(not own.dwarfs(other) for other in self._voters()) >= self._workers
+        return 2 * sum(not magnitude.dwarfs(other) for other in self._voters()) >= self._workers
 
     @property
     def error(self) -> KVStoreError | None:
@@ -368,8 +368,12 @@ class OutlierDetector:
         # all.
         voters = list(self._voters())
         smallest = min((voter.norm for voter in voters), default=0.0)
-        suspects = {rank: own for rank, own in self._finite.items() if own.norm > own.factor * smallest}
-        outliers = {rank for rank, own in suspects.items() if 2 * sum(map(own.dwarfs, voters)) > len(voters)}
+        suspects = {
+            rank: magnitude for rank, magnitude in self._finite.items() if magnitude.norm > magnitude.factor * smallest
+        }
+        outliers = {
+            rank for rank, magnitude in suspects.items() if 2 * sum(map(magnitude.dwarfs, voters)) > len(voters)
+        }
         return frozenset(outliers | self._non_finite.keys())
 
     def _voters(self) -> Iterator[Magnitude]:

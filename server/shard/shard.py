@@ -186,8 +186,8 @@ class Shard:
             case messages.ReadState():
                 self._waiting.serve_for_job(sender, message, now, partial(self._read_state, sender, message))
             case messages.WriteState():
-                updates, chunk = self._keys.find(message.key, message.chunk)
-                chunk.write_state(message, frames, updates.stored, self._optimizers.of(updates.stored))
+                updater, chunk = self._keys.find(message.key, message.chunk)
+                chunk.write_state(message, frames, updater.stored, self._optimizers.of(updater.stored))
                 self._out.done(sender, message.sequence)
             case ReadRows():
                 _, chunk = self._keys.find(message.key, message.chunk)
@@ -220,11 +220,11 @@ class Shard:
 
         position = self._schedule.latest
         if position is not None:
-            late = self.quorum.drop_late(self._schedule.pending_rounds(position), position.keys, now)
+            late_ranks = self.quorum.drop_late(self._schedule.pending_rounds(position), position.keys, now)
             text = "worker %d missed the round deadline of %g s at step %d: rounds continue without it until it is back"
-            for rank in late:
+            for rank in late_ranks:
                 log.warning(text, rank, self.quorum.deadline, position.step)
-            if late:
+            if late_ranks:
                 self._continue_rounds()
 
         self._waiting.expire(now)
@@ -257,8 +257,8 @@ class Shard:
 
     def _continue_rounds(self) -> None:
         """Apply the rounds that no longer await any worker, and retry all waiting requests."""
-        for updates in self._keys.updates.values():
-            updates.apply_complete_rounds()
+        for updater in self._keys.updates.values():
+            updater.apply_complete_rounds()
         self._waiting.retry_all()
 
     # --- settings and state -------------------------------------------------------------------------------------------
@@ -302,14 +302,14 @@ class Shard:
 
         Raises the round's error if it can never complete.
         """
-        found = False
+        has_open_round = False
         for chunk in self._keys.chunks():
             if key in (None, chunk.key) and any(0 in open_round.settled for open_round in chunk.open.values()):
-                found = True
+                has_open_round = True
                 error = self._keys.updates[chunk.key].permanent_error(chunk)
                 if error is not None:
                     raise error.fresh()
-        return found
+        return has_open_round
 
     def _set_compression(self, message: messages.SetCompression) -> None:
         """Apply the compression policy in `message` to all keys, and record it in `compression`."""
@@ -328,16 +328,16 @@ class Shard:
         Returns:
             None if the message is done. If it must wait, a function that builds its timeout error.
         """
-        updates, chunk = self._keys.find(message.key, message.chunk)
+        updater, chunk = self._keys.find(message.key, message.chunk)
 
         # Complete the rounds that lack only absent workers, so that all chunks are saved at the same round.
         if self.quorum.has_absent_workers() and not message.counts_only:
-            updates.apply_complete_rounds(excuse_absent=True)
+            updater.apply_complete_rounds(excuse_absent=True)
 
-        if updates.rounds_until(chunk, message.round) > 0:
-            if message.counts_only and (error := updates.permanent_error(chunk)) is not None:
+        if updater.rounds_until(chunk, message.round) > 0:
+            if message.counts_only and (error := updater.permanent_error(chunk)) is not None:
                 raise error.fresh()
-            text = updates.waiting_text(chunk, message.rank, message.round)
+            text = updater.waiting_text(chunk, message.rank, message.round)
             return lambda: OperationTimeoutError(text, key=message.key)
 
         own_optimizer = self.own_optimizer(message.key)
@@ -349,7 +349,7 @@ class Shard:
                 step=chunk.step,
                 names=[],
                 dtypes=[],
-                round=chunk.done[updates.owner(message.rank)],
+                round=chunk.done[updater.owner(message.rank)],
                 optimizer=own_optimizer,
             )
             self._out.add(Send(sender, state))

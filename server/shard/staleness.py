@@ -36,17 +36,17 @@ class StalenessTracker:
         together, and the greatest age among them counts.
         """
         # `seen` has the chunk's update count at each worker's last pull.
-        old = max(chunk.step - chunk.seen.get(rank, chunk.base) for chunk in chunks)
-        self._counts[min(max(old, 0), MAX_HISTOGRAM_AGE)] += 1
+        age = max(chunk.step - chunk.seen.get(rank, chunk.base) for chunk in chunks)
+        self._counts[min(max(age, 0), MAX_HISTOGRAM_AGE)] += 1
 
         # A negative `staleness` means that there is no bound.
-        if stored.staleness < 0 or old <= stored.staleness or stored.on_stale == OnStale.BLOCK:
+        if stored.staleness < 0 or age <= stored.staleness or stored.on_stale == OnStale.BLOCK:
             return 1.0
         if stored.on_stale == OnStale.DROP:
             self.dropped += 1
             return 0.0
         self.scaled += 1
-        return stored.staleness / old
+        return stored.staleness / age
 
     def histogram(self) -> list[tuple[int, int]]:
         """Return the pairs of an age, in updates, and the number of pushes of that age, sorted by age."""

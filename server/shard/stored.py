@@ -183,7 +183,8 @@ class StoredChunk(ABC):
         self.history.forget(rank)
 
         # The old process may have pushed any round up to the highest open one.
-        self.lossless.forget_worker(rank, max([self.round, *(number for _, number in self.open)]))
+        latest_round = max([self.round, *(number for _, number in self.open)])
+        self.lossless.forget_worker(rank, latest_round)
 
     @abstractmethod
     def new_round(self, new_array: NewArray) -> Aggregate:

@@ -94,7 +94,7 @@ class SyncUpdates(KeyUpdater):
 
     def missing(self, chunk: StoredChunk) -> list[int]:
         """Return the ranks that the chunk's next update awaits, in this chunk or in one that is updated with it."""
-        return sorted({rank for part in self._updated_with(chunk) for rank in self._awaited(part)})
+        return sorted({rank for other in self._updated_with(chunk) for rank in self._awaited(other)})
 
     def _rule(self) -> Optimizer[Any] | None:
         """Return the key's optimizer, or None if there is none, or if the key is an integer key or not trainable."""
@@ -196,7 +196,7 @@ class SyncUpdates(KeyUpdater):
         if not (chunk.size and self._has_lossless_pulls(rule)):
             return
 
-        number = chunk.done[JOINT] + 1
+        round_number = chunk.done[JOINT] + 1
         divisor, factor = self._scale(complete)
         is_whole = complete.whole_key is not None
         forms: list[ExactForm] = []
@@ -208,12 +208,12 @@ class SyncUpdates(KeyUpdater):
         if not is_whole and complete.increments is None:
             forms.append(SparseSum(total, divisor, factor))
         if pushed is not None:
-            entry = LosslessEntry("pushes", len(pushed), divisor, factor, ForwardedEntry(number, is_whole))
+            entry = LosslessEntry("pushes", len(pushed), divisor, factor, ForwardedEntry(round_number, is_whole))
             size, index, offset = (self.stored.elements, 0, 0) if is_whole else (chunk.size, chunk.index, chunk.start)
-            context = Context(chunk.key, size, index, offset, round=number, dtype=chunk.dtype)
+            context = Context(chunk.key, size, index, offset, round=round_number, dtype=chunk.dtype)
             forms.append(ForwardedPushes(pushed, entry, context, (chunk.index, chunk.size)))
 
-        complete.recipe = ReplayRecipe(number, forms, self._memory, increments=complete.increments)
+        complete.recipe = ReplayRecipe(round_number, forms, self._memory, increments=complete.increments)
         chunk.lossless.begin_recipe(complete.recipe, earlier_increments)
 
     def _scale(self, complete: Aggregate) -> tuple[int, float]:
@@ -224,7 +224,8 @@ class SyncUpdates(KeyUpdater):
         gradients = max(complete.gradients, 1)  # Without any gradient, the sum is zero.
         if self.stored.average:
             return gradients, 1.0
-        return 1, self._quorum.num_workers / gradients if self.stored.extrapolated else 1.0
+        factor = self._quorum.num_workers / gradients if self.stored.extrapolated else 1.0
+        return 1, factor
 
     def _scaled(self, total: Array, complete: Aggregate, rule: Optimizer[Any] | None) -> Array:
         """Return a round's sum as a mean, or scaled up for missing workers, if the key or optimizer asks for that.
@@ -290,8 +291,8 @@ class SyncUpdates(KeyUpdater):
         """
         # A checkpoint has completed these rounds without all workers, so their sums must not reach any pull.
         if chunk.index in self._saved_only:
-            first, cause = self._saved_only[chunk.index]
-            if number >= first:
+            first_round, cause = self._saved_only[chunk.index]
+            if number >= first_round:
                 raise cause.fresh()
 
         if chunk.done[JOINT] >= number:
@@ -304,13 +305,13 @@ class SyncUpdates(KeyUpdater):
 
     def waiting_text(self, chunk: StoredChunk, rank: int, number: int) -> str:
         """Explain, for a timeout error, which workers' pushes the next round lacks, and which of those are lost."""
-        ranks = []
-        for missing in self.missing(chunk):
-            if self._quorum.roster.worker(missing).gone is None:
-                ranks.append(f"{missing}")
+        descriptions = []
+        for missing_rank in self.missing(chunk):
+            if self._quorum.roster.worker(missing_rank).gone is None:
+                descriptions.append(f"{missing_rank}")
             else:
-                ranks.append(f"{missing}, which was lost")
-        return f"round {chunk.round + 1} is missing the push of worker {', '.join(ranks)}"
+                descriptions.append(f"{missing_rank}, which was lost")
+        return f"round {chunk.round + 1} is missing the push of worker {', '.join(descriptions)}"
 
     def restart_at(self, chunk: StoredChunk, number: int) -> None:
         """Set the round count of a newly assigned chunk to `number`, and forget any error kept for a checkpoint."""
@@ -334,10 +335,10 @@ class SyncUpdates(KeyUpdater):
         if not gone_for_good:
             return None
 
-        for part in self._updated_with(chunk):
-            for rank in self._awaited(part):
+        for other in self._updated_with(chunk):
+            for rank in self._awaited(other):
                 if rank in gone_for_good:
-                    return _gone_error(self.stored, part, gone_for_good[rank])
+                    return _gone_error(self.stored, other, gone_for_good[rank])
         return None
 
     def apply_complete_rounds(self, excuse_absent: bool = False) -> None:
@@ -377,9 +378,9 @@ def _gone_error(stored: StoredKey, chunk: StoredChunk, gone: Gone) -> KVStoreErr
     It is a `PeerLostError` if the worker was lost or failed, and a `PeerLeftError` if it left. It names the worker's
     last round.
     """
-    pushed = [number for (_, number), open_round in chunk.open.items() if gone.rank in open_round.ranks]
-    rounds = max([chunk.round, *pushed])
-    after = f"after round {rounds} of key {stored.key!r}"
+    pushed_rounds = [number for (_, number), open_round in chunk.open.items() if gone.rank in open_round.ranks]
+    last_round = max([chunk.round, *pushed_rounds])
+    after = f"after round {last_round} of key {stored.key!r}"
     lacking = f"round {chunk.round + 1} cannot complete"
 
     if gone.lost:
@@ -395,6 +396,6 @@ def _gone_error(stored: StoredKey, chunk: StoredChunk, gone: Gone) -> KVStoreErr
         f"worker {gone.rank} left {after}, so {lacking}: all workers must run the same number of rounds",
         role=Role.WORKER.value,
         rank=gone.rank,
-        rounds=rounds,
+        rounds=last_round,
         key=stored.key,
     )

@@ -108,12 +108,12 @@ class KeyUpdater(ABC):
         owner = self.owner(rank)
         rounds = {}
         chunks = _all_chunks(self.stored, entry, rank) if entry.whole else (chunk,)
-        for part in chunks:
-            if not _expects(part, owner, rank, entry.round):
+        for covered in chunks:
+            if not _expects(covered, owner, rank, entry.round):
                 return
 
-        for part in chunks:
-            rounds[part] = self._open_round(part, owner, entry.round)
+        for covered in chunks:
+            rounds[covered] = self._open_round(covered, owner, entry.round)
         self._admit(rounds.values(), rank, entry)
 
         # Sum the push, record its `UpdateTerms` (rescaling and schedule position), and apply any complete rounds.
@@ -122,8 +122,8 @@ class KeyUpdater(ABC):
             if entry.terms is not None:
                 for open_round in rounds.values():
                     open_round.terms[rank] = entry.terms
-            for part in chunks:
-                self._advance(part, owner)
+            for covered in chunks:
+                self._advance(covered, owner)
 
     def _refuse(self, chunk: StoredChunk, rank: int, entry: PushEntry, error: KVStoreError) -> None:
         """Record `error` in place of a push, and finish the rounds that are then complete.
@@ -138,10 +138,10 @@ class KeyUpdater(ABC):
         if entry.whole:
             chunks = list(self.stored.chunks.values())
 
-        for part in chunks:
-            if _expects(part, owner, rank, entry.round):
-                self._note_refusal(self._open_round(part, owner, entry.round), rank, entry, error)
-                self._advance(part, owner)
+        for covered in chunks:
+            if _expects(covered, owner, rank, entry.round):
+                self._note_refusal(self._open_round(covered, owner, entry.round), rank, entry, error)
+                self._advance(covered, owner)
 
     def _note_refusal(self, open_round: Aggregate, rank: int, entry: PushEntry, error: KVStoreError) -> None:
         """Record that the push of `rank` was refused with `error`, which aborts the round."""
@@ -195,20 +195,20 @@ class KeyUpdater(ABC):
         running sum of increments is updated.
         """
         key = self.stored.key
-        number = chunk.done[owner] + 1
-        complete = chunk.open.get((owner, number))
+        round_number = chunk.done[owner] + 1
+        complete = chunk.open.get((owner, round_number))
         if complete is None:  # The round is complete without a push, because it awaits nobody.
-            return PeerLostError(f"key {key!r}: all workers were lost before one pushed round {number}")
+            return PeerLostError(f"key {key!r}: all workers were lost before one pushed round {round_number}")
         if complete.total is not None:
             return complete.total
 
         # Lend the round the running sum of an accumulating codec (ef21). It is put back below, if the round still has
         # one.
         complete.increments = chunk.increments.pop(owner, None)
-        error, left_out = complete.verdict(key, number, tolerates_loss=self._quorum.min_workers > 0)
+        error, left_out = complete.verdict(key, round_number, tolerates_loss=self._quorum.min_workers > 0)
         if left_out:
             complete.leave_out(left_out)
-            chunk.left_out[number] = left_out
+            chunk.left_out[round_number] = left_out
             for oldest in sorted(chunk.left_out)[:-KEPT_FAILURES]:
                 del chunk.left_out[oldest]
 
@@ -270,18 +270,20 @@ class KeyUpdater(ABC):
             return None
 
         # Both dictionaries are indexed by (owner, round number).
-        errors = {place: open_round.error for place, open_round in chunk.open.items() if open_round.error is not None}
+        errors = {
+            round_id: open_round.error for round_id, open_round in chunk.open.items() if open_round.error is not None
+        }
         if not errors and not chunk.failures:
             return None
 
         errors |= chunk.failures
         owner = self.owner(rank)
-        numbers = [number for whose, number in errors if whose == owner and after < number <= until]
+        aborted_rounds = [number for round_owner, number in errors if round_owner == owner and after < number <= until]
 
-        if not numbers:
+        if not aborted_rounds:
             return None
-        first = min(numbers)
-        return errors[owner, first].fresh(round=first)
+        first_round = min(aborted_rounds)
+        return errors[owner, first_round].fresh(round=first_round)
 
     # --- methods that differ between synchronous and asynchronous keys ------------------------------------------------
 
@@ -380,12 +382,12 @@ def finish_round(chunk: StoredChunk, owner: int, error: KVStoreError | None) -> 
     Only the latest `KEPT_FAILURES` errors are kept.
     """
     chunk.done[owner] += 1
-    place = owner, chunk.done[owner]
-    chunk.open.pop(place, None)
+    round_id = owner, chunk.done[owner]
+    chunk.open.pop(round_id, None)
 
     if error is not None:
-        chunk.failures[place] = error
-        for oldest in sorted(chunk.failures, key=lambda place: place[1])[:-KEPT_FAILURES]:
+        chunk.failures[round_id] = error
+        for oldest in sorted(chunk.failures, key=lambda round_id: round_id[1])[:-KEPT_FAILURES]:
             del chunk.failures[oldest]
 
     if chunk.after_round is not None:

@@ -47,8 +47,8 @@ class PendingRequest(msgspec.Struct, eq=False):
 
     def timed_out(self, error: KVStoreError) -> KVStoreError:
         """Return `error` as an `OperationTimeoutError` that also names the timeout setting, and any extended wait."""
-        total = f"; in all it waited {self.timeout + self.extended:.0f} s" if self.extended else ""
-        return OperationTimeoutError(f"{error.text}{total} (KVSTORE_TIMEOUT sets the limit)", **error.facts)
+        total_wait = f"; in all it waited {self.timeout + self.extended:.0f} s" if self.extended else ""
+        return OperationTimeoutError(f"{error.text}{total_wait} (KVSTORE_TIMEOUT sets the limit)", **error.facts)
 
 
 class PendingRequests:
@@ -98,18 +98,20 @@ class PendingRequests:
         A request that is sent again replaces its earlier copy.
         """
         waiters = self._by_subject.setdefault(subject, {})
-        same = waiter.sender, waiter.sequence, waiter.entry
-        waiters.pop(same, None)
-        waiters[same] = waiter
+        request_id = waiter.sender, waiter.sequence, waiter.entry
+        waiters.pop(request_id, None)
+        waiters[request_id] = waiter
 
     def retry(self, subject: object) -> None:
         """Retry the requests that wait for `subject`, in order of arrival, and keep those that must still wait."""
         if not (waiters := self._by_subject.pop(subject, None)):
             return
-        left = {same: waiter for same, waiter in waiters.items() if not self._try_to_answer(waiter)}
-        if left:
+        still_waiting = {
+            request_id: waiter for request_id, waiter in waiters.items() if not self._try_to_answer(waiter)
+        }
+        if still_waiting:
             # An attempt may have queued new requests under this subject. They go after the older ones.
-            self._by_subject[subject] = left | self._by_subject.get(subject, {})
+            self._by_subject[subject] = still_waiting | self._by_subject.get(subject, {})
 
     def retry_all(self) -> None:
         """Retry all waiting requests, whatever their subject."""
@@ -123,9 +125,9 @@ class PendingRequests:
         """
         waiters = [waiter for waiters in self._by_subject.values() for waiter in waiters.values()]
         for waiter in waiters:
-            more = max(now + waiter.timeout - waiter.deadline, 0.0)
-            waiter.deadline = waiter.deadline + more
-            waiter.extended = waiter.extended + more
+            extension = max(now + waiter.timeout - waiter.deadline, 0.0)
+            waiter.deadline = waiter.deadline + extension
+            waiter.extended = waiter.extended + extension
         return sorted({waiter.sender for waiter in waiters})
 
     def take_late_pulls(self, now: float) -> list[tuple[int, ChunkEntry]]:
@@ -141,10 +143,10 @@ class PendingRequests:
     def expire(self, now: float) -> None:
         """Remove the requests whose deadline has passed, and send each sender its timeout error."""
         for subject, waiters in list(self._by_subject.items()):
-            for same, waiter in list(waiters.items()):
+            for request_id, waiter in list(waiters.items()):
                 # A request without `on_timeout`, such as a delayed acknowledgement, never expires.
                 if waiter.deadline <= now and waiter.on_timeout is not None:
-                    del waiters[same]
+                    del waiters[request_id]
                     self._out.failed(
                         waiter.sender, waiter.sequence, waiter.timed_out(waiter.on_timeout()), waiter.entry
                     )

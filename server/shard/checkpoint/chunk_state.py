@@ -76,9 +76,9 @@ def write_state(
     # Copy the arrays out of the frames, and validate them all before the chunk changes.
     received = from_frames(message.key, message.names, message.dtypes, frames)
     arrays = {name: array.copy() for name, array in received.items()}
-    state = below(OPTIMIZER, arrays)
-    fresh = _fresh_state(stored, chunk, optimizer, message) if state else {}
-    _check(message, arrays, chunk, fresh)
+    saved_state = below(OPTIMIZER, arrays)
+    state_arrays = _fresh_state(stored, chunk, optimizer, message) if saved_state else {}
+    _check(message, arrays, chunk, state_arrays)
 
     value = arrays.get(VALUE)
     if value is not None:
@@ -92,10 +92,10 @@ def write_state(
         chunk.increments = {int(rank): array for rank, array in below(SERVER_INCREMENTS, arrays).items()}
 
     # Copy in place, because the arrays may be views of the whole key's state.
-    for name, array in state.items():
-        fresh[name][...] = array
-    chunk.state = fresh or None
-    if not state:
+    for name, array in saved_state.items():
+        state_arrays[name][...] = array
+    chunk.state = state_arrays or None
+    if not saved_state:
         stored.state = None
 
     chunk.start_counting(message.step or 0)
@@ -117,16 +117,16 @@ def _check(message: WriteState, arrays: Arrays, chunk: StoredChunk, fresh: Array
 
     for name, array in arrays.items():
         # A running sum of increments may exist for any rank, so its name is matched by a pattern.
-        like = chunk.master if _INCREMENTS.fullmatch(name) else expected.get(name)
-        if like is None:
+        reference = chunk.master if _INCREMENTS.fullmatch(name) else expected.get(name)
+        if reference is None:
             raise CheckpointError(
                 f"key {message.key!r}: unexpected array {name!r}, expected one of {', '.join(expected)}",
                 key=message.key,
             )
-        if array.dtype != like.dtype or array.size != like.size:
+        if array.dtype != reference.dtype or array.size != reference.size:
             raise CheckpointError(
                 f"key {message.key!r}, chunk {message.chunk}: {name} has {array.size} elements of {array.dtype}, "
-                f"expected {like.size} of {like.dtype}",
+                f"expected {reference.size} of {reference.dtype}",
                 key=message.key,
             )
 

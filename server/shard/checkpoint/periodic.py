@@ -165,7 +165,7 @@ class PartWriter:
 
         The previous part fails if it still lacks chunks. See `take` for the arguments and errors.
         """
-        own = {key: msgspec.json.decode(text) for key in message.keys if (text := shard.own_optimizer(key))}
+        own_optimizers = {key: msgspec.json.decode(text) for key in message.keys if (text := shard.own_optimizer(key))}
         if shard.optimizer is None and not shard.has_own_optimizers and not message.with_model:
             raise ConfigError(
                 "no optimizer is set on the servers, so they hold sums of gradients, not weights: save the weights "
@@ -177,14 +177,14 @@ class PartWriter:
             )
 
         # List each chunk with the round at which it is to be captured. A chunk that is past it cannot be saved.
-        wanted = [
-            (shard.stored[key], chunk, number)
-            for key, number in zip(message.keys, message.rounds, strict=True)
+        targets = [
+            (shard.stored[key], chunk, round_number)
+            for key, round_number in zip(message.keys, message.rounds, strict=True)
             for chunk in shard.stored[key].chunks.values()
         ]
-        for _, chunk, number in wanted:
-            if chunk.round > number:
-                raise ProtocolError(f"key {chunk.key!r} is already past round {number}", key=chunk.key)
+        for _, chunk, round_number in targets:
+            if chunk.round > round_number:
+                raise ProtocolError(f"key {chunk.key!r} is already past round {round_number}", key=chunk.key)
 
         if self._part is not None and self._part.missing:
             text = f"the checkpoint of round {message.round} was requested before this one was written"
@@ -201,11 +201,11 @@ class PartWriter:
             absent=absent,
             upload_rate=self._upload_rate,
         )
-        part = self._part = _Part(message, write, len(wanted), sums=not optimizer, own_optimizers=own)
+        part = self._part = _Part(message, write, len(targets), sums=not optimizer, own_optimizers=own_optimizers)
 
         # Each chunk is tried now, and again after each of its rounds.
-        for stored, chunk, number in wanted:
-            chunk.after_round = partial(self._take_chunk, part, stored, chunk, number)
+        for stored, chunk, round_number in targets:
+            chunk.after_round = partial(self._take_chunk, part, stored, chunk, round_number)
             chunk.after_round()
 
     def _take_chunk(self, part: _Part, stored: StoredKey, chunk: StoredChunk, number: int) -> None:
@@ -221,11 +221,11 @@ class PartWriter:
             return
 
         # A dense chunk is always captured. A row-sparse one is captured only if an optimizer makes its rows weights.
-        own = part.own_optimizers.get(chunk.key)
+        own_optimizer = part.own_optimizers.get(chunk.key)
         if not isinstance(chunk, RowChunk):
             part.chunks.append(_held(stored, chunk, part.sums))
-        elif own or not part.sums:
-            table = SavedTable(own, own["name"] if own else None, chunk.table.parts)
+        elif own_optimizer or not part.sums:
+            table = SavedTable(own_optimizer, own_optimizer["name"] if own_optimizer else None, chunk.table.parts)
             part.chunks.append(
                 CapturedChunk(
                     key=chunk.key,

@@ -56,19 +56,19 @@ class RowRound(Aggregate):
             PayloadError: The push is not row-sparse, or its piece number or its rows are invalid.
         """
         piece = entry.meta.get("piece", 0)
-        count = entry.meta.get("pieces", 1)
+        num_pieces = entry.meta.get("pieces", 1)
         if entry.codec != ROWS or entry.whole:
             raise PayloadError(f"key {entry.key!r} is row-sparse, but was pushed as {entry.codec!r}", key=entry.key)
-        if not (isinstance(piece, int) and isinstance(count, int) and 0 <= piece < count):
-            raise PayloadError(f"key {entry.key!r}: a push has no piece {piece!r} of {count!r}", key=entry.key)
+        if not (isinstance(piece, int) and isinstance(num_pieces, int) and 0 <= piece < num_pieces):
+            raise PayloadError(f"key {entry.key!r}: a push has no piece {piece!r} of {num_pieces!r}", key=entry.key)
 
         ids, values = rows_from_frame(frame, self._template, self._rows)
         pieces = self._pieces.setdefault(rank, {})
         rows = pieces[piece] = Rows(ids, values.astype(accumulator(values.dtype)))
 
-        if len(pieces) >= count:
-            ordered = [found for _, found in sorted(self._pieces.pop(rank).items())]
-            self.pushes[rank] = rows if count == 1 else _concatenated(ordered)
+        if len(pieces) >= num_pieces:
+            ordered = [piece_rows for _, piece_rows in sorted(self._pieces.pop(rank).items())]
+            self.pushes[rank] = rows if num_pieces == 1 else _concatenated(ordered)
             self.ranks.add(rank)
         return rows
 
@@ -240,22 +240,25 @@ class RowChunk(StoredChunk):
         If the push of rank `pusher` is still kept, the rows that equal it bit for bit are omitted, since the receiver
         has them.
         """
-        numbers = self.touched.get(owner, slice(0, 0))
-        if isinstance(numbers, slice):
-            numbers = np.arange(numbers.start, numbers.stop)
+        row_ids = self.touched.get(owner, slice(0, 0))
+        if isinstance(row_ids, slice):
+            row_ids = np.arange(row_ids.start, row_ids.stop)
 
-        own = None
+        own_push = None
         if pusher is not None:
-            own = self.summands.get((asked.round, pusher))
-        if own is not None:
-            numbers = np.delete(numbers, np.searchsorted(numbers, _unchanged(self.table, own)))
+            own_push = self.summands.get((asked.round, pusher))
+        if own_push is not None:
+            row_ids = np.delete(row_ids, np.searchsorted(row_ids, _unchanged(self.table, own_push)))
 
         # There is always at least one piece, so that an empty result is answered too.
-        starts = range(0, max(numbers.size, 1), self._frame_rows)
+        starts = range(0, max(row_ids.size, 1), self._frame_rows)
         for piece, start in enumerate(starts):
-            some = numbers[start : start + self._frame_rows]
-            meta: dict[str, Any] = {"piece": piece, "pieces": len(starts), OMITS_OWN: int(own is not None)}
-            yield ValueEntry(asked, self.version, ROWS, meta), rows_to_frame(Rows(some, self.table.read(some)))
+            piece_ids = row_ids[start : start + self._frame_rows]
+            meta: dict[str, Any] = {"piece": piece, "pieces": len(starts), OMITS_OWN: int(own_push is not None)}
+            yield (
+                ValueEntry(asked, self.version, ROWS, meta),
+                rows_to_frame(Rows(piece_ids, self.table.read(piece_ids))),
+            )
 
     def read_state(self, sender: str, message: ReadState, own_optimizer: str | None) -> Send:
         """Return a `State` reply with the counts, and only the arrays' names and dtypes.
@@ -282,14 +285,14 @@ class RowChunk(StoredChunk):
 
         Raises `CheckpointError` if their names or dtypes do not match the key's optimizer.
         """
-        given = dict(zip(message.names, message.dtypes, strict=False))
+        given_dtypes = dict(zip(message.names, message.dtypes, strict=False))
         state = {}
-        if given and optimizer is not None:
+        if given_dtypes and optimizer is not None:
             state = optimizer.create_state(self.master.size, self.master.dtype)
 
-        expected = {OPTIMIZER + name: array.dtype.name for name, array in state.items()}
-        if given != expected:
-            text = f"the optimizer state {given} does not match that of the key's optimizer, {expected}"
+        expected_dtypes = {OPTIMIZER + name: array.dtype.name for name, array in state.items()}
+        if given_dtypes != expected_dtypes:
+            text = f"the optimizer state {given_dtypes} does not match that of the key's optimizer, {expected_dtypes}"
             raise CheckpointError(f"key {message.key!r}: {text}", key=message.key)
 
         self.table.state = state or None
@@ -327,7 +330,7 @@ def _unchanged(table: Table, pushed: Rows) -> NDArray:
     stored = table.read(pushed.ids)
 
     # Compare as unsigned integers, so that -0.0 differs from 0.0 and a NaN equals itself.
-    bits = np.dtype(f"u{stored.itemsize}")
-    same = stored.view(bits) == pushed.values.astype(stored.dtype, copy=False).view(bits)
+    uint_dtype = np.dtype(f"u{stored.itemsize}")
+    same = stored.view(uint_dtype) == pushed.values.astype(stored.dtype, copy=False).view(uint_dtype)
     unchanged: NDArray = pushed.ids[same.all(axis=1)]
     return unchanged

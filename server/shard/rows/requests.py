@@ -31,8 +31,10 @@ def with_ids(entries: Sequence[ChunkEntry], frames: Sequence[Frame]) -> list[tup
     by_ids = [entry.rows is not None and entry.rows.by_ids for entry in entries]
     if sum(by_ids) != len(frames):
         raise ProtocolError(f"a pull with {sum(by_ids)} lists of row numbers arrived with {len(frames)} frames")
-    source = iter(frames)
-    return [(entry, bytes(next(source)) if has else None) for entry, has in zip(entries, by_ids, strict=True)]
+    remaining = iter(frames)
+    return [
+        (entry, bytes(next(remaining)) if has_ids else None) for entry, has_ids in zip(entries, by_ids, strict=True)
+    ]
 
 
 def read_rows(sender: str, message: ReadRows, chunk: StoredChunk) -> Send:
@@ -47,7 +49,8 @@ def read_rows(sender: str, message: ReadRows, chunk: StoredChunk) -> Send:
         names=[name],
         dtypes=[part.dtype_of(name).name],
     )
-    return Send(sender, state, [as_bytes_view(part.table.read(part.row_range(message.start, message.count), name))])
+    rows = part.row_range(message.start, message.count)
+    return Send(sender, state, [as_bytes_view(part.table.read(rows, name))])
 
 
 def write_rows(message: WriteRows, frames: Sequence[Frame], chunk: StoredChunk) -> None:
