@@ -54,12 +54,14 @@ def _digits(levels: int) -> Bytes:
     It has a row for each digit that fits into a byte, and a column for each valid byte.
     """
     per_byte = max(count for count in range(1, 9) if levels**count <= 256)
+
+    # Digit j of the byte b is b // levels**j % levels.
     return (np.arange(levels**per_byte) // levels ** np.arange(per_byte)[:, None] % levels).astype(np.uint8)
 
 
 def packed_bytes(elements: int, levels: int) -> int:
     """Return the number of bytes that hold the codes of `elements` elements, in base `levels`."""
-    return -(-elements // len(_digits(levels)))
+    return -(-elements // len(_digits(levels)))  # Rounded up.
 
 
 @np.errstate(all="ignore")  # An infinite sum fails the comparison.
@@ -75,6 +77,8 @@ def encode_levels(total: Floats, grid: LevelGrid) -> Bytes | None:
     # Each contiguous run of `size` elements fills one digit of all bytes.
     for digit, start in enumerate(range(0, total.size, size)):
         run = total[start : start + size]
+
+        # A code is value / unit + reach. Adding 0.5 makes the truncation round to the nearest integer.
         work = np.divide(run, unit, out=scratch[: run.size])
         work += reach + np.float32(0.5)
         codes = work.astype(np.uint8)
@@ -101,6 +105,8 @@ def decode_levels(packed: Bytes, table: Floats, out: Floats) -> None:
     `table` has one value for each level. `packed` must have passed `are_valid`.
     """
     indices = packed.astype(np.intp)
+
+    # Row j of `table[_digits(...)]` gives each byte's value for digit j, which fills the j-th run of `out`.
     for by_byte, start in zip(table[_digits(table.size)], range(0, out.size, packed.size), strict=False):
         run = out[start : start + packed.size]
         by_byte.take(indices[: run.size], out=run, mode="wrap")  # The default mode would buffer `out`.

@@ -70,6 +70,8 @@ def payload_number(payload: Payload, name: str, ctx: Context) -> float:
         PayloadError: The entry is missing, or is not a finite int or float.
     """
     value = payload.meta.get(name)
+
+    # A bool is an int for Python. The comparison fails for NaN, infinity, and an int too large for a float.
     if isinstance(value, bool) or not isinstance(value, int | float) or not abs(value) <= _LARGEST_NUMBER:
         raise payload_error(ctx, f"the payload's {name} is {value!r}, expected a finite number")
     return float(value)
@@ -89,6 +91,7 @@ def payload_integer(payload: Payload, name: str, low: int, high: int, ctx: Conte
     Raises:
         PayloadError: The entry is missing, or is not such an integer.
     """
+    # A plain valid int takes the fast path.
     value = payload.meta.get(name)
     if type(value) is int and low <= value <= high and not value % multiple:
         return value
@@ -156,6 +159,7 @@ def scales_and_codes(payload: Payload, scales: int, codes: int, largest: float, 
 
 def check_codes(codes: Array, kind: FloatFormat, ctx: Context) -> None:
     """Raise PayloadError if a code of the floating-point format `kind` encodes infinity or NaN."""
+    # Without its sign bit, a code above `top` is not finite.
     if codes.size and int((codes & codes.dtype.type(kind.magnitude)).max()) > kind.top:
         raise payload_error(ctx, "the payload contains infinity or NaN")
 
@@ -173,6 +177,8 @@ def share_of_codes(data: Array, n: int) -> float:
     codes = np.frombuffer(data, np.uint8)
     if not codes.size:
         return 0.0
+
+    # Count the nonzero codes in evenly spaced bytes, and scale that up to the whole payload.
     sample = codes[:: max(1, codes.size // _SAMPLE)]
     return int(np.add.reduce(_SENT.take(sample))) / sample.size * codes.size / n
 

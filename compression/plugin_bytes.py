@@ -29,6 +29,8 @@ def _as_for_int(name: str) -> Callable[..., Any]:
 
 
 _BINARY = ("add", "sub", "mul", "floordiv", "mod", "divmod", "pow", "lshift", "rshift", "and", "or", "xor")
+
+# Give `Byte` each of these operators, including the reflected ones such as `__radd__`.
 for _name in ("neg", *_BINARY, *(f"r{name}" for name in _BINARY)):
     setattr(Byte, f"__{_name}__", _as_for_int(f"__{_name}__"))
 
@@ -37,6 +39,7 @@ class ByteArray(np.ndarray[Any, Any]):
     """An array whose uint8 elements are `Byte`s. Computing with the whole array gives ordinary arrays."""
 
     def __getitem__(self, index: Any) -> Any:
+        """Index as NumPy does, but return a single uint8 element as a `Byte`."""
         item: Any = super().__getitem__(index)
         return Byte(item) if type(item) is np.uint8 else item
 

@@ -34,6 +34,7 @@ def _tagged(value: Any) -> Any:
     None, numbers and strings are unchanged. Bytes, lists, plain tuples, dicts, and numeric NumPy dtypes and arrays are
     tagged with their type. Any other type raises TypeError.
     """
+    # A NumPy scalar is converted to the Python value first.
     match value.item() if isinstance(value, np.generic) else value:
         case (None | int() | float() | str()) as plain:
             return plain

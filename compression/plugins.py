@@ -58,6 +58,7 @@ def normalize_payload(codec: Codec, payload: Payload, ctx: Context) -> Payload:
     if not (isinstance(payload, Payload) and isinstance(payload.meta, Mapping)):
         raise _fault(codec, ctx, "payload", payload, "a Payload of an array and a dict")
 
+    # `str.__str__` gives the plain text of a name that is a subclass of str, such as an enum member.
     meta: dict[str, int | float | str] = {}
     for name, value in payload.meta.items():
         if not isinstance(name, str):
@@ -138,6 +139,7 @@ def wrap_decoder(codec: Codec) -> Codec:
     """
     if not is_built_in(codec.params):
         for name in ("open", "share_sent"):
+            # An instance attribute shadows the method, so the codec's class is unchanged.
             vars(codec)[name] = partial(_read, getattr(codec, name), codec.params.seed)
     return codec
 
@@ -152,6 +154,7 @@ def _read(method: Callable[[Payload, Context], Any], seed: int, payload: Payload
     if not hasattr(data, "dtype"):
         data = np.frombuffer(data, np.uint8)
 
+    # Restore the dtype and shape that `normalize_payload` has recorded.
     if _ARRAY in meta:
         form = meta.pop(_ARRAY)
         try:

@@ -113,6 +113,8 @@ def codec_class(name: str) -> type[Codec]:
 def make_codec(params: Params) -> Codec:
     """Return the cached codec for these parameters. Raises ParameterError if they contradict each other."""
     codec = wrap_decoder(codec_class(params.type)(params))
+
+    # This is called for its check: it raises if error feedback would diverge.
     feedback_enabled(codec)
     return codec
 
@@ -142,6 +144,8 @@ def wire_name(params: Params) -> str:
     """
     if is_built_in(params) or params == codec_named(params.type).params:
         return str(params.type)
+
+    # A value of None is sent as JSON's null.
     defaults = {field.name for field in fields_of(type(params)) if getattr(params, field.name) == field.default}
     texts = params_to_strings(params)
     changed = {name: None if getattr(params, name) is None else texts[name] for name in texts if name not in defaults}
@@ -171,6 +175,7 @@ def codec_fields(setting: Setting) -> dict[str, object]:
     if not isinstance(setting, Mapping | str):
         raise parameter_error("compression", setting, _FORMS)
 
+    # Respell the names, and refuse one that is given twice in different spellings.
     fields: dict[str, object] = {}
     given_as: dict[str, str] = {}
     for given, value in _pairs(setting) if isinstance(setting, str) else setting.items():
@@ -217,6 +222,8 @@ def _expand_auto(fields: Mapping[str, object]) -> dict[str, object]:
     Pulls get the same codec and number of bits as pushes, except that one bit gives pulls of two bits.
     """
     expanded = {**AUTO_MEANS, **fields, "type": AUTO_MEANS["type"]}
+
+    # Convert `bits` as the codec does, so that every spelling of a number gives the same text.
     struct = codec_class(str(expanded["type"])).params_type
     bits = convert_parameters(struct, {"bits": expanded["bits"]}, "the codec auto")
     both = {"type": expanded["type"], "bits": params_to_strings(bits)["bits"]}
@@ -249,12 +256,15 @@ def parse_params(mapping: Setting, *, top_level: bool = True) -> Params:
 
     pull = parse_pull(fields.pop("pull", "none"))
     params = convert_parameters(codec_class(name).params_type, fields, owner)
+
+    # `make_codec` finds the class by the parameters' tag, so the tag must lead back to this codec.
     if params.type != name and codec_class(params.type) is not codec_class(name):
         raise ConfigError(
             f"the codec {name!r} has the parameters of the codec {params.type!r}, which would be used in its place: "
             f"set its params_type to a subclass of Params with tag={name!r}"
         )
 
+    # Build the codec now, so that contradictory parameters raise here and not at the first push.
     params = msgspec.structs.replace(params, pull=pull)
     make_codec(params)
     return params
@@ -274,6 +284,7 @@ def parse_pull(pull: object) -> Params | Literal["none"]:
     if pull == "none" or switch is False:
         return "none"
 
+    # True means `auto`. Any other value is a codec's setting.
     try:
         fields = codec_fields("auto" if switch else cast(Setting, pull))
     except ParameterError:
@@ -326,6 +337,8 @@ def type_name(params: Params) -> str:
     name = str(params.type)
     if name != AUTO_MEANS["type"]:
         return name
+
+    # It is `auto` only if the pulls are also those that `auto` selects for this number of bits.
     implied = parse_pull(_expand_auto({"bits": params_to_strings(params)["bits"]})["pull"])
     return "auto" if params.pull == implied else name
 

@@ -46,6 +46,7 @@ class SentShare:
     """
 
     def __init__(self) -> None:
+        """Start with no pushes counted."""
         self.elements = 0
         self.sent = 0.0
         self.unsent = 0.0
@@ -63,6 +64,7 @@ class SentShare:
 
     def count_share(self, elements: int, share: float, round: int) -> None:
         """Add a chunk of `elements` elements, of which the fraction `share` was sent. `round` must be `is_counted`."""
+        # The first chunk of a new round saves the totals, from which `latest` computes this push's share.
         if round != self._before[0]:
             self._before = (round, self.elements, self.sent)
         self.elements += elements
@@ -116,6 +118,7 @@ def is_watched(round: int) -> bool:
 
 def is_weighed(round: int) -> bool:
     """Return whether `SentShare.weigh` reads this round's push: in rounds 1, 2, 4, ... 64, and then in every 64th."""
+    # `round & (round - 1)` is 0 for the powers of two.
     return round % 64 == 0 or round & (round - 1) == 0
 
 
@@ -166,10 +169,11 @@ class SentWatch:
     """
 
     def __init__(self) -> None:
+        """Start with no keys checked and no warnings given."""
         self._warned: set[Params] = set()
         self._looks: Counter[Key] = Counter()  # Consecutive checks that found an unusual share.
         self._elements: dict[Key, int] = {}  # The size of each key with a gradient, whatever its codec.
-        self._unfit: dict[Params, dict[Key, _UnsuitedKey]] = defaultdict(dict)
+        self._unfit: dict[Params, dict[Key, _UnsuitedKey]] = defaultdict(dict)  # The unsuited keys of each setting.
 
     def check(self, pushes: Iterable[PreparedGradient]) -> None:
         """Check the pushes of rounds 8, 16, ..., and log a warning if a setting does not suit their keys.
@@ -186,6 +190,8 @@ class SentWatch:
 
             if not isinstance(codec, Scaled) or codec.params in self._warned:
                 continue
+
+            # Replace the key's earlier verdict.
             self._unfit[codec.params].pop(key, None)
             if (unfit := self._judge(push, codec)) is not None:
                 self._unfit[codec.params][key] = unfit

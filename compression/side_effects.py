@@ -91,6 +91,7 @@ def _try_decoder(codec: Codec, payload: Payload, context: Context) -> str:
         decoder.write_all([decoder.open(payload, context)], out)
 
     try:
+        # If decoding has used or seeded a generator, its next number differs from the one after doing nothing.
         is_pure = _draws_around(decode) == _draws_around(lambda: None)
     except Exception as error:  # This is third-party code, and the round must continue.
         return f"has raised {error!r} in a new instance"

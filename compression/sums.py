@@ -24,6 +24,7 @@ def add_decoded(codec: Codec, opened: Sequence[Opened], out: Array, is_first: bo
 
     With `is_first`, `out` is uninitialized and is overwritten.
     """
+    # The first push overwrites `out`. A linear codec sums payloads before it decodes them, so it must get all at once.
     if is_first:
         written = len(opened) if codec.linear else 1
         codec.write_all(opened[:written], out)

@@ -120,7 +120,7 @@ class Batch:
         self.n = sum(ctx.n for ctx in self._layout)
         self._slabs = list(self._cut(slab or SLAB))
         self.feedback = any(group.feedback for slab in self._slabs for group in slab.groups)
-        self._repeated: dict[int, Batch] = {}
+        self._repeated: dict[int, Batch] = {}  # The batches of `_terms`, by the number of senders.
 
     def encode(self, flat: Tensor, contexts: Sequence[Context], residual: Tensor | None = None) -> EncodedSlots:
         """Encode all chunks of `flat`, and return their slots. The residual is updated in place.
@@ -187,6 +187,8 @@ class Batch:
             own_sizes = sizes[first * chunks : (first + at_once) * chunks]
             end = start + sum(own_sizes)
             terms = self._terms(data[start:end], senders[first : first + at_once], own_sizes)
+
+            # The first term initializes the sum. Popping the terms drops each reference as soon as it is added.
             if first == 0:
                 torch.add(terms.pop(0), 0.0, out=total)  # A sum starts at 0.0, and so is never -0.0.
             while terms:
@@ -238,6 +240,7 @@ class Batch:
 
         Each chunk's size is rounded up to whole blocks for this purpose.
         """
+        # The open slab begins at chunk `first_chunk` and element `start`, and has `slab_size` padded elements.
         first = start = load = 0
         for number, (params, ctx) in enumerate(zip(self.params, self._layout, strict=True)):
             padded = ctx.n + -ctx.n % getattr(params, "block", BLOCK)
@@ -256,6 +259,8 @@ class Batch:
         layout = self._layout[chunks]
         members = defaultdict(list)
         groups = []
+
+        # Non-empty chunks with the same parameters and dtype share a coder.
         for position, (params, ctx) in enumerate(zip(self.params[chunks], layout, strict=True)):
             if ctx.n:
                 members[params, ctx.dtype].append(position)
@@ -315,6 +320,7 @@ def _encode(slab: _Slab, values: Tensor, contexts: Sequence[Context], residual: 
     slots: Fragments = [[] for _ in chunks]
     unsent: Fragments = [[] for _ in chunks]
 
+    # Collect each chunk's pieces at its position, so that one concatenation restores the order of the chunks.
     for group in slab.groups:
         arguments = [chunks[i] for i in group.members], [contexts[i] for i in group.members]
         if group.feedback:

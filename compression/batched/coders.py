@@ -67,6 +67,8 @@ class Coder(ABC):
     def encode_feedback(self, chunks: Sequence[Tensor], contexts: Sequence[Context]) -> tuple[Fragments, Fragments]:
         """Encode the chunks, and return their slots and their compression errors (input minus decoded slot)."""
         slots = self.encode(chunks, contexts)
+
+        # Join each slot's fragments into one tensor, which `decode` needs, and decode it to find the error.
         whole = joined(flattened(slots)).split([sum(len(part) for part in slot) for slot in slots])
         unsent = joined(chunks) - joined(flattened(self.decode(whole, contexts, whole)))
         return [[slot] for slot in whole], self._chunks(unsent)
@@ -80,6 +82,7 @@ class NoneCoder(Coder):
     """Sends the elements uncompressed, in their key's dtype. Finite values are clamped to its range."""
 
     def __init__(self, layout: Sequence[Context]) -> None:
+        """Record the chunks' sizes, and the PyTorch dtype of the first chunk, which all share."""
         super().__init__(layout)
         self._dtype = torch_dtype(layout[0].dtype)
 
@@ -101,13 +104,16 @@ class EdenCoder(Coder):
     """Encodes and decodes chunks with `eden` or `drive`. Each chunk's rotation follows from its context."""
 
     def __init__(self, codec: Eden, layout: Sequence[Context], device: torch.device) -> None:
+        """Build EDEN's kernels on `device` for the chunks' sizes, with the codec's block, bits and scaling."""
         super().__init__(layout)
         self._kernels = EdenKernels(self.sizes, codec.block, codec.bits, codec.params.scaled, device)
 
     def encode(self, chunks: Sequence[Tensor], contexts: Sequence[Context]) -> Fragments:
+        """Rotate and quantise the chunks, and return each chunk's slot as a list of uint8 fragments."""
         return self._kernels.encode(chunks, _streams(contexts))
 
     def decode(self, slots: Sequence[Tensor], contexts: Sequence[Context], readable: Sequence[Tensor]) -> Fragments:
+        """Decode the slots and undo their rotation, and return each chunk's float32 fragments. `readable` is unused."""
         return self._kernels.decode(slots, _streams(contexts))
 
 
@@ -115,12 +121,16 @@ class TwoBitCoder(Coder):
     """Encodes and decodes chunks with `2bit`. A slot is the packed codes, followed by the threshold as float32."""
 
     def __init__(self, params: TwoBitParams, layout: Sequence[Context], device: torch.device) -> None:
+        """Build the 2-bit kernels on `device`, and upload each chunk's threshold unless it is `auto`."""
         super().__init__(layout)
         self._kernels = TwoBitKernels(self.sizes, device)
+
+        # The limit of an automatic threshold.
         self._largest = LARGEST_HALF if layout[0].dtype == np.float16 else LARGEST
         self._fixed = None if params.threshold == "auto" else upload([params.threshold] * len(layout), device, "f4")
 
     def encode(self, chunks: Sequence[Tensor], contexts: Sequence[Context]) -> Fragments:
+        """Return the slots of `encode_feedback`, and discard its compression errors."""
         return self.encode_feedback(chunks, contexts)[0]
 
     def encode_feedback(self, chunks: Sequence[Tensor], contexts: Sequence[Context]) -> tuple[Fragments, Fragments]:
@@ -165,6 +175,7 @@ class _LiveRows:
     """
 
     def __init__(self, codec: Eden, pieces: Sequence[MatrixPiece], live: Any, device: torch.device) -> None:
+        """Count each chunk's live elements, and build the kernels and indices for them on `device`."""
         lengths = np.concatenate([piece.row_lengths() for piece in pieces])
         first_rows = np.cumsum([0, *(piece.rows for piece in pieces[:-1])])
         self.sizes: list[int] = np.add.reduceat(lengths * live, first_rows).tolist()
@@ -178,6 +189,7 @@ class _LiveRows:
         self.tall = [i for i, piece in enumerate(left) if piece.rows >= min_live_rows(pieces[i].rows, piece.columns)]
         self.are_all_tall = self.tall == self.sent
 
+        # Plan EDEN for the live elements, and their positions if some rows are left out.
         self.places = None
         if self.sent:
             sizes = [self.sizes[i] for i in self.sent]
@@ -207,6 +219,7 @@ class BalancedCoder(Coder):
     """
 
     def __init__(self, codec: Balanced, layout: Sequence[Context], device: torch.device) -> None:
+        """Locate each chunk in its key's matrix, and build the row scaling and the plan for all rows being live."""
         super().__init__(layout)
         self._codec = codec
         self._device = device
@@ -238,6 +251,7 @@ class BalancedCoder(Coder):
             for i, fragments in zip(live.tall, live.columns.fragments(bases, codes), strict=True):
                 slots[i] += fragments
 
+        # Pad the codes to a multiple of four bytes, and append EDEN's payload.
         for slot in slots:
             slot.append(self._padding[: -sum(map(len, slot)) % 4])
         if live.sent:
@@ -251,12 +265,14 @@ class BalancedCoder(Coder):
 
         The results are clamped to the range of float32.
         """
+        # A slot begins with the base of the row scales in one byte, followed by a code for each row.
         row_codes = [slot[: 1 + piece.rows] for slot, piece in zip(slots, self._pieces, strict=True)]
         readable_codes = [slot[1 : 1 + piece.rows] for slot, piece in zip(readable, self._pieces, strict=True)]
         live = self._live_rows(joined(readable_codes))
         if not live.sent:
             return self._chunks(slots[0].new_zeros(sum(self.sizes), dtype=torch.float32))
 
+        # Scatter the live elements to their places among zeros.
         values = self._decode_live_rows(slots, contexts, live)
         if live.places is not None:
             places = live.places.index().long()

@@ -63,6 +63,7 @@ class _BatchKey:
     """
 
     def __init__(self, gradient: CupyGradient) -> None:
+        """Put the key's residual on the gradient's device, and slice both into chunks. The encoder is not changed."""
         self.encoder, self.flat, self.codec, self.round = gradient
         encoder = self.encoder
         flat = self.flat
@@ -105,6 +106,7 @@ class TwoBitBatch:
     """
 
     def __init__(self, gradients: Sequence[CupyGradient], to_host: bool) -> None:
+        """Check the gradients on their devices, wait for the results, and allocate memory. No encoder is changed."""
         started = time.perf_counter()
         by_device = defaultdict(list)
         for gradient in gradients:
@@ -129,6 +131,7 @@ class TwoBitBatch:
             batch.keys = [key for key in batch.keys if key.encoder in chosen]
         batches = [batch for batch in self._batches if batch.keys]
 
+        # Launch the kernels on all devices before the host waits for the first.
         for batch in batches:
             batch.start_encoding()
         results = [(key, done) for batch in batches for key, done in zip(batch.keys, batch.results(), strict=True)]
@@ -150,6 +153,7 @@ class _DeviceBatch:
     """
 
     def __init__(self, number: int, keys: list[_BatchKey], to_host: bool) -> None:
+        """Launch the kernels that find each chunk's largest magnitude and automatic threshold, without waiting."""
         self.keys = keys
         self._number = number
         self._to_host = to_host
@@ -170,6 +174,7 @@ class _DeviceBatch:
 
         This sets each remaining key's `bound` and `thresholds`.
         """
+        # Both iterators advance for every key, finite or not, so that they stay aligned with the keys.
         found = on_host(self._checks).tolist()
         peaks = iter(found)
         suitable = iter(found[sum(len(key.chunks) for key in self.keys) :])
@@ -199,6 +204,7 @@ class _DeviceBatch:
             size += nbytes
             return slice(size - nbytes, size)
 
+        # A sampled element and a counter each take 4 bytes.
         for key in self.keys:
             if (sample := weighed_sample(key.encoder.n, key.round)) is not None:
                 key.samples = [take(4 * len(range(key.encoder.n)[sample])) for _ in ("gradient", "residual")]
@@ -209,6 +215,7 @@ class _DeviceBatch:
         for key in self.keys:
             key.codes = [take(packed_size(gradient.size)) for gradient, _ in key.chunks]
 
+        # The kernel adds to the counters, so they must start at zero.
         allocate = device.zeros if any(key.counters for key in self.keys) else device.empty
         self._results = allocate(size, np.uint8, self._number)
         self._on_host = device.pinned_bytes(size if self._to_host else statistics)
@@ -226,6 +233,7 @@ class _DeviceBatch:
                 chunks.append(twobit.Chunk(*pair, *thresholds, results[codes], counter))
         twobit.quantise_all(chunks)
 
+        # These copies follow the kernel, so they see the new residuals.
         samples = [
             (results[place].view(np.float32), source, sample.step)
             for key in self.keys

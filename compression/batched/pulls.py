@@ -81,7 +81,7 @@ def _apply(run: list[ChunkUpdate]) -> None:
     values = torch.empty(batch.n, dtype=torch.float32, device=batch.device)
     batch.decode(data, contexts, values, [update.data.size for update in run])
 
-    # For a narrower dtype, clamp the sums so that finite values stay finite.
+    # Add in float32. For a narrower dtype, clamp the sums so that finite values stay finite.
     values += torch.cat(targets)
     if targets[0].dtype != torch.float32:
         largest = torch.finfo(targets[0].dtype).max

@@ -59,6 +59,7 @@ class TensorGradient(NamedTuple):
         return codec is not None and feedback_enabled(codec)
 
     def contexts(self) -> list[Context]:
+        """Return the `Context` of each chunk of this push."""
         return self.encoder.contexts(self.codec, self.round)
 
 
@@ -68,6 +69,7 @@ def prepare_on_device(gradients: Sequence[TensorGradient]) -> dict[Key, Prepared
     No encoder is changed. The caller must prepare the missing keys on the host: their codec or dtype is not supported,
     they may not be finite, or their run has no compressed key.
     """
+    # A run is a list of gradients with the same device and dtype, and at most `SLAB` elements unless it has only one.
     alike = defaultdict(list)
     for gradient in filter(_suits_device, gradients):
         alike[gradient.tensor.device, gradient.tensor.dtype].append(gradient)
@@ -113,6 +115,7 @@ class _EncodedRun:
     """
 
     def __init__(self, run: list[TensorGradient], exact: bool) -> None:
+        """Encode the run on its device, with a copy of its residuals, and build `packed`. No encoder is changed."""
         started = time.perf_counter()
         sizes = [gradient.encoder.n for gradient in run]
         self.gradients = run
@@ -122,6 +125,7 @@ class _EncodedRun:
         self._batch = cached_batch(chunks, flat.device)
         self._contexts = [ctx for _, ctx in chunks]
 
+        # The batch overwrites the copy with the new residuals. The encoders' own stay unchanged.
         residual = _copy_of_residuals(run, flat) if any(gradient.feedback for gradient in run) else None
         with assuming_live_rows(not exact) as self._assumptions:
             data, self._slot_sizes = self._batch.encode(flat, self._contexts, residual)
@@ -148,11 +152,14 @@ class _EncodedRun:
             The pushes. None if a row was wrongly assumed to be non-zero, so that the run must be encoded again with
             `exact`. An empty list if a value is not finite or might overflow.
         """
+        # Read the float32 numbers in the order in which `__init__` has packed them. A smallest row code of 0 marks an
+        # all-zero row.
         head = 4 * sum(self._lengths)
         numbers = iter(np.split(packed[:head].view(np.float32), np.cumsum(self._lengths)[:-1]))
         mistaken = [coder for coder, _ in self._assumptions if not next(numbers)[0]]
         peak, *bounds = (float(number[0]) for number in islice(numbers, self._peaks))
 
+        # A wrong assumption is not made again by that coder. A run that may not be finite is left to the host.
         if mistaken and math.isfinite(peak):
             for coder in mistaken:
                 coder.expects_zero_rows = True
@@ -160,6 +167,7 @@ class _EncodedRun:
         if not (peak + max(g.encoder.bound for g in self.gradients) <= FLOAT32_MAX and math.isfinite(sum(bounds))):
             return []
 
+        # Each key takes its own payloads and samples from the two iterators, in order.
         slots = np.split(packed[head:], np.cumsum(self._slot_sizes)[:-1])
         found = zip(self._batch.params, slots, self._contexts, strict=True)
         payloads = ((params.type, from_slot(params, slot, ctx)) for params, slot, ctx in found)

@@ -21,6 +21,7 @@ def to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
 
     Only each device's last copy blocks, because the others precede it on the same stream.
     """
+    # Find the position of each device's last non-empty tensor. The second argument of `copy_` is `non_blocking`.
     last = {tensor.device: place for place, tensor in enumerate(tensors) if tensor.numel()}
     return [
         tensor

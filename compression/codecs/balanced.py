@@ -51,6 +51,8 @@ def columns_of(shape: tuple[int, ...]) -> int:
         shape = shape[1:]
     if len(shape) < 2:
         return FLAT_COLUMNS
+
+    # While the dimensions after the second make a long enough row, the first one only stacks matrices.
     while math.prod(shape[2:]) >= _SHORT_ROW:
         shape = shape[1:]
     return max(math.prod(shape[1:]), 1)
@@ -68,6 +70,7 @@ class Balanced(Eden):
     pull_feedback = False  # A residual would keep rows non-zero long after their last gradient.
 
     def __init__(self, params: Params | None = None) -> None:
+        """Set the attributes as `Eden` does, except that the codec is never a `contraction`."""
         super().__init__(params)
         self.contraction = False  # `scaled` bounds the error of the scaled elements, not of the input.
 
@@ -114,6 +117,7 @@ class Balanced(Eden):
                 data, {"stream": stream, "bits": self.bits, "block": self.block, **self.meta(columns)}
             ), state
 
+        # Scale the chunk, and encode the elements of its non-zero rows, `y`, as an EDEN chunk of their own.
         row_codes, column_codes, y = kernels.balance(x, columns, ctx.offset % columns)
         inner, _ = super().encode(y, None, structs.replace(ctx, n=y.size))
         padding = np.zeros_like(row_codes, shape=(-(row_codes.size + column_codes.size) % 4,))
@@ -149,15 +153,18 @@ class Balanced(Eden):
         if int(row_codes[0]) > _MAX_BASE or (column_codes.size and int(column_codes[0]) > _MAX_BASE):
             raise payload_error(ctx, "the payload is corrupt: its scales are out of range for float32")
 
+        # The rest is EDEN's payload for the elements of the non-zero rows.
         inner = super().open(Payload(data[head:], payload.meta), structs.replace(ctx, n=size))
         whole = "whole" in payload.meta and payload_integer(payload, "whole", 0, 1, ctx) == 1
         return whole, row_codes, column_codes, columns, first, size, *inner
 
     def add(self, opened: Opened, out: Array) -> None:
+        """Decode an opened payload, undo its scaling, and add it to `out`. An empty chunk does nothing."""
         if out.size:
             add_into(out, _decode, True, *opened)
 
     def write(self, opened: Opened, out: Array) -> None:
+        """Decode an opened payload, undo its scaling, and overwrite `out`. Omitted rows become zeros."""
         if out.size:
             write_into(out, _decode, False, *opened)
 
@@ -168,6 +175,7 @@ def _sizes(rows: int, live: int, columns: int) -> tuple[int, int, int]:
 
     `live` is the number of rows that are not all zeros. With too few of them, there are no column codes.
     """
+    # Each set of codes begins with one byte for its base. EDEN's part begins at the next multiple of four bytes.
     column_end = 1 + rows + (1 + columns if live >= min_live_rows(rows, columns) else 0)
     return 1 + rows, column_end, column_end + -column_end % 4
 

@@ -51,6 +51,7 @@ class DriveParams(Params, frozen=True, tag="drive"):
     scaled: bool = False
 
     def __post_init__(self) -> None:
+        """Validate the fields as `Params` does, and raise ParameterError unless `block` is a power of two."""
         super().__post_init__()
         if self.block & (self.block - 1):
             raise parameter_error("block", self.block, f"a power of two from {MIN_BLOCK_WIDTH} to {_MAX_BLOCK}")
@@ -73,6 +74,11 @@ class Eden(Codec):
     """Whether two-bit codes decode to integer levels, which is faster. See `kernels.reference.eden.levels_of`."""
 
     def __init__(self, params: Params | None = None) -> None:
+        """Set `block`, `bits` (1 for `drive`) and the codec's properties from the parameters.
+
+        Without `scaled` the codec is unbiased and takes no error feedback. With it, it is a biased contraction, and has
+        error feedback by default. It suits pulls from 2 bits.
+        """
         super().__init__(params)
         self.block = self.params.block
         scaled = self.params.scaled
@@ -114,6 +120,8 @@ class Eden(Codec):
         stream = payload_integer(payload, "stream", 0, 2**64 - 1, ctx)
         bits = payload_integer(payload, "bits", 1, _MAX_CODE_BITS, ctx)
         block = payload_integer(payload, "block", MIN_BLOCK_WIDTH, _MAX_BLOCK, ctx)
+
+        # This is nonzero unless `block` is a power of two.
         if block & (block - 1):
             raise payload_error(ctx, f"the payload is corrupt: invalid block size {block}")
 
@@ -124,10 +132,12 @@ class Eden(Codec):
         return scales, codes, stream, ctx.chunk, block, bits
 
     def add(self, opened: Opened, out: Array) -> None:
+        """Decode an opened payload, undo its rotation, and add it to `out`. An empty chunk does nothing."""
         if out.size:
             add_into(out, kernels_for("eden", out).decode, *opened, True)
 
     def write(self, opened: Opened, out: Array) -> None:
+        """Decode an opened payload, undo its rotation, and overwrite `out`. An empty chunk does nothing."""
         if out.size:
             write_into(out, kernels_for("eden", out).decode, *opened, False)
 

@@ -43,11 +43,13 @@ class Natural(Codec):
     fixed_payload_size = True
 
     def __init__(self, params: Params | None = None) -> None:
+        """Mark the codec as unbiased, or with `scaled` as biased and using error feedback by default."""
         super().__init__(params)
         self.unbiased = not self.params.scaled
         self.feedback = self.params.scaled
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
+        """Return the exact payload size: a byte of exponent for each element, plus the packed sign bits."""
         return n + blocks_of(n, 8)
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
@@ -72,17 +74,20 @@ class Natural(Codec):
         scale = payload_number(payload, "scale", ctx)
         if not 0 < scale <= 1:
             raise payload_error(ctx, f"the payload's scale is {scale}, expected 0 to 1")
-        if ctx.n and int(data[: ctx.n].max()) == 255:
+        if ctx.n and int(data[: ctx.n].max()) == 255:  # 255 is the exponent of infinity and NaN.
             raise payload_error(ctx, "the payload contains infinity or NaN")
         return data[: ctx.n], data[ctx.n :], scale
 
     def add(self, opened: Opened, out: Array) -> None:
+        """Rebuild the signed powers of two of an opened payload, and add them times its scale to `out`."""
         add_into(out, _add_powers, *opened)
 
 
 def _add_powers(exponents: Array, signs: Array, scale: float, out: Array) -> None:
     """Rebuild the float32 powers of two from exponents and packed signs, and add them times `scale` to `out`."""
     negative = np.unpackbits(signs)[: out.size].astype(np.uint32)
+
+    # Put the exponent in bits 23 to 30 and the sign in bit 31 of a float32, whose fraction stays 0.
     values = (exponents.astype(np.uint32) << np.uint32(23) | negative << np.uint32(31)).view(np.float32)
     with np.errstate(over="ignore"):
         out += values * np.float32(scale)

@@ -36,9 +36,11 @@ class NoneCodec(Codec):
         return payload_bytes(payload, self.max_bytes(ctx.n, ctx.dtype), ctx).view(ctx.dtype.newbyteorder("<"))
 
     def add(self, opened: Opened, out: Array) -> None:
+        """Add the opened values to `out`, converted to its device and dtype. Overflow raises no warning."""
         with np.errstate(over="ignore", invalid="ignore"):
             out += moved_to(out, opened).astype(out.dtype, copy=False)
 
     def write(self, opened: Opened, out: Array) -> None:
+        """Overwrite `out` with the opened values, converted to its device and dtype."""
         with np.errstate(over="ignore", invalid="ignore"):
             out[...] = moved_to(out, opened)

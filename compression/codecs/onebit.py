@@ -48,11 +48,13 @@ class OneBit(FusedFeedback):
     fixed_payload_size = True
 
     def __init__(self, params: Params | None = None) -> None:
+        """Set `bucket_elements`, and `means`, the scales per bucket: 2 for `two_means`, and 1 for `ef_sign`."""
         super().__init__(params)
         self.bucket_elements = self.params.bucket_size
         self.means = 2 if self.params.scaling == "two_means" else 1
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
+        """Return the exact payload size: `means` float32 scales for each bucket, plus one bit for each element."""
         return 4 * self.means * blocks_of(n, self.params.bucket_size) + blocks_of(n, 8)
 
     def encode_feedback(self, x: Array, residual: Array, state: State, ctx: Context) -> tuple[Payload, State]:
@@ -71,4 +73,5 @@ class OneBit(FusedFeedback):
         return bits, scales, bucket, means
 
     def add(self, opened: Opened, out: Array) -> None:
+        """Decode each bit of an opened payload with its bucket's scales, and add the values to `out`."""
         add_into(out, kernels_for("dense", out).decode_signs_add, *opened)

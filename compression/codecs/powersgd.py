@@ -73,6 +73,8 @@ class PowerSgd(Codec):
         # Divide by the largest magnitude, so that no square can overflow.
         scale = kernels_for("dense", x).max_abs(x)
         matrix = x.reshape(rows, columns) / np.float32(scale or 1)
+
+        # One power iteration: P = M Q, made orthonormal by a QR decomposition, and then Q = M^T P.
         p = np.linalg.qr(matrix @ moved_to(x, state["q"]).reshape(columns, rank))[0]
         q = (matrix.T @ p).reshape(-1)
 
@@ -134,6 +136,8 @@ class PowerSgd(Codec):
     def _start(self, size: int, ctx: Context) -> Array:
         """Return the initial Q as `size` float32 values, uniform in [-1, 1) and identical on all workers."""
         key = stream_key(self.params.seed, StreamPurpose.START, 0, ctx.key, 0)
+
+        # The random words have 32 bits, so this maps them to [-1, 1).
         drawn = words(key, 0, size).astype(np.float64) / 2**31 - 1
         return drawn.astype(np.float32)
 

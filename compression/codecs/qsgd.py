@@ -130,6 +130,7 @@ class LevelCodec(Codec):
         if coding == Coding.UNARY and s > MAX_UNARY_LEVEL:
             raise payload_error(ctx, f"unary coding supports at most {MAX_UNARY_LEVEL} levels, got {s}")
 
+        # The data is a float32 norm for each bucket, followed by the codes. `-(-a // b)` is a / b rounded up.
         count = -(-ctx.n // d)
         data = payload_bytes(payload, 4 * count + -(-bits // 8), ctx)
         data = on_host(data)
@@ -156,9 +157,11 @@ class LevelCodec(Codec):
         return OpenedLevels(norms, levels, False, d, s)
 
     def add(self, opened: Opened, out: Array) -> None:
+        """Dequantise an opened payload's levels with their buckets' norms, and add the values to `out`."""
         add_into(out, lambda target: _decode(opened, target, add=True))
 
     def write(self, opened: Opened, out: Array) -> None:
+        """Dequantise an opened payload's levels with their buckets' norms, and overwrite `out` with the values."""
         write_into(out, lambda target: _decode(opened, target, add=False))
 
 
@@ -200,6 +203,10 @@ class Qsgd(LevelCodec):
     pull_condition = "from 4 bits with norm max"
 
     def __init__(self, params: Params | None = None) -> None:
+        """Set `s` (the levels), `d` (the bucket size), `l2` and the codec's properties from the parameters.
+
+        Error feedback is allowed only with `scaled`. The codec suits pulls from 7 levels with the max norm.
+        """
         super().__init__(params)
         self.s = self.params.s
         self.d = self.params.bucket_size
@@ -266,6 +273,10 @@ class TernGrad(LevelCodec, Scaled):
     usual_shares = 0.0, MAX_SENT_SHARE
 
     def __init__(self, params: Params | None = None) -> None:
+        """Build the `Qsgd` codec with one level that encodes, and set the codec's properties.
+
+        It is unbiased only without clipping and without `scaled`. With `scaled`, error feedback is on by default.
+        """
         super().__init__(params)
         bucket_size = self.params.bucket_size
         scaled = self.params.scaled
@@ -275,6 +286,7 @@ class TernGrad(LevelCodec, Scaled):
         self.qsgd = Qsgd(QsgdParams(levels=1, bucket_size=bucket_size, coding=Coding.FIXED, scaled=scaled))
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
+        """Return the bound of `qsgd` with one level: four bytes for each bucket, and two bits for each element."""
         return self.qsgd.max_bytes(n, dtype)
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
@@ -290,6 +302,7 @@ class TernGrad(LevelCodec, Scaled):
         return share_of_codes(payload.data[4 * blocks_of(ctx.n, bucket_size) :], ctx.n)
 
     def advice(self, threshold: float) -> str:
+        """Return the advice that `clip` is too low, with its default. `threshold` is ignored."""
         clip = self.params.clip
         return f"clip is {clip:g} times the root mean square, which clips most of the gradient; the default is 2.5"
 
@@ -301,6 +314,8 @@ def clipped(x: Array, clip: float, bucket: int) -> Array:
     """
     full = x.size // bucket * bucket
     parts = []
+
+    # The whole buckets form a matrix with one in each row. The shorter last bucket is a matrix of its own.
     for rows in (x[:full].reshape(-1, bucket), x[full:].reshape(1, -1)):
         if rows.size:
             limit = clip * np.sqrt(np.square(rows, dtype=np.float64).mean(axis=1, keepdims=True))
@@ -344,6 +359,8 @@ class Topsum(LevelCodec):
         """
         v = on_host(x)
         places, norm = select(v)
+
+        # The whole key is one bucket, which has no levels if its norm is 0.
         levels = np.zeros(ctx.n if places.size else 0, np.int16)
         levels[places] = np.where(v[places] < 0, -1, 1)
         norms = np.full(min(ctx.n, 1), norm, np.float32)

@@ -57,11 +57,13 @@ class RandomK(FusedSparse):
     linear = True
 
     def __init__(self, params: Params | None = None) -> None:
+        """Mark the codec as unbiased with `unbiased` unless `scaled`, and otherwise as using error feedback."""
         super().__init__(params)
         self.unbiased = self.params.unbiased and not self.params.scaled
         self.contraction = self.feedback = self.takes_feedback = not self.unbiased
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
+        """Return the exact payload size, which is that of the sent values alone, since no indices are sent."""
         return count_of(n, self.params.ratio) * VALUE_DTYPES[self.params.value_dtype].itemsize
 
     def send(self, x: Array, ctx: Context) -> tuple[Payload, SparseElements]:

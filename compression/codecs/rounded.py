@@ -64,6 +64,7 @@ class FloatCodec(Codec):
     """
 
     def add(self, opened: Opened, out: Array) -> None:
+        """Decode an opened payload's small floats, multiply each by its block's scale, and add them to `out`."""
         add_into(out, kernels_for("dense", out).decode_floats_add, *opened)
 
 
@@ -83,6 +84,8 @@ class Fp16(FloatCodec, Scaled):
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
         """Round each element to the two-byte format `kind`, without scaling. Too large values are clamped."""
         out = empty_bytes(2 * ctx.n, x)
+
+        # The whole chunk is one block, with a scale of 1.
         scale = np.ones_like(x[:1])
         kernels_for("dense", x).encode_floats(x, scale, max(ctx.n, 1), self.kind, out.view(self.kind.dtype))
         return Payload(out), state
@@ -96,9 +99,12 @@ class Fp16(FloatCodec, Scaled):
     def share_sent(self, payload: Payload, ctx: Context) -> float:
         """Estimate the fraction of elements that did not round to zero, from a strided sample of about 4096 codes."""
         codes = np.frombuffer(payload.data, self.kind.dtype)[:: max(1, ctx.n // 4096)]
+
+        # The mask removes the sign, so -0 counts as zero.
         return float(np.count_nonzero(codes & self.kind.magnitude)) / codes.size
 
     def advice(self, threshold: float) -> str:
+        """Return the fixed advice that small values underflow: use bf16, or scale the loss. `threshold` is ignored."""
         return "values below 6e-8 underflow to zero: use bf16, or scale the loss"
 
 
@@ -137,10 +143,12 @@ class BlockCodec(Codec):
     suits_pulls = True
 
     def __init__(self, params: Params | None = None) -> None:
+        """Store the parameters, and declare the block as the bucket that chunks must not cut."""
         super().__init__(params)
         self.bucket_elements = self.params.block
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
+        """Return the exact payload size: a byte for each element, and a float32 scale for each block."""
         return n + 4 * blocks_of(n, self.params.block)
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
@@ -194,6 +202,7 @@ class Int8(BlockCodec):
     fixed_payload_size = True
 
     def __init__(self, params: Params | None = None) -> None:
+        """Set the attributes as `BlockCodec` does, and mark the codec as unbiased if its rounding is stochastic."""
         super().__init__(params)
         self.unbiased = self.params.rounding == "stochastic"
 
@@ -223,4 +232,5 @@ class Int8(BlockCodec):
         return codes, scales, block
 
     def add(self, opened: Opened, out: Array) -> None:
+        """Multiply an opened payload's integer codes by their blocks' scales, and add them to `out`."""
         add_into(out, kernels_for("dense", out).decode_ints_add, *opened)

@@ -85,11 +85,13 @@ class SparseCodec(Codec):
     params: SparseParams
 
     def __init__(self, params: Params | None = None) -> None:
+        """Store the parameters, and set `most_sent` to their `ratio`."""
         super().__init__(params)
         self.most_sent = self.params.ratio
         """The largest fraction of the elements that any round sends."""
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
+        """Return the size of the values and index gaps of the fraction `most_sent` of `n` elements, at worst."""
         count = count_of(n, self.most_sent)
         return count * VALUE_DTYPES[self.params.value_dtype].itemsize + max_gap_bytes(count, n)
 
@@ -120,6 +122,7 @@ class SparseCodec(Codec):
         return SparseElements(values, open_indices(gaps, values.size, ctx))
 
     def add(self, opened: Opened, out: Array) -> None:
+        """Add an opened payload's values to `out` at their indices. The other elements are unchanged."""
         add_into(out, scatter_add, *opened)
 
 
@@ -140,6 +143,8 @@ def open_values(payload: Payload, ctx: Context) -> tuple[Array, Array]:
     count = payload_integer(payload, "count", 0, ctx.n, ctx)
     dtype = VALUE_DTYPES[payload_choice(payload, "value", VALUE_DTYPES, ctx)]
     split = count * dtype.itemsize
+
+    # Any size is accepted that is at least that of the values.
     data = payload_bytes(payload, max(split, payload.nbytes), ctx)
     values = data[:split].view(dtype).astype(np.float32, copy=False)
     if not np.isfinite(values).all():
@@ -173,6 +178,8 @@ def unpack_gaps(data: NDArray[np.uint8], count: int, n: int) -> Indices | None:
     """Decode a result of `pack_gaps`. Return None unless it holds exactly `count` indices, all below `n`."""
     dtype = _gap_dtype(count, n)
     indices = None if data.size % dtype.itemsize else indices_of(data.view(dtype), np.iinfo(dtype).max)
+
+    # The indices ascend, so only the last one can be too large.
     return indices if indices is not None and indices.size == count and (indices[-1:] < n).all() else None
 
 
@@ -260,6 +267,7 @@ class Dgc(SparseCodec, Scaled):
     usual_shares = 0.01, 1.0  # Here this is the share of the gradient's norm that clipping leaves.
 
     def __init__(self, params: Params | None = None) -> None:
+        """Set `most_sent` to the first round's share, and `largest_norm` to `clip`, or to infinity if that is 0."""
         super().__init__(params)
         self.most_sent = max(self.ratio_at(1), self.params.ratio)
         self.largest_norm = self.params.clip or math.inf
@@ -278,6 +286,7 @@ class Dgc(SparseCodec, Scaled):
         return self.send_largest(x, self.ratio_at(ctx.earlier + ctx.round))[0], state
 
     def advice(self, threshold: float) -> str:
+        """Return the advice to raise `clip` or to disable clipping. `threshold` is ignored."""
         return (
             f"clip is {self.params.clip:g}, far below the gradient's l2 norm: increase it, or set it to 0 to disable "
             "clipping"
@@ -307,7 +316,8 @@ class Ef21(SparseCodec):
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
         """Encode the largest elements of `x - sent`, and return the payload and the updated state.
 
-        `state["sent"]` is the sum of all increments so far, and is updated in place.
+        `state["sent"]` is the sum of all increments so far, and is updated in place. Without a state, it starts as
+        zeros.
         """
         sent = np.zeros_like(x) if state is None else moved_to(x, state["sent"])
         with np.errstate(over="ignore"):

@@ -48,10 +48,12 @@ class SparseLoco(Codec):
     feedback = True
 
     def __init__(self, params: Params | None = None) -> None:
+        """Store the parameters, and set `residual_decay` to their `decay`."""
         super().__init__(params)
         self.residual_decay = self.params.decay
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
+        """Return the maximum size of the magnitudes, codes and index gaps, if each block sends its share."""
         count = n // BLOCK * count_of(BLOCK, self.params.ratio) + count_of(n % BLOCK, self.params.ratio)
         return _value_bytes(count) + max_gap_bytes(count, n)
 
@@ -63,6 +65,7 @@ class SparseLoco(Codec):
         x = on_host(x)
         indices = np.concatenate([self._largest(x, start) for start in range(0, max(ctx.n, 1), BLOCK)])
 
+        # Divide the selected elements into small and large ones. Each group decodes to its mean magnitude.
         magnitudes = np.abs(x[indices])
         large = magnitudes > _mean(magnitudes)
         levels = np.array([_mean(magnitudes[~large]), _mean(magnitudes[large])], "<f4")
@@ -84,20 +87,23 @@ class SparseLoco(Codec):
         if not np.isfinite(levels.view("<f4")).all():
             raise payload_error(ctx, "the payload contains infinity or NaN")
 
+        # An element's second bit indexes the two magnitudes.
         negative, large = np.unpackbits(codes, count=2 * count).reshape(count, 2).T
         magnitudes = levels.view("<f4")[large]
         return np.where(negative, -magnitudes, magnitudes), open_indices(gaps, count, ctx)
 
     def add(self, opened: Opened, out: Array) -> None:
+        """Add an opened payload's values to `out` at their indices. The other elements are unchanged."""
         add_into(out, scatter_add, *opened)
 
     def sent_indices(self, opened: Opened) -> Array:
+        """Return the indices of the elements that an opened payload carries."""
         return opened[1]
 
 
 def _value_bytes(count: int) -> int:
     """Return the size in bytes of a payload's two magnitudes and `count` two-bit codes, without the indices."""
-    return _LEVEL_BYTES + -(-count // 4)
+    return _LEVEL_BYTES + -(-count // 4)  # Four codes fill a byte, rounded up.
 
 
 def _mean(magnitudes: Array) -> float:

@@ -92,11 +92,13 @@ class TwoBit(FusedFeedback, Scaled):
     fixed_payload_size = True
 
     def __init__(self, params: Params | None = None) -> None:
+        """Store the parameters. A fixed threshold also sets `usual_shares`, so that an unsuitable one is reported."""
         super().__init__(params)
         if self.params.threshold != "auto":
             self.usual_shares = MIN_SENT_SHARE, MAX_SENT_SHARE
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
+        """Return the exact payload size: two bits for each element, rounded up to whole 4-byte words."""
         return packed_size(n)
 
     def encode_feedback(self, x: Array, residual: Array, state: State, ctx: Context) -> tuple[Payload, State]:
@@ -134,15 +136,19 @@ class TwoBit(FusedFeedback, Scaled):
         return Quanta(data, threshold)
 
     def add(self, opened: Opened, out: Array) -> None:
+        """Decode one opened payload, and add it to `out`."""
         self.add_all([opened], out)
 
     def write(self, opened: Opened, out: Array) -> None:
+        """Decode one opened payload, and overwrite `out` with it."""
         self.write_all([opened], out)
 
     def add_all(self, opened: Sequence[Opened], out: Array) -> None:
+        """Add the payloads' sum to `out`. Codes with the same threshold are summed as integers first."""
         add_into(out, _sum, opened, True)
 
     def write_all(self, opened: Sequence[Opened], out: Array) -> None:
+        """Overwrite `out` with the payloads' sum. Codes with the same threshold are summed as integers first."""
         write_into(out, _sum, opened, False)
 
     def share_sent(self, payload: Payload, ctx: Context) -> float:
@@ -153,6 +159,7 @@ class TwoBit(FusedFeedback, Scaled):
         return super().share_sent(payload, ctx) if "count" in payload.meta else share_of_codes(payload.data, ctx.n)
 
     def advice(self, threshold: float) -> str:
+        """Return the advice to replace the current threshold by about `threshold`, or by `auto`."""
         return f"threshold is {self.params.threshold}: use about {threshold:.2g}, or the default 'auto'"
 
     def is_set_to(self, threshold: float) -> bool:
@@ -169,6 +176,7 @@ def _sum(opened: Sequence[Quanta], add: bool, out: Array) -> None:
     for codes, threshold in opened:
         by_threshold.setdefault(threshold, []).append(moved_to(out, codes))
 
+    # A kernel call sums a limited number of payloads. Only the first call may overwrite `out`.
     decode2 = kernels_for("twobit", out).decode2
     for threshold in sorted(by_threshold):
         for start in range(0, len(by_threshold[threshold]), MAX_SUMMED_PAYLOADS):
@@ -185,6 +193,7 @@ def threshold_for(x: Array, residual: Array | None = None, round: int = 0) -> fl
 
     Large arrays are sampled. `round` is the number of the push, and decides which elements are sampled.
     """
+    # Try a sample of cache lines first. A small array has no sample, and is read whole.
     kernels = kernels_for("twobit", x)
     some = sampled_lines(x.size, round)
     if some:
@@ -211,5 +220,5 @@ def sampled_lines(n: int, round: int) -> range | None:
 
 
 def _lines(x: Array, some: range) -> Array:
-    """Return a view of the cache lines of `x` whose indices are in `some`, with the shape (lines, `LINE`)."""
+    """Return a view of the cache lines of `x` with these `indices`, with the shape (lines, `LINE`)."""
     return x[: some.stop * LINE].reshape(-1, LINE)[some.start :: some.step]

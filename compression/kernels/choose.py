@@ -79,6 +79,7 @@ def backend_for(choice: str) -> str:
     if choice == "numpy":
         return "reference"
 
+    # Every numba kernel needs this module, so it shows whether numba can be imported.
     try:
         load("cpu", "pointers")
     except ImportError as error:

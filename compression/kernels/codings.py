@@ -69,6 +69,7 @@ BY_LEVEL = tuple(coding for coding in Coding if coding not in (Coding.HUFFMAN, C
 
 def omega(k: int) -> str:
     """Return Elias' omega codeword of `k >= 1`, as a string of zeros and ones."""
+    # Each group of bits is preceded by the code of its length minus one. The final 0 ends the codeword.
     code = "0"
     while k > 1:
         text = f"{k:b}"
@@ -157,6 +158,7 @@ def encode(coding: Coding, levels: Levels, s: int) -> tuple[Coding, Bytes, int]:
             bits[Coding.ELIAS_SPARSE] = sparse[1]
         coding = min(bits, key=lambda choice: bits[choice])
 
+    # Reuse the sparse stream or the Huffman code if it was built above.
     if sparse and coding == Coding.ELIAS_SPARSE:
         return coding, *sparse
     if pairs and coding == Coding.HUFFMAN:
@@ -227,6 +229,8 @@ def _read_sparse(kernels: ModuleType, data: Bytes, bits: int, s: int, levels: Le
 
     Raises BrokenCodeError if the header, the gaps or the levels are invalid.
     """
+    # The header has the number of gaps and their length in bits. The levels begin at the next whole byte after the
+    # gaps.
     count, gap_bits = data[:8].view("<u4").tolist() if bits >= _HEADER else (0, 0)
     start = _HEADER // 8 + -(-gap_bits // 8)
     if not count <= gap_bits or 8 * start > bits:  # Each gap takes at least one bit.

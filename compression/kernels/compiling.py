@@ -16,12 +16,14 @@ def at_first_compilation(call: Callable[[], None]) -> Iterator[None]:
     try:
         yield
     finally:
+        # The callback is no longer in the list if it has been called.
         with contextlib.suppress(ValueError):
             _WAITING.remove(call)
 
 
 def compilation_begins() -> None:
     """Call and remove all waiting callbacks. A backend calls this before it compiles a kernel."""
+    # `pop` raises IndexError when no callback is left.
     with contextlib.suppress(IndexError):
         while True:
             _WAITING.pop()()

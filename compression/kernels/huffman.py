@@ -171,12 +171,14 @@ def read(kernels: ModuleType, data: NDArray[np.uint8], m: int, s: int) -> tuple[
     if data.size < HEADER:
         raise BrokenCodeError(f"a Huffman header must have {HEADER} bytes, got {data.size}")
 
+    # Unpack the 256 nibbles of part 1. The code is complete if its codewords cover all 12-bit patterns exactly once.
     lengths = (np.repeat(data[:128], 2) >> _SHIFTS & 15).astype(np.int64)
     if lengths.max() > MAX_CODEWORD_BITS or _SHARES[lengths].sum() != 1 << MAX_CODEWORD_BITS:
         raise BrokenCodeError("the codeword lengths do not form a complete code")
     if _LARGEST[lengths > 0].max() > s:
         raise BrokenCodeError(f"a level is above {s}")
 
+    # `ends` has the offset of the first quarter, and then the end of each.
     ends = np.cumsum([HEADER, *data[128:HEADER].view("<u4").tolist()])
     if ends[-1] > data.size:
         raise BrokenCodeError("the declared lengths of the Huffman streams exceed the data")

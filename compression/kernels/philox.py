@@ -31,8 +31,8 @@ WEYL_0 = 0x9E3779B9
 WEYL_1 = 0xBB67AE85
 ROUNDS = 10
 
-_WORD = 2**32 - 1
-_LONG = 2**64 - 1
+_WORD = 2**32 - 1  # The mask of 32 bits.
+_LONG = 2**64 - 1  # The mask of 64 bits.
 
 
 class StreamPurpose(IntEnum):
@@ -93,6 +93,7 @@ def philox4x32(key: int, counter: NDArray[np.uint32]) -> NDArray[np.uint32]:
     k0 = key & _WORD
     k1 = key >> 32
 
+    # A round multiplies two words into 64 bits, and mixes the high halves with the other words and the key.
     for _ in range(ROUNDS):
         p0 = c[0] * np.uint64(MULTIPLIER_0)
         p1 = c[2] * np.uint64(MULTIPLIER_1)
@@ -108,6 +109,7 @@ def philox4x32(key: int, counter: NDArray[np.uint32]) -> NDArray[np.uint32]:
 
 def words_numpy(key: int, chunk: int, n: int) -> NDArray[np.uint32]:
     """Return the first `n` random uint32 words of a chunk in the stream `key`, computed with NumPy."""
+    # Each counter gives four words.
     counter = np.zeros((-(-n // 4), 4), np.uint32)
     counter[:, 0] = np.arange(len(counter))
     counter[:, 1] = chunk

@@ -51,6 +51,8 @@ def in_parallel(tasks: Sequence[Callable[[], T]]) -> list[T]:
     if threads == 1:
         return in_order(tasks)
 
+    # All threads share one iterator of tasks and one lock. Each runs in a copy of the caller's context, so that setting
+    # `_TURN` does not affect the caller.
     results: dict[int, T] = {}
     errors: list[BaseException] = []
     work = partial(_work, enumerate(tasks), threading.Lock(), results, errors)
@@ -100,6 +102,7 @@ class _Yielding:
         self._turn = turn
 
     def __getattr__(self, name: str) -> Any:
+        """Return a function that calls the module's kernel `name` with the lock released."""
         return partial(self._call, getattr(self._kernels, name))
 
     def _call(self, kernel: Callable[..., T], *arguments: Any, **named: Any) -> T:
@@ -166,6 +169,7 @@ def _runnable() -> float:
     """Return the current number of runnable threads from /proc/loadavg, or else the one-minute load average, or 1."""
     try:
         with _LOAD_FILE.open("rb", buffering=0) as file:
+            # The fourth field is "runnable/total".
             return int(file.read(128).split()[3].partition(b"/")[0])
     except (OSError, ValueError, IndexError):
         return os.getloadavg()[0] if hasattr(os, "getloadavg") else 1
@@ -188,6 +192,7 @@ def configured_threads(text: str) -> int:
 
 @cache
 def _host_cores() -> int:
+    """Return the host's number of logical CPUs, or 1 if it is unknown. Affinity and quotas are ignored."""
     return os.cpu_count() or 1
 
 

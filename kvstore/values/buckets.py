@@ -40,6 +40,8 @@ def scratch(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
     """
     if device.type != "cpu" or not size:
         return torch.empty(size, dtype=dtype, device=device)
+
+    # Allocate a little more than needed, and begin at the first aligned address.
     memory = np.empty(size * dtype.itemsize + _ALIGNMENT, np.uint8)
     return torch.frombuffer(memory, dtype=dtype, count=size, offset=-memory.ctypes.data % _ALIGNMENT)
 
@@ -62,6 +64,7 @@ def moved(items: Iterable[tuple[T, Tensor, torch.device]], pinned: bool = False)
     With `pinned`, results on the host may be in pinned memory. That is faster, but PyTorch never returns it to the
     system, so use it only if each result is dropped at once.
     """
+    # Each item is (payload, kind, bytes). A bucket that cannot be moved together is moved tensor by tensor.
     routed = (((label, tensor.detach(), to), _route(tensor, to), tensor.nbytes) for label, tensor, to in items)
     for bucket in buckets(routed):
         labels, tensors, devices = zip(*bucket, strict=True)
@@ -108,6 +111,7 @@ def _move_together(tensors: Sequence[Tensor], device: torch.device, pinned: bool
     if len(tensors) == 1:
         return None
     try:
+        # Pinned memory is used only on the host's side of a copy to or from CUDA.
         flat = pack(tensors, pinned=tensors[0].is_cpu and device.type == "cuda")
         arrived = torch.empty_like(flat, device=device, pin_memory=pinned and flat.is_cuda and device.type == "cpu")
     except Exception as error:

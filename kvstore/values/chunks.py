@@ -39,6 +39,7 @@ def group_by_size(items: Iterable[tuple[T, Hashable, int]], max_bytes: int) -> I
             yield [item]
             continue
 
+        # The item would overfill its kind's open list, so that list is complete.
         if sizes[kind] + size > max_bytes:
             yield filling.pop(kind)
             sizes[kind] = 0
@@ -54,6 +55,7 @@ class Placement:
     """
 
     def __init__(self, num_servers: int) -> None:
+        """Start with no keys placed, and a load of 0 bytes on each server."""
         self.first: dict[Key, int] = {}
         self.load = [0] * num_servers
         """The bytes that each server holds."""

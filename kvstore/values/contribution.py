@@ -58,6 +58,10 @@ class PseudoGradient(LazyDifference):
     def __init__(
         self, first: NDArray, second: NDArray, is_snapshot: bool = False, chunk_elements: int = CHUNK_ELEMENTS
     ) -> None:
+        """Keep views of both arrays, and compute the norm of each chunk of their difference, which reads them once.
+
+        `contribution`, `work` and `bits` start as None.
+        """
         super().__init__(first, second)
         self.is_snapshot = is_snapshot
         self.contribution: Contribution | None = None
@@ -75,6 +79,7 @@ class PseudoGradient(LazyDifference):
 
     @cached_property
     def norm(self) -> float:
+        """The L2 norm of the whole difference, computed from `chunk_norms`."""
         return math.hypot(*self.chunk_norms)
 
     def elements(self, part: slice) -> NDArray:
@@ -98,10 +103,12 @@ class DevicePseudoGradient:
 
     @property
     def norm(self) -> float:
+        """The L2 norm of the whole difference, computed from `chunk_norms` without reading the device."""
         return math.hypot(*self.chunk_norms)
 
     @property
     def size(self) -> int:
+        """The number of elements of the difference."""
         return int(self.array.numel())
 
     def elements(self, part: slice) -> Any:

@@ -51,6 +51,8 @@ def summed(lists: Sequence[Sequence[Any]], dtypes: Sequence[DType]) -> list[Any]
         alike[terms[0].device.id, len(terms), terms[0].dtype, dtype].append(index)
 
     sums = [device.empty(terms[0].size, dtype, terms[0].device.id) for terms, dtype in zip(lists, dtypes, strict=True)]
+
+    # Move a bucket's terms to the device, regroup them into their lists, and add them in one launch.
     for (number, count, _, _), indices in alike.items():
         for bucket in transfers.in_buckets(indices, [lists[index][0].nbytes for index in indices]):
             here = transfers.all_moved([array for index in bucket for array in lists[index]], number)

@@ -15,6 +15,8 @@ ZEROS = "zeros"
 def is_zero(chunk: NDArray) -> bool:
     """Return whether all bytes of a flat, contiguous array are zero. The bytes of -0.0 are not."""
     data = chunk.view(np.uint8)
+
+    # Most nonzero arrays show it in their first bytes, which saves reading the rest.
     return not (data[:64].any() or data.max(initial=0))
 
 

@@ -35,9 +35,10 @@ class MixingMonitor:
     """
 
     def __init__(self, t_thres: int) -> None:
+        """Start with no failures, groups or warnings."""
         self._t_thres = t_thres
         self._failures: dict[tuple[int, int], _Failures] = {}
-        self._groups: dict[int, frozenset[int]] = {}
+        self._groups: dict[int, frozenset[int]] = {}  # Each rank's group. A missing rank is alone.
         self._reported: list[tuple[frozenset[int], frozenset[int]]] = []
 
     def mixed(self, pair: tuple[int, int]) -> None:
@@ -61,6 +62,7 @@ class MixingMonitor:
 
         Two groups are reported only once. Failures within one group are forgotten.
         """
+        # Forget the failures of pairs that have mixed through others. Without failures, the groups start afresh.
         self._failures = {pair: found for pair, found in self._failures.items() if pair[1] not in self._group(pair[0])}
         if not self._failures:
             self._groups.clear()

@@ -71,6 +71,7 @@ class FinalModelCoordinator:
         rank = message.rank
         self.attempt = max(self.attempt, message.attempt)  # An earlier coordinator may have begun that attempt.
 
+        # The message replaces the worker's earlier result, and confirms its place if it names the current attempt.
         self.results.pop(rank, None)
         if message.result is not None:
             self.results[rank] = message.result
@@ -81,6 +82,7 @@ class FinalModelCoordinator:
             self.calls.pop(rank, None)
             return [(rank, Agreed(sequence=message.sequence))]
 
+        # The first caller starts a new deadline, and later ones can only bring it forward.
         if not self.calls:
             self.deadline = math.inf
         self.calls[rank] = message
@@ -113,6 +115,7 @@ class FinalModelCoordinator:
         `Agreed` once all have it. Callers are refused if no worker has that model any more. With `training`, more
         workers may still call, so the step waits for the deadline.
         """
+        # An attempt is over once all workers of its tree have the result. While it runs, no other step is taken.
         if all(self._has_result(rank) for rank in self.tree):
             self.tree = {}
         if not self.calls or self.tree:
@@ -126,9 +129,11 @@ class FinalModelCoordinator:
         if training and now < self.deadline and not (served and newest == self.final):
             return []
 
+        # All callers have trained since the newest final model, if there is one, so a new one is needed.
         if newest is None or not served:
             return self._gather(sorted(self.calls))
 
+        # Users get the model only once all of these callers have it.
         lacking = [rank for rank in served if self.results.get(rank) != newest]
         if not lacking:
             self.final = newest

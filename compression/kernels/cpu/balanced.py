@@ -94,6 +94,8 @@ def _codes(x: Floats, rows: int, least: int, columns: int, first: int, inverses:
     mean_squares = np.empty(rows)
     live = 0
     size = 0
+
+    # Find each row's mean square, while prefetching the next row in cache lines of 16 elements.
     for r in range(rows):
         start, stop, _ = _row(r, len(x), columns, first)
         length = stop - start
@@ -107,6 +109,7 @@ def _codes(x: Floats, rows: int, least: int, columns: int, first: int, inverses:
         live += total > 0
         size += length if total > 0 else 0
 
+    # The columns are measured after the rows have been scaled.
     row_codes = _codes_of(mean_squares)
     if live < least:
         return row_codes, np.empty(0, np.uint8), size
@@ -207,6 +210,7 @@ def _encode(
             column = column + count
             filled = filled + count
             if filled == min(block, size - done):
+                # A word of signs, or of one bit plane, covers 32 elements.
                 word = done // 32
                 rotated = piece[: padded - done]
                 ahead = x[start:]
@@ -263,6 +267,7 @@ def _decode(
         if not scale and not add:
             out[start:stop] = 0
         while scale and start < stop:
+            # `piece` is used up, so decode the next block into it.
             if used == held:
                 word = done // 32
                 used = 0

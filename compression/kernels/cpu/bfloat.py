@@ -102,6 +102,8 @@ def _narrow(wide: Floats, out: Bits) -> None:
     for i in range(len(out)):
         bits = np.float32(wide[i]).view(np.uint32)
         magnitude = uint32(bits & uint32(_MAGNITUDE))
+
+        # A magnitude between the largest bfloat16 and infinity is clamped, keeping its sign.
         if (magnitude > uint32(_LARGEST)) & (magnitude < uint32(_INFINITY)):
             bits = uint32(uint32(bits & uint32(_SIGN)) | uint32(_LARGEST))
         out[i] = _narrow_one(np.uint32(bits).view(np.float32))

@@ -35,6 +35,8 @@ def _swapped(x: np.uint64) -> np.uint64:
     a = np.uint64(0x00FF00FF00FF00FF)
     b = np.uint64(0x0000FFFF0000FFFF)
     c = np.uint64(32)
+
+    # Swap neighbouring bytes, then neighbouring pairs of bytes, then the two halves.
     x = ((x >> np.uint64(8)) & a) | ((x & a) << np.uint64(8))
     x = ((x >> np.uint64(16)) & b) | ((x & b) << np.uint64(16))
     return (x >> c) | (x << c)
@@ -152,6 +154,8 @@ def _write(symbols: NDArray[Any], words: NDArray[np.uint64], at_once: int, out: 
         b = words[symbols[i + 1]]
         c = words[symbols[i + 2]]
         d = words[symbols[i + 3]]
+
+        # Join the codewords in pairs, each with its total length, and then both pairs if they fit.
         if at_once > 1:
             first = (a >> eight) << (b & low) | b >> eight
             m = (a & low) + (b & low)
@@ -166,6 +170,7 @@ def _write(symbols: NDArray[Any], words: NDArray[np.uint64], at_once: int, out: 
             for entry in (a, b, c, d):
                 at, word, count = _put(out, at, word, count, entry >> eight, entry & low)
 
+    # Write the up to three remaining symbols one by one.
     for i in range(full, len(symbols)):
         entry = words[symbols[i]]
         at, word, count = _put(out, at, word, count, entry >> eight, entry & low)
@@ -252,6 +257,7 @@ def _read_pairs(data: int, ends: NDArray[np.int64], heads: NDArray[np.uint32], f
         p2, fours[2, i] = _four(data, p2, heads)
         p3, fours[3, i] = _four(data, p3, heads)
 
+    # Each position, rounded up to whole bytes, must be the end of its quarter.
     return (
         (p0 + 7) >> 3 == ends[1] and (p1 + 7) >> 3 == ends[2] and (p2 + 7) >> 3 == ends[3] and (p3 + 7) >> 3 == ends[4]
     )
@@ -291,6 +297,8 @@ def write(symbols: NDArray[Any], words: Words) -> tuple[Bytes, int]:
     """Return the symbols' codewords from the table `words` as bytes, and their exact number of bits."""
     longest = int((words & np.uint64(255)).max())
     out = np.empty(symbols.size * longest // 8 + _PAD, np.uint8)
+
+    # A store takes up to 56 bits: four codewords of 14 bits, or two of 28.
     bits = int(_write(symbols, words, 4 if longest <= 14 else 2 if longest <= 28 else 1, address_of(out)))
     return out[: -(-bits // 8)].copy(), bits
 

@@ -65,6 +65,7 @@ def _threshold_for(x: Floats, residual: Floats, round: int, sample: int, scratch
         _add(x, residual, scratch)
         return _best_threshold(scratch[:n])
 
+    # Gather the sampled lines in `scratch`. The step is odd, so that they do not follow a matrix's columns.
     count = 0
     step = n // sample | 1
     for start in range(round % step * LINE, n // LINE * LINE, step * LINE):
@@ -100,11 +101,14 @@ def _quantise_keys(gradients: Floats, table: Longs, fixed: float, sample: int) -
     thresholds = np.empty(len(elements), np.float64)
     scratch = np.empty(0 if fixed else len(gradients), np.float32)  # Only the longest key's part is touched.
 
+    # `start` is the key's first element in `gradients`, and `byte` its first byte in `codes`.
     start = byte = 0
     for key in range(len(elements)):
         n = elements[key]
         x = gradients[start : start + n]
         residual = carray(_floats_at(addresses[key]), n)
+
+        # A fixed threshold is also the least magnitude that is sent. With an automatic one, half of it is.
         threshold = least = fixed
         if not fixed:
             threshold = _threshold_for(x, residual, rounds[key], sample, scratch) or 1.0
@@ -177,7 +181,9 @@ def quantise_keys(
         raise ArrayError(f"kernel input must have a round and a contiguous float32 residual for {len(elements)} keys")
 
     gradients = read(gradients, np.float32, sum(elements))
-    table = np.array([addresses, elements, rounds or elements], np.int64)  # One conversion is faster than three.
+
+    # With a fixed threshold there are no rounds, and the sizes fill their row, which is not read.
+    table = np.array([addresses, elements, rounds or elements], np.int64)
     codes, thresholds = _quantise_keys(gradients, table, float(fixed), SAMPLE)
     return codes, thresholds.tolist()
 

@@ -90,10 +90,13 @@ def _round_floats(
     shifted_bits[0] = magic_bits
     magic = shifted[0]
 
+    # Divide by the scale, and round every element as if its result were subnormal.
     for i in range(n):
         scaled[i] = values[i] / scale
     for i in range(n):
         shifted[i] = abs(scaled[i]) + magic
+
+    # Round it as a normal number too, choose the result that applies, and move the sign to the code's top bit.
     for i in range(n):
         magnitude = uint32(scaled_bits[i] & uint32(0x7FFFFFFF))
         odd = uint32(uint32(magnitude >> drop) & uint32(1))  # This makes ties round to even.
@@ -144,6 +147,7 @@ def _widen(codes: NDArray[Any], scale: np.float32, kind: Kind, f: Floats, target
     w[0] = uint32(rebias + unit)
     excess = f[0]
 
+    # Build each magnitude's float32 bits, and then correct the subnormal ones and apply the sign.
     for i in range(len(codes)):
         code = uint32(uint32(codes[i]) & magnitude)
         w[i] = uint32(uint32(code << shift) + uint32(rebias + (unit if code < least else uint32(0))))
@@ -314,6 +318,7 @@ def _encode_signs(x: Floats, residual: Floats, bucket: int, means: int, scales: 
             pairs = uint64(uint64(sums & even) + uint64(uint64(sums >> uint64(8)) & even))
             count += uint64(uint64(pairs * uint64(0x0001000100010001)) >> uint64(48))
 
+        # Compute the bucket's scales: the mean magnitude of each side of zero, or one for both.
         if means == 2:
             first = _mean(sum_lanes(up), np.int64(count))
             last = _mean(sum_lanes(down), m - np.int64(count))

@@ -130,6 +130,8 @@ def _quantise_any(y: Floats, level: Floats, bits: int, planes: Words, sums: Floa
     large = np.empty(lanes, np.uint32)
     _collect_signs(y, planes[:lanes], sums)
     planes[lanes:] = 0
+
+    # Start with every element at the lowest level.
     step = np.float64(level[0])
     product = step * np.float64(sum_lanes(sums))
     square = step * step * len(y)
@@ -209,6 +211,7 @@ def encode_block(
         transform(y)
         product, square = _quantise_any(y, level, bits, planes[: bits * lanes], sums[:lanes])
 
+    # `product` is <y, c> for the rounded block c, and `square` is |c|^2. `codecs/eden.py` derives both scales.
     if not product > 0:
         return 0.0
     scale: float = product / np.float64(factor) / (width * square) if scaled else length * np.float64(factor) / product
@@ -233,6 +236,7 @@ def decode_block(
     `signs` is the rotation's plane, and `level` and `mask` come from `levels_of` and `masks_of`. `y` is scratch space
     of the padded width, and `ahead` may be prefetched.
     """
+    # A full block at two bits with whole levels takes the fused path.
     if bits == 2 and level[0] == LOW * UNIT and len(piece) == len(y) == WIDTH:
         unrotate(planes, signs, scale, y, add, piece, ahead)
         return
@@ -249,6 +253,7 @@ def decode_block(
                     both[j] &= planes[plane * lanes + j]
         _flip(y.view(np.uint32), both, mask[i])
 
+    # Undo the rotation: apply the Hadamard transform, and then the random signs with the scale.
     transform(y)
     if not add:
         piece[:] = 0
@@ -326,6 +331,8 @@ def masks_of(bits: int, whole: bool) -> Words:
     Level n is the XOR of all masks i for which `n & i == i`.
     """
     masks: Words = levels_of(bits, whole).view(np.uint32).copy()
+
+    # Invert the relation in the docstring, for one bit of the index at a time.
     h = 1
     while h < len(masks):
         pairs = masks.reshape(-1, 2, h)

@@ -32,6 +32,7 @@ _RUN = 8 * LANES
 
 def _within(vector: Vector) -> Vector:
     """Apply the stages h = 1, 2, 4 within one vector: lanes i and i + h become their sum and their difference."""
+    # In lane i, the partner is lane i ^ h. The upper lane of each pair is negated before the two are added.
     for h in (1, 2, 4):
         signs = [-1.0 if i & h else 1.0 for i in range(LANES)]
         vector = vector.exact_product_plus(signs, vector.shuffled([i ^ h for i in range(LANES)]))
@@ -93,6 +94,7 @@ def _signed_six_stages(
 
 def _transposed(rows: list[Vector]) -> list[Vector]:
     """Return the transpose of `LANES` vectors: lane i of vector k becomes lane k of vector i."""
+    # Each step swaps bit h of the lane's index with bit h of the vector's, by shuffling pairs of vectors.
     for h in (1, 2, 4):
         first = [i ^ h | LANES if i & h else i for i in range(LANES)]
         second = [i | LANES if i & h else i | h for i in range(LANES)]
@@ -190,6 +192,7 @@ def _collect(y: Memory, planes: Memory, sums: Memory, word: Scalar, bound: Scala
     bounds = bound.in_all_lanes()
 
     # Each pass shifts one bit into both planes at the top, so the bit of pass k ends up at position k.
+    # `bounds ^ bounds` is a vector of zeros.
     signs = large = total = large_total = bounds ^ bounds
     for k in range(32):
         value = source[k * WORDS]
@@ -256,6 +259,7 @@ def rotate(x: Floats, signs: Words, factor: np.float32, y: Floats, ahead: Floats
 
     D negates the elements whose bit is set in the plane `signs`. `y` may be `x`. `ahead` is prefetched.
     """
+    # A block has twelve stages. The first six run with the signs, and the others in two passes of three.
     for i in range(0, WIDTH, _RUN):
         _prefetch_run((ahead, i))
         _signed_six_stages((x, y, i, signs, i % WORDS, 31 - i // WORDS, factor))
@@ -284,6 +288,7 @@ def unrotate(planes: Words, signs: Words, scale: np.float32, y: Floats, adds: bo
     scratch space, and `ahead` is prefetched. The levels are whole multiples of `UNIT`, so all sums are exact, and the
     order of the stages does not matter.
     """
+    # Seven stages run on integers, and the last five for each pair of bits k and k + 16.
     for word in range(0, WORDS, LANES):
         _integer_stages((planes, y, word, ahead, 16 * word))
     for k in range(16):

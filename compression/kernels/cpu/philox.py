@@ -20,7 +20,8 @@ _HALF = np.uint64(32)
 @routine
 def _draw(words: Memory, start: Scalar, key_low: Scalar, key_high: Scalar, chunk: Scalar, counter: Scalar) -> None:
     """Run Philox on `LANES` consecutive counters from `counter` on, and store their `GROUP` words at `words[start]`."""
-    # Each 32-bit word is kept in the low half of a 64-bit lane, whose high half is ignored.
+    # Each 32-bit word is kept in the low half of a 64-bit lane, whose high half is ignored. The counter's words are
+    # (block, chunk, 0, 0).
     c0 = counter.in_all_longs().counting_up()
     c1 = chunk.in_all_longs()
     c2 = c3 = c1 ^ c1

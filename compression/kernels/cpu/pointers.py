@@ -63,6 +63,7 @@ def private_folder() -> Path | None:
     except OSError:
         return None
 
+    # The mode bits 0o077 would give access to the group or to other users.
     private = stat.S_ISDIR(status.st_mode) and status.st_uid == user and not stat.S_IMODE(status.st_mode) & 0o077
     return folder if private else None
 
@@ -106,6 +107,7 @@ class Cache(_caching.FunctionCache):  # type: ignore[misc]
     """
 
     def __init__(self, function: Callable[..., Any]) -> None:
+        """Set up numba's cache for `function`, with file names that contain its module's `fingerprint`."""
         super().__init__(function)
         name = f"{self._impl.filename_base}.{fingerprint(function.__module__)}"
         self._cache_file = _caching.IndexDataCacheFile(self.cache_path, name, self._impl.locator.get_source_stamp())
@@ -136,11 +138,12 @@ class _CompilationListener(_event.Listener):  # type: ignore[misc]  # numba has 
     """
 
     def on_start(self, event: Any) -> None:
+        """Call `compilation_begins` if the function that is being compiled belongs to `KERNELS`."""
         if str(event.data["dispatcher"].py_func.__module__).startswith(KERNELS):
             compilation_begins()
 
     def on_end(self, event: Any) -> None:
-        pass
+        """Do nothing. numba's listeners must have this method."""
 
 
 _event.register("numba:compile", _CompilationListener())
@@ -158,6 +161,7 @@ def jit(function: Callable[..., Any]) -> Any:
         compiled._cache = Cache(function)
         return compiled
 
+    # Fall back to the private folder. numba's setting is changed only while this cache chooses its location.
     if (folder := private_folder()) is not None:
         before = _numba.config.CACHE_DIR
         _numba.config.CACHE_DIR = str(folder)
@@ -202,6 +206,8 @@ def emit_prefetch(builder: Any, place: Any) -> None:
     number = ir.IntType(32)
     kind = ir.FunctionType(ir.VoidType(), [pointer.type, number, number, number])
     call = builder.module.declare_intrinsic("llvm.prefetch", [pointer.type], kind)
+
+    # The arguments mean: for reading (0), into all cache levels (3), as data (1).
     builder.call(call, [pointer, number(0), number(3), number(1)])
 
 
@@ -239,6 +245,7 @@ def read(array: NDArray[Any], dtype: Any, size: int) -> NDArray[Any]:
             f"kernel input must have {size} elements of {np.dtype(dtype)}, got {array.dtype} of shape {array.shape}"
         )
 
+    # The flag is cleared on a view or a copy, so the caller's array stays writable.
     flags = array.flags
     usable = flags.c_contiguous and flags.aligned
     if not usable or flags.writeable:

@@ -20,6 +20,7 @@ from kvstore.compression.kernels.reference.twobit import Bytes, Floats
 from kvstore.validation import FLOAT32_MAX
 
 _BLOCK = 512
+"""The number of elements that are processed at once, in scratch memory that stays in the L1 cache."""
 
 
 @jit
@@ -135,6 +136,8 @@ def _decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, ad
                 for j in range(len(packed)):
                     high = uint32(packed[j] >> 4)
                     low = uint32(packed[j] & 15)
+
+                    # A code is a sign bit and a magnitude, so from 8 on it is the level 8 - code.
                     codes[2 * j] = uint8(uint32(128) + high if high < uint32(8) else uint32(136) - high)
                     codes[2 * j + 1] = uint8(uint32(128) + low if low < uint32(8) else uint32(136) - low)
             else:

@@ -87,6 +87,8 @@ def select_largest(x: Floats, k: int) -> Indices:
     surplus = count - k
     if surplus <= 0:
         return indices
+
+    # Take all magnitudes above the k-th largest, and fill up with its ties, lowest index first.
     cut = np.partition(sizes, surplus)[surplus]
     taken = sizes > cut
     ties = np.flatnonzero(sizes == cut)

@@ -28,6 +28,7 @@ def _gram_matrices(blocks: Array, grams: Array) -> None:
                 for part in range(PARTS):
                     sums[part] += left[start * PARTS + part] * right[start * PARTS + part]
 
+            # Fold the lanes in halves. The matrix is symmetric, so each sum fills two entries.
             half = PARTS
             while half := half // 2:
                 for part in range(half):

@@ -48,6 +48,8 @@ def _quantise2(gradient: Floats, residual: Floats, threshold: float, cutoff: flo
         m = min(_BLOCK, n - base)
         g = gradient[base : base + m]
         r = residual[base : base + m]
+
+        # The packed codes fill whole 4-byte words, of 16 codes each.
         packed = out[base // 4 : (base + m + 15) // 16 * 4]
         if m < _BLOCK:
             codes[:] = 0
@@ -107,6 +109,7 @@ def spread(byte: np.uint8) -> Any:
 
     The words of several payloads can then be added, without a carry between their bytes.
     """
+    # Move each two-bit code into a byte of its own, the first into the lowest.
     x = uint32(byte)
     y = uint32(
         uint32(x >> uint32(6))

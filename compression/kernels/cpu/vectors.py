@@ -40,27 +40,35 @@ class Vector:
     value: Any
 
     def __add__(self, other: Vector | float) -> Vector:
+        """Emit a lane-wise floating-point addition, and return its result. A number is added to all lanes."""
         return self._new(self.builder.fadd(self.value, self._like(other)))
 
     def __sub__(self, other: Vector) -> Vector:
+        """Emit a lane-wise floating-point subtraction, and return its result."""
         return self._new(self.builder.fsub(self.value, other.value))
 
     def __mul__(self, other: Vector | float) -> Vector:
+        """Emit a lane-wise floating-point multiplication, and return its result. A number multiplies all lanes."""
         return self._new(self.builder.fmul(self.value, self._like(other)))
 
     def __and__(self, other: Vector | int) -> Vector:
+        """Emit a bitwise AND of each lane's bits, and return the result in this vector's type."""
         return self._bitwise(self.builder.and_, other)
 
     def __or__(self, other: Vector) -> Vector:
+        """Emit a bitwise OR of each lane's bits, and return the result in this vector's type."""
         return self._bitwise(self.builder.or_, other)
 
     def __xor__(self, other: Vector | int) -> Vector:
+        """Emit a bitwise XOR of each lane's bits, and return the result in this vector's type."""
         return self._bitwise(self.builder.xor, other)
 
     def __lshift__(self, other: Vector | int | list[int]) -> Vector:
+        """Emit a left shift of each lane's bits, by one count or by a count for each lane."""
         return self._bitwise(self.builder.shl, other)
 
     def __rshift__(self, other: int) -> Vector:
+        """Emit a logical right shift of each lane's bits, which fills with zeros."""
         return self._bitwise(self.builder.lshr, other)
 
     def __ge__(self, other: Vector) -> Vector:
@@ -131,9 +139,11 @@ class Packed:
     value: Any
 
     def __add__(self, other: Packed) -> Packed:
+        """Emit an element-wise integer addition, which wraps around, and return its result."""
         return Packed(self.builder, self.builder.add(self.value, other.value))
 
     def __sub__(self, other: Packed) -> Packed:
+        """Emit an element-wise integer subtraction, which wraps around, and return its result."""
         return Packed(self.builder, self.builder.sub(self.value, other.value))
 
     def select(self, negative: Packed | int, otherwise: Packed | int) -> Packed:
@@ -145,6 +155,8 @@ class Packed:
         """Return two vectors of 16-bit integers: the sign-extended low bytes and high bytes of each 16 bits."""
         both = self.words().packed(16)
         eight = both._like(8)
+
+        # An arithmetic right shift extends the sign. The low byte is first shifted to the top.
         low, high = (self.builder.ashr(value, eight) for value in (self.builder.shl(both.value, eight), both.value))
         return Packed(self.builder, low), Packed(self.builder, high)
 
@@ -220,6 +232,8 @@ class Scalar:
         """Broadcast the value to all lanes of a vector. An integer is truncated to 32 bits."""
         is_float = isinstance(self.value.type, ir.FloatType)
         value = self.value if is_float else self.builder.trunc(self.value, _WORD)
+
+        # Put the value into lane 0, and copy that lane to all others.
         first = self.builder.insert_element(ir.Constant(_FLOATS if is_float else _WORDS, None), value, _WORD(0))
         return Vector(self.builder, first).shuffled([0] * LANES)
 

@@ -43,6 +43,7 @@ def balance(x: Array, columns: int, first: int) -> tuple[Array, Array, Array]:
     lengths[-1] -= -(first + n) % columns
     row_codes = codes_of(sums.sum(axis=1) / lengths)
 
+    # Compute the column scales of the scaled rows, if enough rows are live, which means not all zeros.
     live, size = live_size(row_codes, n, columns, first)
     column_codes = row_codes[:0]
     row_factors = scales_of(row_codes, INVERSES)

@@ -21,6 +21,7 @@ from kvstore.compression.kernels.reference.dense import LANES, FloatFormat, bloc
 
 def max_abs(x: Array) -> float:
     """Return the largest magnitude in a flat float32 array, or NaN if an element is NaN. This waits for the device."""
+    # The kernel takes the maximum of the magnitudes' bit patterns, which are ordered like the floats.
     largest = empty_bytes(4, x)
     largest.fill(0)
     launch("max_abs_bits", x.size, check(x, np.float32, x.size), x.size, largest.view(np.uint32))

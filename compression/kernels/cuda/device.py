@@ -93,6 +93,8 @@ def moved(array: Array, device: int | None) -> Array:
     if not array.size:
         return empty(0, array.dtype, device).reshape(array.shape)
 
+    # Two events order the streams: the copy waits for the source's queued work, and the source's stream then waits for
+    # the copy.
     with array.device:
         source = cupy.ascontiguousarray(array)
         producer = cupy.cuda.get_current_stream()
@@ -117,6 +119,9 @@ def tiled(like: Array, rows: Sequence[Sequence[int]]) -> tuple[int, Array, int, 
     """
     table = np.zeros((len(rows) + 1, 1 + len(rows[0])), np.uint64)
     table[:-1, 1:] = rows
+
+    # Column 0 is the running count of tiles, so the extra last row has their total. Each tile gets one CUDA block's
+    # worth of threads.
     table[1:, 0] = np.cumsum((table[:-1, 1] + np.uint64(_TILE - 1)) // np.uint64(_TILE))
     return int(table[-1, 0]) * _THREADS, moved(table, like.device.id), len(rows), table.shape[1]
 

@@ -28,6 +28,8 @@ def quantise(x: Array, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple[
     check(x, np.float32, n)
     norms = empty_bytes(4 * count, x).view(np.float32)
     levels = empty_bytes(2 * x.size, x).view(np.int16)
+
+    # A thread of `qsgd_levels` rounds eight elements.
     launch("qsgd_norms", count, x, n, d, np.int32(l2), norms)
     launch("qsgd_levels", -(-n // 8), x, n, d, np.int32(s), norms, np.uint64(key), np.uint32(chunk), levels)
 

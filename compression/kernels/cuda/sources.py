@@ -16,6 +16,7 @@ OPTIONS = ("--fmad=false", "--ftz=false", "--prec-div=true", "--prec-sqrt=true")
 @cache
 def source(name: str) -> str:
     """Return the source to compile for the file `<name>.cu`: the text of `common.cu`, followed by its own."""
+    # The dict keeps `common.cu` from being included twice if it is the requested file.
     return "\n".join((FOLDER / f"{part}.cu").read_text(encoding="utf-8") for part in dict.fromkeys(("common", name)))
 
 

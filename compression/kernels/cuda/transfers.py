@@ -47,6 +47,8 @@ def moved_in_buckets(arrays: Sequence[Array], place: int | None) -> Iterator[dic
         yield {index: arrays[index] for index in present}
 
     for source, indices in by_place.items():
+        # Packing on a device needs the `spans` kernels. Without them the limit is 0, so that each array is its own
+        # bucket.
         may_pack = source is None or len(indices) == 1 or not why_no_kernels(source)
         for bucket in in_buckets(indices, [arrays[index].nbytes for index in indices], BUCKET_BYTES * may_pack):
             try:
@@ -81,6 +83,7 @@ def _moved_together(arrays: Sequence[Array], place: int | None) -> list[Array]:
     if len(arrays) == 1:
         return [moved(arrays[0], place)]
 
+    # Compute each array's offset and the total size, with every size rounded up to the alignment.
     *starts, size = itertools.accumulate((-(-a.nbytes // _ALIGNMENT) * _ALIGNMENT for a in arrays), initial=0)
 
     def parts(packed: Array) -> list[Array]:

@@ -78,6 +78,7 @@ def best_thresholds(pairs: Sequence[tuple[Array, Array]], lines: Sequence[range 
     """
     rows = []
     for (gradient, residual), some in zip(pairs, lines, strict=True):
+        # A row has the number of sampled elements, the addresses of the first sampled line, and the step between lines.
         count, skipped, step = (len(some) * LINE, 4 * LINE * some.start, some.step) if some else (gradient.size, 0, 1)
         rows.append((count, address_of(gradient) + skipped, address_of(residual) + skipped, step))
 

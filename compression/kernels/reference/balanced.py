@@ -83,6 +83,7 @@ def balance(x: Array, columns: int, first: int) -> tuple[Array, Array, Array]:
     y = (x * scales_of(row_codes, INVERSES)[row])[live]
     column = column[live]
 
+    # Scale the columns too, if enough rows are live.
     rows, _ = live_size(row_codes, x.size, columns, first)
     if rows < min_live_rows(row_codes.size - 1, columns):
         return row_codes, row_codes[:0], y
@@ -110,7 +111,11 @@ def codes_of(mean_squares: Array) -> Array:
 
     Scales more than 2**127 below the largest are raised to that.
     """
+    # Scales are half powers of two, so the exponent of a mean square indexes its root. The factor `ROOT_TWO` turns
+    # rounding down into rounding to nearest.
     index = (np.frexp(mean_squares * ROOT_TWO)[1] + (ONE - 1)).clip(1, LAST) * (mean_squares > 0)
+
+    # The base shifts the largest index into one byte. A nonzero scale never gets the code 0.
     codes = np.empty_like(index, np.uint8, shape=(1 + index.size,))
     codes[0] = base = max(int(index.max()) - 255, 0)
     codes[1:] = np.maximum(index - base, index > 0)

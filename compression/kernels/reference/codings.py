@@ -83,6 +83,8 @@ def read_pairs(data: Bytes, ends: Counts, lengths: Counts, count: int) -> Bytes:
     pairs = []
     for start, stop in pairwise(ends):
         found, end = _read(_digits(data[start:stop]), symbols, count // 4)
+
+        # Only the padding of the last byte may be left over.
         if end <= 8 * (stop - start) - 8:
             raise BrokenCodeError("a Huffman stream ends before the next one starts")
         pairs += found
@@ -97,6 +99,7 @@ def _read(text: str, symbols: dict[str, int], count: int) -> tuple[list[int], in
     found = []
     start = 0
     for _ in range(count):
+        # Try ever longer prefixes, up to 32 bits. In a prefix code, at most one of them is a codeword.
         stops = range(start + 1, min(start + 32, len(text)) + 1)
         stop = next((stop for stop in stops if text[start:stop] in symbols), None)
         if stop is None:
@@ -108,7 +111,7 @@ def _read(text: str, symbols: dict[str, int], count: int) -> tuple[list[int], in
 
 def _digits(data: Bytes) -> str:
     """Return the bits of `data` as a string of zeros and ones, most significant first."""
-    return (np.unpackbits(data) + 48).tobytes().decode()
+    return (np.unpackbits(data) + 48).tobytes().decode()  # 48 is ord("0").
 
 
 def _text(word: int) -> str:
