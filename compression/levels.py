@@ -107,6 +107,6 @@ def decode_levels(packed: Bytes, table: Floats, out: Floats) -> None:
     indices = packed.astype(np.intp)
 
     # Row j of `table[_digits(...)]` gives each byte's value for digit j, which fills the j-th run of `out`.
-    for by_byte, start in zip(table[_digits(table.size)], range(0, out.size, packed.size), strict=False):
+    for value_of_byte, start in zip(table[_digits(table.size)], range(0, out.size, packed.size), strict=False):
         run = out[start : start + packed.size]
-        by_byte.take(indices[: run.size], out=run, mode="wrap")  # The default mode would buffer `out`.
+        value_of_byte.take(indices[: run.size], out=run, mode="wrap")  # The default mode would buffer `out`.

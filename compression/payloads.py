@@ -180,7 +180,8 @@ def share_of_codes(data: Array, n: int) -> float:
 
     # Count the nonzero codes in evenly spaced bytes, and scale that up to the whole payload.
     sample = codes[:: max(1, codes.size // _SAMPLE)]
-    return int(np.add.reduce(_SENT.take(sample))) / sample.size * codes.size / n
+    nonzero = int(np.add.reduce(_SENT.take(sample)))
+    return nonzero / sample.size * codes.size / n
 
 
 def shares_of_codes(data: Array, sizes: Sequence[int], elements: Sequence[int]) -> list[float]:

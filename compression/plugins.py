@@ -64,11 +64,11 @@ def normalize_payload(codec: Codec, payload: Payload, ctx: Context) -> Payload:
         if not isinstance(name, str):
             raise _fault(codec, ctx, "name in meta", name, "a str")
         try:
-            prefix, sent = _as_sent(value)
+            prefix, wire_value = _as_sent(value)
         except TypeError:
             allowed = "a number, str, bytes, None or NumPy array, or a list, tuple or dict of those"
             raise _fault(codec, ctx, f"meta[{name!r}]", value, allowed) from None
-        meta[prefix + str.__str__(name)] = sent
+        meta[prefix + str.__str__(name)] = wire_value
 
     # Record the data's dtype and shape, so that `_read` can restore them.
     if (data := _as_array(payload.data)) is None:
@@ -109,7 +109,7 @@ def _as_array(data: Any) -> Array | None:
 
 def _check_size(codec: Codec, size: int, ctx: Context) -> None:
     """Warn once per codec if a payload exceeds `max_bytes`. It still decodes, but planning relies on that bound."""
-    if size > (most := codec.max_bytes(ctx.n, ctx.dtype)) and codec.params not in _too_large:
+    if size > (max_bytes := codec.max_bytes(ctx.n, ctx.dtype)) and codec.params not in _too_large:
         _too_large.add(codec.params)
         log.warning(
             "the codec %r made %d bytes of data for %d elements of key %r, but its max_bytes returns %d. Correct "
@@ -118,7 +118,7 @@ def _check_size(codec: Codec, size: int, ctx: Context) -> None:
             size,
             ctx.n,
             ctx.key,
-            most,
+            max_bytes,
         )
 
 
@@ -156,13 +156,13 @@ def _read(method: Callable[[Payload, Context], Any], seed: int, payload: Payload
 
     # Restore the dtype and shape that `normalize_payload` has recorded.
     if _ARRAY in meta:
-        form = meta.pop(_ARRAY)
+        description = meta.pop(_ARRAY)
         try:
-            if (found := _ARRAY_FORM.fullmatch(str(form))) is None:
-                raise ValueError(form)
-            data = data.view(found[1]).reshape(json.loads(found[2]))
+            if (match := _ARRAY_FORM.fullmatch(str(description))) is None:
+                raise ValueError(description)
+            data = data.view(match[1]).reshape(json.loads(match[2]))
         except (TypeError, ValueError):
-            raise payload_error(ctx, f"the payload's {data.nbytes} bytes are no array of {form!r:.60}") from None
+            raise payload_error(ctx, f"the payload's {data.nbytes} bytes are no array of {description!r:.60}") from None
     elif type(data) is np.ndarray and data.dtype == np.uint8:
         data = data.view(ByteArray)
 

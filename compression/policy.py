@@ -90,17 +90,17 @@ class CompressionPolicy:
         Keys below `min_elements` and keys that are not floating-point are left uncompressed. Raises ParameterError if a
         pattern selects a codec for a key that is not floating-point.
         """
-        floating = dtype.type.__name__ in FLOATS  # `dtype.name` would take longer than the rest of this method.
+        is_floating = dtype.type.__name__ in FLOATS  # `dtype.name` would take longer than the rest of this method.
         for pattern, params in self.per_key:
             if fnmatchcase(str(key), pattern):
-                if not floating and params.type != "none":
+                if not is_floating and params.type != "none":
                     allowed = f"none: key {key!r}, which the pattern {pattern!r} matches, has dtype {dtype.name}"
                     error = parameter_error("type", type_name(params), allowed)
                     error.key = key
                     raise error
                 return self._unless_small(params, n_elements)
 
-        if self.default is None or not floating:
+        if self.default is None or not is_floating:
             return RAW
         return self._unless_small(self.default, n_elements)
 
@@ -154,7 +154,8 @@ class CompressionPolicy:
 
     def all_params(self) -> list[Params]:
         """Return the default parameters, if there are any, and those of all patterns."""
-        return [*([] if self.default is None else [self.default]), *(params for _, params in self.per_key)]
+        defaults = [] if self.default is None else [self.default]
+        return [*defaults, *(params for _, params in self.per_key)]
 
     @staticmethod
     def _unless_small(params: Params, n_elements: int) -> Params:

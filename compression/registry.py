@@ -90,9 +90,9 @@ def codec_class(name: str) -> type[Codec]:
     """
     target = _CODECS.get(name) or _entry_points().get(name)
     if target is None:
-        near = nearest_first(name, ["auto", *known_names()])
+        names = nearest_first(name, ["auto", *known_names()])
         text = (
-            f"unknown compression type {name!r}{did_you_mean(name, near) or '.'} Available: {', '.join(near)}. "
+            f"unknown compression type {name!r}{did_you_mean(name, names) or '.'} Available: {', '.join(names)}. "
             "The servers know a codec of your own only if they import its module too: pass `--import MODULE` to "
             "`gradkv launch`, or set KVSTORE_IMPORT. "
             f"Codecs of other packages appear once the package is installed (entry point group {ENTRY_POINTS!r})"
@@ -127,9 +127,9 @@ def codec_named(name: str) -> Codec:
     """
     if name.startswith("{"):
         return make_codec(parse_params(name))
-    kind = codec_class(name)
+    codec_type = codec_class(name)
     try:
-        return wrap_decoder(kind())
+        return wrap_decoder(codec_type())
     except TypeError as error:
         text = f"the codec {name!r} cannot be built without parameters: give each parameter a default ({error})"
         raise ConfigError(text) from error
@@ -224,10 +224,10 @@ def _expand_auto(fields: Mapping[str, object]) -> dict[str, object]:
     expanded = {**AUTO_MEANS, **fields, "type": AUTO_MEANS["type"]}
 
     # Convert `bits` as the codec does, so that every spelling of a number gives the same text.
-    struct = codec_class(str(expanded["type"])).params_type
-    bits = convert_parameters(struct, {"bits": expanded["bits"]}, "the codec auto")
-    both = {"type": expanded["type"], "bits": params_to_strings(bits)["bits"]}
-    return {"pull": "auto" if both["bits"] == "1" else both, **expanded}  # One bit does not suit pulls.
+    params_type = codec_class(str(expanded["type"])).params_type
+    bits = convert_parameters(params_type, {"bits": expanded["bits"]}, "the codec auto")
+    pull_setting = {"type": expanded["type"], "bits": params_to_strings(bits)["bits"]}
+    return {"pull": "auto" if pull_setting["bits"] == "1" else pull_setting, **expanded}  # One bit does not suit pulls.
 
 
 def parse_params(mapping: Setting, *, top_level: bool = True) -> Params:
@@ -286,7 +286,8 @@ def parse_pull(pull: object) -> Params | Literal["none"]:
 
     # True means `auto`. Any other value is a codec's setting.
     try:
-        fields = codec_fields("auto" if switch else cast(Setting, pull))
+        setting = "auto" if switch else cast(Setting, pull)
+        fields = codec_fields(setting)
     except ParameterError:
         raise parameter_error("pull", pull, allowed_for_pulls()) from None
     for name in _FOR_PUSHES_ALONE:
@@ -339,8 +340,8 @@ def type_name(params: Params) -> str:
         return name
 
     # It is `auto` only if the pulls are also those that `auto` selects for this number of bits.
-    implied = parse_pull(_expand_auto({"bits": params_to_strings(params)["bits"]})["pull"])
-    return "auto" if params.pull == implied else name
+    auto_pull = parse_pull(_expand_auto({"bits": params_to_strings(params)["bits"]})["pull"])
+    return "auto" if params.pull == auto_pull else name
 
 
 def label(params: Params) -> str:

@@ -90,9 +90,11 @@ class SentShare:
 
         `unsent` becomes 0 if there is no residual, or if the gradient's norm is zero or not finite.
         """
-        size = _sample_norm(as_float32(on_host(gradient)))
-        self.only_zeros = size == 0
-        self.unsent = _sample_norm(residual) / size if residual is not None and 0 < size < math.inf else 0.0
+        gradient_norm = _sample_norm(as_float32(on_host(gradient)))
+        self.only_zeros = gradient_norm == 0
+        self.unsent = (
+            _sample_norm(residual) / gradient_norm if residual is not None and 0 < gradient_norm < math.inf else 0.0
+        )
 
     @property
     def share(self) -> float:
@@ -201,7 +203,8 @@ class SentWatch:
         # If the unsuited keys are only a small part of the model, warn about the saturated ones alone.
         for params, codec in suspects.items():
             keys = self._unfit[params]
-            if sum(unfit.elements for unfit in keys.values()) < MIN_STALLED_FRACTION * sum(self._elements.values()):
+            unfit_elements = sum(unfit.elements for unfit in keys.values())
+            if unfit_elements < MIN_STALLED_FRACTION * sum(self._elements.values()):
                 keys = {key: unfit for key, unfit in keys.items() if unfit.share > codec.usual_shares[1]}
             if keys and params not in self._warned:
                 self._warned.add(params)
@@ -216,8 +219,8 @@ class SentWatch:
         # `dgc`, the codec that masks momentum, sends a fixed share. So it is judged by its clipping factor instead.
         share = push.clip if codec.masks_momentum else push.encoder.sent.latest
         key = push.encoder.key
-        (least, most) = codec.usual_shares
-        self._looks[key] = 0 if least <= share <= most else self._looks[key] + 1
+        (min_share, max_share) = codec.usual_shares
+        self._looks[key] = 0 if min_share <= share <= max_share else self._looks[key] + 1
         if self._looks[key] < UNUSUAL_CHECKS_TO_WARN:
             return None
 

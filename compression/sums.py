@@ -75,13 +75,13 @@ def decode_sparse(frame: Frame, count: int, out: Array) -> None:
     A malformed frame raises PayloadError before anything is written.
     """
     data = np.frombuffer(frame, np.uint8).copy()  # The copy aligns the bytes, which a frame need not do.
-    split = count * out.itemsize
-    indices = unpack_gaps(data[split:], count, out.size) if split <= data.size else None
+    value_bytes = count * out.itemsize
+    indices = unpack_gaps(data[value_bytes:], count, out.size) if value_bytes <= data.size else None
     if indices is None:
         raise PayloadError(f"its {data.size} bytes are not {count} values with ascending indices below {out.size}")
 
     out.fill(0)
-    out[indices] = data[:split].view(out.dtype)
+    out[indices] = data[:value_bytes].view(out.dtype)
 
 
 # --- forwarded pushes: for each, the length of its header, the header, and its payload --------------------------------

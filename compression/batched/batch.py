@@ -141,8 +141,8 @@ class Batch:
         parts = []
         sizes = [0] * len(self._layout)
         for slab in self._slabs:
-            unsent = None if residual is None else residual[slab.elements]
-            data, sizes[slab.chunks] = _encode(slab, flat.detach()[slab.elements], contexts[slab.chunks], unsent)
+            slab_residual = None if residual is None else residual[slab.elements]
+            data, sizes[slab.chunks] = _encode(slab, flat.detach()[slab.elements], contexts[slab.chunks], slab_residual)
             parts.append(data)
         return EncodedSlots(joined(parts) if parts else flat.new_empty(0, dtype=torch.uint8), sizes)
 
@@ -173,7 +173,7 @@ class Batch:
             sizes: The sizes of all slots in `data`. Only `balanced` needs them.
         """
         self._check("the tensor to decode into", out, self.n)
-        chunks = len(self._layout)
+        num_chunks = len(self._layout)
         sizes = self.sizes * len(senders) if sizes is None else sizes
         self._check("the encoded tensor", data, sum(sizes))
         if not self.n:
@@ -181,12 +181,12 @@ class Batch:
 
         # Decode as many senders at once as the scratch memory allows.
         total = out.detach() if out.dtype == torch.float32 else torch.empty_like(out, dtype=torch.float32)
-        at_once = max(_DECODE_SLAB_FACTOR * SLAB // self.n, 1)
+        group_size = max(_DECODE_SLAB_FACTOR * SLAB // self.n, 1)
         start = 0
-        for first in range(0, len(senders), at_once):
-            own_sizes = sizes[first * chunks : (first + at_once) * chunks]
-            end = start + sum(own_sizes)
-            terms = self._terms(data[start:end], senders[first : first + at_once], own_sizes)
+        for first in range(0, len(senders), group_size):
+            slot_sizes = sizes[first * num_chunks : (first + group_size) * num_chunks]
+            end = start + sum(slot_sizes)
+            terms = self._terms(data[start:end], senders[first : first + group_size], slot_sizes)
 
             # The first term initializes the sum. Popping the terms drops each reference as soon as it is added.
             if first == 0:
@@ -208,7 +208,7 @@ class Batch:
             chunks = list(zip(self.params, self._layout, strict=True)) * count
             self._repeated[count] = Batch(chunks, self.device, _DECODE_SLAB_FACTOR * SLAB)
 
-        contexts = [ctx for own in senders for ctx in own]
+        contexts = [ctx for sender in senders for ctx in sender]
         slabs = self._repeated[count]._decode_slabs(data, contexts, sizes)
         return list(joined([joined(values) for _, values in slabs]).split(self.n))
 
@@ -241,18 +241,18 @@ class Batch:
         Each chunk's size is rounded up to whole blocks for this purpose.
         """
         # The open slab begins at chunk `first_chunk` and element `start`, and has `slab_size` padded elements.
-        first = start = load = 0
-        for number, (params, ctx) in enumerate(zip(self.params, self._layout, strict=True)):
+        first_chunk = start = slab_size = 0
+        for index, (params, ctx) in enumerate(zip(self.params, self._layout, strict=True)):
             padded = ctx.n + -ctx.n % getattr(params, "block", BLOCK)
-            if load and load + padded > most:
-                yield (slab := self._slab(slice(first, number), start))
-                first = number
+            if slab_size and slab_size + padded > most:
+                yield (slab := self._slab(slice(first_chunk, index), start))
+                first_chunk = index
                 start = slab.elements.stop
-                load = 0
-            load += padded
+                slab_size = 0
+            slab_size += padded
 
-        if load:
-            yield self._slab(slice(first, len(self._layout)), start)
+        if slab_size:
+            yield self._slab(slice(first_chunk, len(self._layout)), start)
 
     def _slab(self, chunks: slice, start: int) -> _Slab:
         """Build the `_Slab` of a range of chunks whose first element is at `start`, with a coder for each group."""
@@ -267,7 +267,8 @@ class Batch:
 
         for (params, _), positions in members.items():
             coder = make_coder(params, [layout[position] for position in positions], self.device)
-            groups.append(_Group(positions, coder, params.type != "none" and feedback_enabled(make_codec(params))))
+            feedback = params.type != "none" and feedback_enabled(make_codec(params))
+            groups.append(_Group(positions, coder, feedback))
 
         lengths = [ctx.n for ctx in layout]
         return _Slab(chunks, slice(start, start + sum(lengths)), lengths, groups)
@@ -324,8 +325,8 @@ def _encode(slab: _Slab, values: Tensor, contexts: Sequence[Context], residual: 
     for group in slab.groups:
         arguments = [chunks[i] for i in group.members], [contexts[i] for i in group.members]
         if group.feedback:
-            encoded, left = group.coder.encode_feedback(*arguments)
-            _place(left, group, unsent)
+            encoded, errors = group.coder.encode_feedback(*arguments)
+            _place(errors, group, unsent)
         else:
             encoded = group.coder.encode(*arguments)
             if residual is not None:

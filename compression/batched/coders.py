@@ -69,9 +69,9 @@ class Coder(ABC):
         slots = self.encode(chunks, contexts)
 
         # Join each slot's fragments into one tensor, which `decode` needs, and decode it to find the error.
-        whole = joined(flattened(slots)).split([sum(len(part) for part in slot) for slot in slots])
-        unsent = joined(chunks) - joined(flattened(self.decode(whole, contexts, whole)))
-        return [[slot] for slot in whole], self._chunks(unsent)
+        joined_slots = joined(flattened(slots)).split([sum(len(part) for part in slot) for slot in slots])
+        errors = joined(chunks) - joined(flattened(self.decode(joined_slots, contexts, joined_slots)))
+        return [[slot] for slot in joined_slots], self._chunks(errors)
 
     def _chunks(self, values: Tensor) -> Fragments:
         """Split the concatenated elements of all chunks into one fragment per chunk."""
@@ -90,8 +90,8 @@ class NoneCoder(Coder):
         """Return each chunk's bytes in the key's dtype. For float32 they are views of the input."""
         if self._dtype != torch.float32:
             values = joined(chunks)
-            most = torch.finfo(self._dtype).max
-            saturated = torch.where(values.abs() == torch.inf, values, values.clamp(-most, most))
+            limit = torch.finfo(self._dtype).max
+            saturated = torch.where(values.abs() == torch.inf, values, values.clamp(-limit, limit))
             chunks = saturated.to(self._dtype).split(self.sizes)
         return [[as_bytes(chunk)] for chunk in chunks]
 
@@ -147,9 +147,9 @@ class TwoBitCoder(Coder):
             thresholds = self._kernels.thresholds(lines, rounds).clamp_(max=self._largest)
             least_share = 0.5
 
-        payloads, unsent = self._kernels.encode(lines, thresholds, least_share)
+        payloads, errors = self._kernels.encode(lines, thresholds, least_share)
         trailers = as_bytes(thresholds).split(THRESHOLD_BYTES)
-        return [[*payload, trailer] for payload, trailer in zip(payloads, trailers, strict=True)], unsent
+        return [[*payload, trailer] for payload, trailer in zip(payloads, trailers, strict=True)], errors
 
     def decode(self, slots: Sequence[Tensor], contexts: Sequence[Context], readable: Sequence[Tensor]) -> Fragments:
         """Decode each slot's 2-bit codes with the threshold in its last four bytes."""
@@ -181,12 +181,14 @@ class _LiveRows:
         self.sizes: list[int] = np.add.reduceat(lengths * live, first_rows).tolist()
 
         # Describe each chunk without its all-zero rows. It starts in mid-row only if its first row is live.
-        left = [
+        compacted = [
             MatrixPiece(n, piece.columns, piece.first if live[row] else 0)
             for piece, n, row in zip(pieces, self.sizes, first_rows, strict=True)
         ]
         self.sent = [i for i, n in enumerate(self.sizes) if n]
-        self.tall = [i for i, piece in enumerate(left) if piece.rows >= min_live_rows(pieces[i].rows, piece.columns)]
+        self.tall = [
+            i for i, piece in enumerate(compacted) if piece.rows >= min_live_rows(pieces[i].rows, piece.columns)
+        ]
         self.are_all_tall = self.tall == self.sent
 
         # Plan EDEN for the live elements, and their positions if some rows are left out.
@@ -202,9 +204,10 @@ class _LiveRows:
                 whole=codec.whole_levels,
             )
             if not live.all():
-                self.places = RunIndex((np.cumsum(lengths) - lengths)[live], lengths[live], 1, device)
+                row_starts = np.cumsum(lengths) - lengths
+                self.places = RunIndex(row_starts[live], lengths[live], 1, device)
         if self.tall:
-            self.columns = LineScaler([left[i] for i in self.tall], device, by_columns=True)
+            self.columns = LineScaler([compacted[i] for i in self.tall], device, by_columns=True)
 
     def split_tall(self, values: Tensor) -> dict[int, Tensor]:
         """Split the concatenated elements of the `tall` chunks, and return them by chunk index."""

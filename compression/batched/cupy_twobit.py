@@ -137,9 +137,11 @@ class TwoBitBatch:
         results = [(key, done) for batch in batches for key, done in zip(batch.keys, batch.results(), strict=True)]
 
         # Divide the elapsed time among the keys in proportion to their sizes.
-        each = (self._seconds + time.perf_counter() - started) / max(sum(encoder.n for encoder in chosen), 1)
+        per_element = (self._seconds + time.perf_counter() - started) / max(sum(encoder.n for encoder in chosen), 1)
         return {
-            key.encoder: structs.replace(key.prepared(), done=structs.replace(done, seconds=each * key.encoder.n))
+            key.encoder: structs.replace(
+                key.prepared(), done=structs.replace(done, seconds=per_element * key.encoder.n)
+            )
             for key, done in results
         }
 
@@ -175,17 +177,17 @@ class _DeviceBatch:
         This sets each remaining key's `bound` and `thresholds`.
         """
         # Both iterators advance for every key, finite or not, so that they stay aligned with the keys.
-        found = on_host(self._checks).tolist()
-        peaks = iter(found)
-        suitable = iter(found[sum(len(key.chunks) for key in self.keys) :])
+        checks = on_host(self._checks).tolist()
+        peaks = iter(checks)
+        auto_thresholds = iter(checks[sum(len(key.chunks) for key in self.keys) :])
 
         finite = []
         for key in self.keys:
             largest = [next(peaks) for _ in key.chunks]
-            chosen = [next(suitable) if key.codec.params.threshold == "auto" else None for _ in key.chunks]
+            chosen = [next(auto_thresholds) if key.codec.params.threshold == "auto" else None for _ in key.chunks]
             if all(map(math.isfinite, largest)):
                 key.bound = max(largest)
-                key.thresholds = [_thresholds(key, *each) for each in zip(key.chunks, largest, chosen, strict=True)]
+                key.thresholds = [_thresholds(key, *values) for values in zip(key.chunks, largest, chosen, strict=True)]
                 finite.append(key)
 
         self.keys = finite
@@ -210,7 +212,7 @@ class _DeviceBatch:
                 key.samples = [take(4 * len(range(key.encoder.n)[sample])) for _ in ("gradient", "residual")]
             if is_counted(key.round) and not self._to_host:  # The host counts the codes that it receives.
                 key.counters = [take(4) for _ in key.chunks]
-        statistics = size
+        statistics_bytes = size
 
         for key in self.keys:
             key.codes = [take(packed_size(gradient.size)) for gradient, _ in key.chunks]
@@ -218,7 +220,7 @@ class _DeviceBatch:
         # The kernel adds to the counters, so they must start at zero.
         allocate = device.zeros if any(key.counters for key in self.keys) else device.empty
         self._results = allocate(size, np.uint8, self._number)
-        self._on_host = device.pinned_bytes(size if self._to_host else statistics)
+        self._on_host = device.pinned_bytes(size if self._to_host else statistics_bytes)
 
     def start_encoding(self) -> None:
         """Launch the kernel that quantises all chunks and updates their residuals in place, without waiting.

@@ -70,10 +70,10 @@ def prepare_on_device(gradients: Sequence[TensorGradient]) -> dict[Key, Prepared
     they may not be finite, or their run has no compressed key.
     """
     # A run is a list of gradients with the same device and dtype, and at most `SLAB` elements unless it has only one.
-    alike = defaultdict(list)
+    groups = defaultdict(list)
     for gradient in filter(_suits_device, gradients):
-        alike[gradient.tensor.device, gradient.tensor.dtype].append(gradient)
-    runs = [run for group in alike.values() for run in slab_runs(group, SLAB, lambda gradient: gradient.encoder.n)]
+        groups[gradient.tensor.device, gradient.tensor.dtype].append(gradient)
+    runs = [run for group in groups.values() for run in slab_runs(group, SLAB, lambda gradient: gradient.encoder.n)]
     runs = [run for run in runs if any(gradient.codec for gradient in run)]
 
     # The first pass assumes that no row is all zeros. The second repeats the runs for which that was wrong.
@@ -135,7 +135,7 @@ class _EncodedRun:
 
         # Collect the numbers for `unpack`: each assumption's smallest row code, the largest magnitudes of the input and
         # of the new residual, and the samples for the statistics.
-        samples = [_samples(g, x, left) for g, x, left in zip(run, self._values, self._unsent, strict=True)]
+        samples = [_samples(g, x, error) for g, x, error in zip(run, self._values, self._unsent, strict=True)]
         peaks = [torch.linalg.vector_norm(x, math.inf).view(1) for x in (flat, residual) if x is not None]
         least_codes = [codes.min().float().view(1) for _, codes in self._assumptions]
         numbers = [*least_codes, *peaks, *chain.from_iterable(samples)]
@@ -154,8 +154,8 @@ class _EncodedRun:
         """
         # Read the float32 numbers in the order in which `__init__` has packed them. A smallest row code of 0 marks an
         # all-zero row.
-        head = 4 * sum(self._lengths)
-        numbers = iter(np.split(packed[:head].view(np.float32), np.cumsum(self._lengths)[:-1]))
+        head_bytes = 4 * sum(self._lengths)
+        numbers = iter(np.split(packed[:head_bytes].view(np.float32), np.cumsum(self._lengths)[:-1]))
         mistaken = [coder for coder, _ in self._assumptions if not next(numbers)[0]]
         peak, *bounds = (float(number[0]) for number in islice(numbers, self._peaks))
 
@@ -168,15 +168,17 @@ class _EncodedRun:
             return []
 
         # Each key takes its own payloads and samples from the two iterators, in order.
-        slots = np.split(packed[head:], np.cumsum(self._slot_sizes)[:-1])
-        found = zip(self._batch.params, slots, self._contexts, strict=True)
-        payloads = ((params.type, from_slot(params, slot, ctx)) for params, slot, ctx in found)
+        slots = np.split(packed[head_bytes:], np.cumsum(self._slot_sizes)[:-1])
+        chunks = zip(self._batch.params, slots, self._contexts, strict=True)
+        payloads = ((params.type, from_slot(params, slot, ctx)) for params, slot, ctx in chunks)
         pushes = []
-        for gradient, x, left, samples in zip(self.gradients, self._values, self._unsent, self._samples, strict=True):
+        for gradient, x, residual, samples in zip(
+            self.gradients, self._values, self._unsent, self._samples, strict=True
+        ):
             encoder = gradient.encoder
             done = EncodedOnDevice(
                 payloads=list(islice(payloads, len(encoder.chunk_starts))),
-                residual=left,
+                residual=residual,
                 samples=list(islice(numbers, samples)),
                 seconds=self._seconds_per_element * encoder.n,
             )

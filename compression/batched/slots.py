@@ -44,8 +44,8 @@ def supports(params: Params, dtype: np.dtype[Any]) -> bool:
 
 def slot_params(params: Params, ctx: Context) -> Params:
     """Return `params`, or the parameters of `none` if the codec declines the chunk or would not make it smaller."""
-    smaller = ctx.n > 1 and payload_size(params, ctx) < ctx.n * ctx.dtype.itemsize
-    return params if smaller and make_codec(params).compresses(ctx.shape) else _UNCOMPRESSED
+    is_smaller = ctx.n > 1 and payload_size(params, ctx) < ctx.n * ctx.dtype.itemsize
+    return params if is_smaller and make_codec(params).compresses(ctx.shape) else _UNCOMPRESSED
 
 
 def payload_size(params: Params, ctx: Context) -> int:
@@ -70,8 +70,8 @@ def from_slot(params: Params, slot: Array, ctx: Context) -> Payload:
     if isinstance(params, TwoBitParams):
         data = slot[:-THRESHOLD_BYTES]
         trailer = slot[-THRESHOLD_BYTES:]
-        chosen = float(np.frombuffer(trailer.tobytes(), "<f4")[0])
-        return Payload(data, {"threshold": chosen if params.threshold == "auto" else params.threshold})
+        threshold = float(np.frombuffer(trailer.tobytes(), "<f4")[0])
+        return Payload(data, {"threshold": threshold if params.threshold == "auto" else params.threshold})
 
     codec = make_codec(params)
     if isinstance(codec, Eden):

@@ -145,18 +145,18 @@ class Balanced(Eden):
         row_codes = data[: 1 + rows]
 
         # The row codes say which rows were sent, and so where the other parts begin.
-        live, size = live_size(row_codes, ctx.n, columns, first)
-        row_end, column_end, head = _sizes(rows, live, columns)
-        if data.size < head:
-            raise payload_error(ctx, f"the payload has {data.size} bytes, but its scales alone require {head}")
+        live_rows, live_elements = live_size(row_codes, ctx.n, columns, first)
+        row_end, column_end, eden_start = _sizes(rows, live_rows, columns)
+        if data.size < eden_start:
+            raise payload_error(ctx, f"the payload has {data.size} bytes, but its scales alone require {eden_start}")
         column_codes = data[row_end:column_end]
         if int(row_codes[0]) > _MAX_BASE or (column_codes.size and int(column_codes[0]) > _MAX_BASE):
             raise payload_error(ctx, "the payload is corrupt: its scales are out of range for float32")
 
         # The rest is EDEN's payload for the elements of the non-zero rows.
-        inner = super().open(Payload(data[head:], payload.meta), structs.replace(ctx, n=size))
+        inner = super().open(Payload(data[eden_start:], payload.meta), structs.replace(ctx, n=live_elements))
         whole = "whole" in payload.meta and payload_integer(payload, "whole", 0, 1, ctx) == 1
-        return whole, row_codes, column_codes, columns, first, size, *inner
+        return whole, row_codes, column_codes, columns, first, live_elements, *inner
 
     def add(self, opened: Opened, out: Array) -> None:
         """Decode an opened payload, undo its scaling, and add it to `out`. An empty chunk does nothing."""

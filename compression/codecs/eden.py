@@ -174,5 +174,5 @@ def _size(n: int, block: int, bits: int) -> int:
 
 def _split(data: Array, n: int, block: int) -> tuple[Array, Array]:
     """Return views of the two parts of a payload of `n` elements: its float32 scales and its uint32 code words."""
-    head = 4 * blocks_of(n, block)
-    return data[:head].view(_SCALE), data[head:].view(_WORD)
+    scale_bytes = 4 * blocks_of(n, block)
+    return data[:scale_bytes].view(_SCALE), data[scale_bytes:].view(_WORD)

@@ -58,12 +58,12 @@ class Natural(Codec):
         bits = x.view(np.uint32)
         exponents = bits >> np.uint32(23) & np.uint32(255)
         fractions = bits & np.uint32(0x7FFFFF)
-        numbers = moved_to(x, dither16(dither_key(ctx), ctx.chunk, ctx.n))
+        random_bits = moved_to(x, dither16(dither_key(ctx), ctx.chunk, ctx.n))
 
         # Round up with probability fraction / 2^23. The shift widens the 16 random bits to the fraction's 23. Zeros and
         # subnormals (exponent 0) are never rounded up, nor is exponent 254, which would become infinity.
-        up = numbers.astype(np.uint32) << np.uint32(7) < fractions
-        exponents += up & (exponents > 0) & (exponents < 254)
+        rounds_up = random_bits.astype(np.uint32) << np.uint32(7) < fractions
+        exponents += rounds_up & (exponents > 0) & (exponents < 254)
 
         data = np.concatenate([exponents.astype(np.uint8), np.packbits(bits >> np.uint32(31))])
         return Payload(data, {"scale": 1 / (1 + OMEGA) if self.params.scaled else 1.0}), state

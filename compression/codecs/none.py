@@ -28,8 +28,8 @@ class NoneCodec(Codec):
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
         """Return the bytes of `x`: a view if it already has the key's dtype and byte order, and otherwise a copy."""
-        wire = ctx.dtype.newbyteorder("<")
-        return Payload(x.astype(wire, copy=False).view(np.uint8)), state
+        wire_dtype = ctx.dtype.newbyteorder("<")
+        return Payload(x.astype(wire_dtype, copy=False).view(np.uint8)), state
 
     def open(self, payload: Payload, ctx: Context) -> Opened:
         """Return the `ctx.n` values, sharing the payload's memory. NaN and infinity are allowed."""

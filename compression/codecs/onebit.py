@@ -61,8 +61,10 @@ class OneBit(FusedFeedback):
         """Encode the signs of `x + residual` with each bucket's scales, and leave the error in `residual`."""
         bucket = self.params.bucket_size
         out = empty_bytes(self.max_bytes(ctx.n, ctx.dtype), x)
-        split = out.size - blocks_of(ctx.n, 8)
-        kernels_for("dense", x).encode_signs(x, residual, bucket, self.means, out[:split].view("<f4"), out[split:])
+        scale_bytes = out.size - blocks_of(ctx.n, 8)
+        kernels_for("dense", x).encode_signs(
+            x, residual, bucket, self.means, out[:scale_bytes].view("<f4"), out[scale_bytes:]
+        )
         return Payload(out, {"bucket": bucket, "means": self.means}), state
 
     def open(self, payload: Payload, ctx: Context) -> Opened:

@@ -123,15 +123,15 @@ class PowerSgd(Codec):
         # On the CPU, decode a few rows at a time, so that the intermediate results stay in the cache.
         rows = len(p)
         columns = q.shape[1]
-        step = max(1, _PIECE // columns) if isinstance(out, np.ndarray) else rows
-        for first in range(0, rows, step):
-            rows_of_p = p[first : first + step]
+        rows_at_once = max(1, _PIECE // columns) if isinstance(out, np.ndarray) else rows
+        for first_row in range(0, rows, rows_at_once):
+            rows_of_p = p[first_row : first_row + rows_at_once]
             product = rows_of_p[:, :1] * q[0]
             for column in range(1, len(q)):
                 product += rows_of_p[:, column : column + 1] * q[column]
             with np.errstate(over="ignore"):
                 product *= np.float32(scale)
-            _add(product.reshape(-1).clip(-FLOAT32_MAX, FLOAT32_MAX), out[first * columns :][: product.size])
+            _add(product.reshape(-1).clip(-FLOAT32_MAX, FLOAT32_MAX), out[first_row * columns :][: product.size])
 
     def _start(self, size: int, ctx: Context) -> Array:
         """Return the initial Q as `size` float32 values, uniform in [-1, 1) and identical on all workers."""

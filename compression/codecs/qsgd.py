@@ -131,27 +131,27 @@ class LevelCodec(Codec):
             raise payload_error(ctx, f"unary coding supports at most {MAX_UNARY_LEVEL} levels, got {s}")
 
         # The data is a float32 norm for each bucket, followed by the codes. `-(-a // b)` is a / b rounded up.
-        count = -(-ctx.n // d)
-        data = payload_bytes(payload, 4 * count + -(-bits // 8), ctx)
+        num_buckets = -(-ctx.n // d)
+        data = payload_bytes(payload, 4 * num_buckets + -(-bits // 8), ctx)
         data = on_host(data)
-        norms = data[: 4 * count].copy().view("<f4").astype(np.float32, copy=False)
+        norms = data[: 4 * num_buckets].copy().view("<f4").astype(np.float32, copy=False)
         if not (norms >= 0).all() or not np.isfinite(norms).all():
             raise payload_error(ctx, "a norm is negative, infinite or NaN")
 
         # Count the levels. Buckets whose norm is 0 have none, and the last bucket may be shorter.
         d = min(d, max(ctx.n, 1))
-        coded = np.flatnonzero(norms)
-        m = coded.size * d
-        if coded.size and coded[-1] == count - 1:
-            m -= count * d - ctx.n
-        if coding == Coding.FIXED and bits != m * fixed_bits(s):
-            raise payload_error(ctx, f"{m} levels require {m * fixed_bits(s)} bits, got {bits}")
+        nonzero_buckets = np.flatnonzero(norms)
+        num_levels = nonzero_buckets.size * d
+        if nonzero_buckets.size and nonzero_buckets[-1] == num_buckets - 1:
+            num_levels -= num_buckets * d - ctx.n
+        if coding == Coding.FIXED and bits != num_levels * fixed_bits(s):
+            raise payload_error(ctx, f"{num_levels} levels require {num_levels * fixed_bits(s)} bits, got {bits}")
 
-        codes = data[4 * count :]
+        codes = data[4 * num_buckets :]
         if coding == Coding.FIXED and _can_stay_packed(s, d):
             return OpenedLevels(norms, codes, True, d, s)
         try:
-            levels = decode(coding, codes, bits, m, s)
+            levels = decode(coding, codes, bits, num_levels, s)
         except BrokenCodeError as error:
             raise payload_error(ctx, str(error)) from None
         return OpenedLevels(norms, levels, False, d, s)
@@ -225,7 +225,8 @@ class Qsgd(LevelCodec):
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
         """Return four bytes per bucket plus the longest codewords. `auto` never exceeds the fixed coding."""
         coding = Coding.FIXED if self.params.coding is Coding.AUTO else self.params.coding
-        return 4 * -(-n // self.d) + -(-max_stream_bits(coding, n, self.s) // 8)
+        num_buckets = -(-n // self.d)
+        return 4 * num_buckets + -(-max_stream_bits(coding, n, self.s) // 8)
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
         """Round each element at random to a level of its bucket's norm, and encode the norms and levels.
@@ -312,11 +313,11 @@ def clipped(x: Array, clip: float, bucket: int) -> Array:
 
     `bucket` is the number of elements in a bucket; the last one may be shorter.
     """
-    full = x.size // bucket * bucket
+    full_size = x.size // bucket * bucket
     parts = []
 
     # The whole buckets form a matrix with one in each row. The shorter last bucket is a matrix of its own.
-    for rows in (x[:full].reshape(-1, bucket), x[full:].reshape(1, -1)):
+    for rows in (x[:full_size].reshape(-1, bucket), x[full_size:].reshape(1, -1)):
         if rows.size:
             limit = clip * np.sqrt(np.square(rows, dtype=np.float64).mean(axis=1, keepdims=True))
             limit = np.minimum(limit, FLOAT32_MAX).astype(np.float32)
@@ -349,8 +350,8 @@ class Topsum(LevelCodec):
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
         """Return a bound for the norm, the header, and ceil(sqrt n) signs and gaps. Equal gaps take the most bits."""
-        most = max_selected(n)
-        return 14 + most * (len(codings.omega(2 * -(-n // max(most, 1)) + 1)) + 3) // 8 + n // 10_000
+        max_count = max_selected(n)
+        return 14 + max_count * (len(codings.omega(2 * -(-n // max(max_count, 1)) + 1)) + 3) // 8 + n // 10_000
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
         """Send the signs of the elements that `select` picks, with the key's L2 norm as their common magnitude.
@@ -358,11 +359,11 @@ class Topsum(LevelCodec):
         This runs on the host. The state is unchanged.
         """
         v = on_host(x)
-        places, norm = select(v)
+        indices, norm = select(v)
 
         # The whole key is one bucket, which has no levels if its norm is 0.
-        levels = np.zeros(ctx.n if places.size else 0, np.int16)
-        levels[places] = np.where(v[places] < 0, -1, 1)
+        levels = np.zeros(ctx.n if indices.size else 0, np.int16)
+        levels[indices] = np.where(v[indices] < 0, -1, 1)
         norms = np.full(min(ctx.n, 1), norm, np.float32)
         return level_payload(norms, levels, 1, max(ctx.n, 1), Coding.ELIAS_SPARSE), state
 
@@ -377,17 +378,17 @@ def select(v: NDArray[np.float32]) -> tuple[NDArray[np.int64], float]:
 
     A vector of zeros gives no indices and the norm 0. The norm is capped at the largest float32.
     """
-    size = np.abs(v.astype(np.float64))
-    norm = math.sqrt(float(size @ size))
+    magnitudes = np.abs(v.astype(np.float64))
+    norm = math.sqrt(float(magnitudes @ magnitudes))
     if norm == 0:
         return np.zeros(0, np.int64), 0.0
 
     # At most ceil(sqrt n) elements are needed, so only that many are sorted.
-    most = max_selected(v.size)
-    least = np.partition(size, v.size - most)[v.size - most]
-    candidates = np.flatnonzero(size >= least)
-    order = candidates[np.argsort(-size[candidates], kind="stable")][:most]
+    max_count = max_selected(v.size)
+    cutoff = np.partition(magnitudes, v.size - max_count)[v.size - max_count]
+    candidates = np.flatnonzero(magnitudes >= cutoff)
+    order = candidates[np.argsort(-magnitudes[candidates], kind="stable")][:max_count]
 
     # The norm was summed in another order, so without the slack rounding might take one element too many.
-    count = int(np.searchsorted(np.cumsum(size[order]), norm * (1 - 1e-15))) + 1
+    count = int(np.searchsorted(np.cumsum(magnitudes[order]), norm * (1 - 1e-15))) + 1
     return np.sort(order[:count]), min(norm, FLOAT32_MAX)

@@ -154,8 +154,8 @@ class BlockCodec(Codec):
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
         """Allocate a payload of scales followed by codes, and let `round` fill it. The state is unchanged."""
         out = empty_bytes(self.max_bytes(ctx.n, ctx.dtype), x)
-        split = out.size - ctx.n
-        meta = self.round(x, out[:split].view("<f4"), out[split:], ctx)
+        scale_bytes = out.size - ctx.n
+        meta = self.round(x, out[:scale_bytes].view("<f4"), out[scale_bytes:], ctx)
         return Payload(out, {"block": self.params.block, **meta}), state
 
     @abstractmethod

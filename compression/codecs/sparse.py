@@ -112,9 +112,9 @@ class SparseCodec(Codec):
         of `values`.
         """
         name = self.params.value_dtype
-        sent = saturated(on_host(values), VALUE_DTYPES[name])
-        payload = Payload(sent.view(np.uint8), {**meta, "value": name})
-        return payload, moved_to(values, sent.astype(np.float32))
+        rounded = saturated(on_host(values), VALUE_DTYPES[name])
+        payload = Payload(rounded.view(np.uint8), {**meta, "value": name})
+        return payload, moved_to(values, rounded.astype(np.float32))
 
     def open(self, payload: Payload, ctx: Context) -> Opened:
         """Validate a payload, and return its finite values and ascending indices, in host memory."""
@@ -142,14 +142,14 @@ def open_values(payload: Payload, ctx: Context) -> tuple[Array, Array]:
     """
     count = payload_integer(payload, "count", 0, ctx.n, ctx)
     dtype = VALUE_DTYPES[payload_choice(payload, "value", VALUE_DTYPES, ctx)]
-    split = count * dtype.itemsize
+    value_bytes = count * dtype.itemsize
 
     # Any size is accepted that is at least that of the values.
-    data = payload_bytes(payload, max(split, payload.nbytes), ctx)
-    values = data[:split].view(dtype).astype(np.float32, copy=False)
+    data = payload_bytes(payload, max(value_bytes, payload.nbytes), ctx)
+    values = data[:value_bytes].view(dtype).astype(np.float32, copy=False)
     if not np.isfinite(values).all():
         raise payload_error(ctx, "the payload contains infinity or NaN")
-    return values, data[split:]
+    return values, data[value_bytes:]
 
 
 def open_indices(gaps: NDArray[np.uint8], count: int, ctx: Context) -> Indices:

@@ -67,10 +67,10 @@ class SparseLoco(Codec):
 
         # Divide the selected elements into small and large ones. Each group decodes to its mean magnitude.
         magnitudes = np.abs(x[indices])
-        large = magnitudes > _mean(magnitudes)
-        levels = np.array([_mean(magnitudes[~large]), _mean(magnitudes[large])], "<f4")
+        is_large = magnitudes > _mean(magnitudes)
+        levels = np.array([_mean(magnitudes[~is_large]), _mean(magnitudes[is_large])], "<f4")
 
-        codes = np.packbits(np.stack([x[indices] < 0, large], axis=1))
+        codes = np.packbits(np.stack([x[indices] < 0, is_large], axis=1))
         data = np.concatenate([levels.view(np.uint8), codes, pack_gaps(indices, ctx.n)])
         return Payload(data, {"count": indices.size}), state
 

@@ -108,9 +108,9 @@ class TwoBit(FusedFeedback, Scaled):
         """
         kernels = kernels_for("twobit", x)
         out = empty_bytes(packed_size(ctx.n), x)
-        suitable = threshold_for(x, residual, ctx.earlier + ctx.round) if self.params.threshold == "auto" else 0.0
-        threshold, least = self.thresholds(suitable, ctx.dtype)
-        kernels.quantise2(x, residual, threshold, least, out)
+        auto_threshold = threshold_for(x, residual, ctx.earlier + ctx.round) if self.params.threshold == "auto" else 0.0
+        threshold, min_sent = self.thresholds(auto_threshold, ctx.dtype)
+        kernels.quantise2(x, residual, threshold, min_sent, out)
         return Payload(out, {"threshold": threshold}), state
 
     def thresholds(self, suitable: float, dtype: np.dtype[Any]) -> tuple[float, float]:
@@ -195,15 +195,17 @@ def threshold_for(x: Array, residual: Array | None = None, round: int = 0) -> fl
     """
     # Try a sample of cache lines first. A small array has no sample, and is read whole.
     kernels = kernels_for("twobit", x)
-    some = sampled_lines(x.size, round)
-    if some:
-        lines = _lines(x, some) if residual is None else _lines(x, some) + _lines(residual, some)
+    line_indices = sampled_lines(x.size, round)
+    if line_indices:
+        lines = (
+            _lines(x, line_indices) if residual is None else _lines(x, line_indices) + _lines(residual, line_indices)
+        )
         threshold: float = kernels.best_threshold(lines.reshape(-1))
         if threshold:
             return threshold
 
     values = x if residual is None else x + residual
-    if some:  # The sample held nothing to send, so sample the non-zero elements instead.
+    if line_indices:  # The sample held nothing to send, so sample the non-zero elements instead.
         values = values[values != 0]
         values = values[:: max(1, values.size // SAMPLE)]
     return float(kernels.best_threshold(values))
@@ -219,6 +221,6 @@ def sampled_lines(n: int, round: int) -> range | None:
     return range(round % step, n // LINE, step) if n > 2 * SAMPLE else None
 
 
-def _lines(x: Array, some: range) -> Array:
+def _lines(x: Array, indices: range) -> Array:
     """Return a view of the cache lines of `x` with these `indices`, with the shape (lines, `LINE`)."""
-    return x[: some.stop * LINE].reshape(-1, LINE)[some.start :: some.step]
+    return x[: indices.stop * LINE].reshape(-1, LINE)[indices.start :: indices.step]

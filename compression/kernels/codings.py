@@ -83,21 +83,21 @@ def codeword(coding: Code, z: int, s: int) -> str:
 
     `s` is the largest magnitude. For the code "gap", `z` is a gap. Raises ValueError for `huffman` and `auto`.
     """
-    size = abs(z)
+    magnitude = abs(z)
     sign = "1" if z < 0 else "0"
     match coding:
         case "gap":
             return omega(z + 1) if z >= 0 else ""
         case Coding.FIXED:
-            return sign + f"{size:0{s.bit_length()}b}"
+            return sign + f"{magnitude:0{s.bit_length()}b}"
         case Coding.ELIAS_DENSE:
-            return sign + omega(size + 1)
+            return sign + omega(magnitude + 1)
         case Coding.ELIAS_DENSE_NZ:
-            return omega(size + 1) + (sign if z else "")
+            return omega(magnitude + 1) + (sign if z else "")
         case Coding.UNARY:
-            return "1" * size + "0" + (sign if z else "")
+            return "1" * magnitude + "0" + (sign if z else "")
         case Coding.ELIAS_SPARSE:
-            return sign + (omega(size) if s > 1 else "") if z else ""
+            return sign + (omega(magnitude) if s > 1 else "") if z else ""
     raise ValueError(f"{coding} has no codeword per level")
 
 
@@ -118,10 +118,10 @@ def max_stream_bits(coding: Coding, m: int, s: int) -> int:
     """Return an upper bound on the bits of a stream of `m` levels with magnitudes up to `s`."""
     if coding == Coding.HUFFMAN:
         return 8 * huffman.max_huffman_bytes(m) + m * fixed_bits(s)
-    most = m * int(lengths_of(coding, s).max())
+    codeword_bits = m * int(lengths_of(coding, s).max())
 
     # A sparse stream adds its header, up to 7 bits of padding, and at worst one bit of gaps for each level.
-    return _HEADER + 7 + m + most if coding == Coding.ELIAS_SPARSE else most
+    return _HEADER + 7 + m + codeword_bits if coding == Coding.ELIAS_SPARSE else codeword_bits
 
 
 def fixed_bits(s: int) -> int:
@@ -149,8 +149,8 @@ def encode(coding: Coding, levels: Levels, s: int) -> tuple[Coding, Bytes, int]:
     # one bit per gap, and is written out for its exact length only if it might win.
     if pairs and coding == Coding.AUTO:
         counts = kernels.count(symbols, 2 * s + 1)
-        possible = [choice for choice in BY_LEVEL if choice != Coding.UNARY or s <= MAX_UNARY_LEVEL]
-        bits: dict[Coding, int] = {choice: int(counts @ lengths_of(choice, s)) for choice in possible}
+        candidates = [choice for choice in BY_LEVEL if choice != Coding.UNARY or s <= MAX_UNARY_LEVEL]
+        bits: dict[Coding, int] = {choice: int(counts @ lengths_of(choice, s)) for choice in candidates}
         bits[Coding.HUFFMAN] = 8 * (pairs.nbytes + -(-pairs.large * fixed_bits(s) // 8))
         bits[Coding.ELIAS_SPARSE] += _HEADER + levels.size - int(counts[s])
         if bits[Coding.ELIAS_SPARSE] <= min(bits.values()):
@@ -204,8 +204,8 @@ def _write_aligned(levels: Levels, width: int) -> Bytes:
         return codes
 
     # Read two codes as one uint16. Multiplying by 0x1001 puts both into the upper byte, the first in its high nibble.
-    twos = (np.append(codes, np.uint8(0)) if codes.size % 2 else codes).view("<u2")
-    return (twos * np.uint16(0x1001) >> 8).astype(np.uint8)
+    code_pairs = (np.append(codes, np.uint8(0)) if codes.size % 2 else codes).view("<u2")
+    return (code_pairs * np.uint16(0x1001) >> 8).astype(np.uint8)
 
 
 def _write_sparse(kernels: ModuleType, symbols: NDArray[np.uint16], s: int) -> tuple[Bytes, int]:
@@ -213,15 +213,15 @@ def _write_sparse(kernels: ModuleType, symbols: NDArray[np.uint16], s: int) -> t
 
     The stream has the header, the gaps between the non-zero levels, and then these levels.
     """
-    gaps, sent = kernels.sparse(symbols, s, _GAP_ESCAPE)
+    gaps, nonzero = kernels.sparse(symbols, s, _GAP_ESCAPE)
 
     # Cut the table off after the largest gap that occurs: `write` is faster if all its codewords are short.
     words = words_of("gap", _GAP_ESCAPE)[: _GAP_ESCAPE + int(gaps.max(initial=0)) + 1]
-    head, gap_bits = kernels.write(gaps + np.uint16(_GAP_ESCAPE), words)
+    gap_bytes, gap_bits = kernels.write(gaps + np.uint16(_GAP_ESCAPE), words)
 
-    tail, bits = kernels.write(sent, words_of(Coding.ELIAS_SPARSE, s))
-    data = np.concatenate([np.array([gaps.size, gap_bits], "<u4").view(np.uint8), head, tail])
-    return data, 8 * (data.size - tail.size) + bits
+    level_bytes, bits = kernels.write(nonzero, words_of(Coding.ELIAS_SPARSE, s))
+    data = np.concatenate([np.array([gaps.size, gap_bits], "<u4").view(np.uint8), gap_bytes, level_bytes])
+    return data, 8 * (data.size - level_bytes.size) + bits
 
 
 def _read_sparse(kernels: ModuleType, data: Bytes, bits: int, s: int, levels: Levels) -> None:
@@ -232,16 +232,16 @@ def _read_sparse(kernels: ModuleType, data: Bytes, bits: int, s: int, levels: Le
     # The header has the number of gaps and their length in bits. The levels begin at the next whole byte after the
     # gaps.
     count, gap_bits = data[:8].view("<u4").tolist() if bits >= _HEADER else (0, 0)
-    start = _HEADER // 8 + -(-gap_bits // 8)
-    if not count <= gap_bits or 8 * start > bits:  # Each gap takes at least one bit.
+    levels_start = _HEADER // 8 + -(-gap_bits // 8)
+    if not count <= gap_bits or 8 * levels_start > bits:  # Each gap takes at least one bit.
         raise BrokenCodeError(f"the {bits} bits do not start with {count} gaps encoded in {gap_bits} bits")
 
     gaps = np.zeros(count, np.int16)
-    kernels.read("gap", data[8:start], gap_bits, _GAP_ESCAPE, gaps)
-    places = indices_of(gaps, _GAP_ESCAPE)
-    if places is None or (places[-1:] >= levels.size).any():
+    kernels.read("gap", data[8:levels_start], gap_bits, _GAP_ESCAPE, gaps)
+    indices = indices_of(gaps, _GAP_ESCAPE)
+    if indices is None or (indices[-1:] >= levels.size).any():
         raise BrokenCodeError(f"the gaps point to positions outside the {levels.size} levels")
 
-    found = np.zeros(places.size, np.int16)
-    kernels.read(Coding.ELIAS_SPARSE, data[start:], bits - 8 * start, s, found)
-    levels[places] = found
+    nonzero = np.zeros(indices.size, np.int16)
+    kernels.read(Coding.ELIAS_SPARSE, data[levels_start:], bits - 8 * levels_start, s, nonzero)
+    levels[indices] = nonzero

@@ -102,10 +102,10 @@ def canonical(lengths: NDArray[np.int64]) -> tuple[NDArray[np.uint64], NDArray[n
     for length in range(1, MAX_CODEWORD_BITS + 1):
         for byte in range(256):
             if lengths[byte] == length:
-                free = MAX_CODEWORD_BITS - length
-                words[byte] = at >> free << 8 | length
-                heads[at : at + (1 << free)] = byte << 8 | length
-                at += 1 << free
+                spare_bits = MAX_CODEWORD_BITS - length
+                words[byte] = at >> spare_bits << 8 | length
+                heads[at : at + (1 << spare_bits)] = byte << 8 | length
+                at += 1 << spare_bits
     return words, heads
 
 
@@ -141,17 +141,18 @@ def pairs_of(kernels: ModuleType, levels: NDArray[np.int16]) -> Pairs:
 
     `kernels` is the `codings` module of a backend.
     """
-    filled = np.zeros(-(-levels.size // 32) * 32, np.int16)
-    filled[: levels.size] = levels
-    quarters = kernels.pairs_of(filled).reshape(4, -1)
+    padded = np.zeros(-(-levels.size // 32) * 32, np.int16)
+    padded[: levels.size] = levels
+    quarters = kernels.pairs_of(padded).reshape(4, -1)
 
     counts = np.array([kernels.count(quarter, 256) for quarter in quarters])
     total = counts.sum(axis=0)
     lengths = kernels.code_lengths(total)
 
     # By high and low nibble, row 15 and column 15 count the levels that do not fit.
-    square = total.reshape(16, 16)
-    return Pairs(quarters, lengths, -(-counts @ lengths // 8), int(square[15].sum() + square[:, 15].sum()))
+    by_nibbles = total.reshape(16, 16)
+    sizes = -(-counts @ lengths // 8)
+    return Pairs(quarters, lengths, sizes, int(by_nibbles[15].sum() + by_nibbles[:, 15].sum()))
 
 
 def write(kernels: ModuleType, pairs: Pairs) -> list[NDArray[np.uint8]]:
@@ -182,5 +183,6 @@ def read(kernels: ModuleType, data: NDArray[np.uint8], m: int, s: int) -> tuple[
     ends = np.cumsum([HEADER, *data[128:HEADER].view("<u4").tolist()])
     if ends[-1] > data.size:
         raise BrokenCodeError("the declared lengths of the Huffman streams exceed the data")
-    pairs = kernels.read_pairs(data, ends, lengths, -(-m // 32) * 16)
+    num_pairs = -(-m // 32) * 16
+    pairs = kernels.read_pairs(data, ends, lengths, num_pairs)
     return kernels.levels_of(pairs)[:m], data[ends[-1] :]

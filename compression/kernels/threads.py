@@ -141,7 +141,8 @@ def threads_for(host_cores: int, usable_cores: int, runnable: float) -> int:
     `runnable` is the average number of runnable threads on the host. The result is at least 1, and at most
     `MAX_DEFAULT_THREADS` and `usable_cores`.
     """
-    return max(min(MAX_DEFAULT_THREADS, usable_cores, 1 + math.floor(host_cores - max(runnable, 1) + 0.25)), 1)
+    idle_cores = math.floor(host_cores - max(runnable, 1) + 0.25)
+    return max(min(MAX_DEFAULT_THREADS, usable_cores, 1 + idle_cores), 1)
 
 
 @dataclass

@@ -36,8 +36,8 @@ def versions(path: Path) -> list[Path]:
 
 def previous_versions(path: Path) -> list[Path]:
     """Return the existing files NAME.previous-N.EXT of `path`, the latest first."""
-    found = previous_in(path.parent, f"{glob.escape(path.stem)}.*")
-    return sorted((file for file in found if current_name(file) == path), key=_number, reverse=True)
+    candidates = previous_in(path.parent, f"{glob.escape(path.stem)}.*")
+    return sorted((file for file in candidates if current_name(file) == path), key=_number, reverse=True)
 
 
 def previous_in(folder: Path, pattern: str) -> list[Path]:

@@ -42,8 +42,8 @@ def push_name(key: Key, round: int) -> str:
 def identical_batches_warning(workers: Mapping[int, Fingerprints]) -> str:
     """Return a warning, with advice, about the ranks whose fingerprints are identical, or '' if there are none."""
     groups = _groups(workers, _are_identical)
-    group_names = [f"workers {listed_ranks(ranks)}" for ranks in groups[:_GROUPS_SHOWN]]
-    if not group_names:
+    names = [f"workers {listed_ranks(ranks)}" for ranks in groups[:_GROUPS_SHOWN]]
+    if not names:
         return ""
 
     advice = remedy(
@@ -53,7 +53,7 @@ def identical_batches_warning(workers: Mapping[int, Fingerprints]) -> str:
         command=f"Use {setting('share_data', True)}, or give each machine data or a data_seed of its own",
     )
     return (
-        f"{'; '.join(group_names)} sent identical updates: they probably train on the same batches, and together do the work "
+        f"{'; '.join(names)} sent identical updates: they probably train on the same batches, and together do the work "
         f"of one. {advice}"
     )
 

@@ -62,10 +62,10 @@ def mismatch_error(topic: str, values: Mapping[int, str], member: str = "rank") 
 
 def late_mismatch_error(topic: str, rank: int, value: str, job_value: str) -> MismatchError:
     """Return the MismatchError for a worker that has joined a running job with another `value` than the job's."""
-    worker_text, job_text = differences([value, job_value])
+    worker, job = differences([value, job_value])
     return MismatchError(
-        f"worker {rank} has joined a running job, and {topic} differ from the job's: it has {worker_text}, but the job has "
-        f"{job_text}. Start it with the job's values",
+        f"worker {rank} has joined a running job, and {topic} differ from the job's: it has {worker}, but the job has "
+        f"{job}. Start it with the job's values",
         rank=rank,
     )
 

@@ -32,7 +32,7 @@ def group_by_size(items: Iterable[tuple[T, Hashable, int]], max_bytes: int) -> I
 
     Each list is yielded as soon as it is full. An item is alone if it has `max_bytes` or more, or if its kind is None.
     """
-    filling: dict[Hashable, list[T]] = {}
+    open_lists: dict[Hashable, list[T]] = {}
     sizes: Counter[Hashable] = Counter()
     for item, kind, size in items:
         if kind is None or size >= max_bytes:
@@ -41,11 +41,11 @@ def group_by_size(items: Iterable[tuple[T, Hashable, int]], max_bytes: int) -> I
 
         # The item would overfill its kind's open list, so that list is complete.
         if sizes[kind] + size > max_bytes:
-            yield filling.pop(kind)
+            yield open_lists.pop(kind)
             sizes[kind] = 0
-        filling.setdefault(kind, []).append(item)
+        open_lists.setdefault(kind, []).append(item)
         sizes[kind] += size
-    yield from filling.values()
+    yield from open_lists.values()
 
 
 class Placement:
@@ -68,10 +68,12 @@ class Placement:
         large keys first where possible, so that small ones fill the gaps.
         """
         if key not in self.first:
-            servers = len(self.load)
-            more = len(sizes) % len(self.load)
+            num_servers = len(self.load)
+            extra = len(sizes) % len(self.load)
             loads = self.load * 2  # The list is doubled, so that a slice can wrap around.
-            first = self.first[key] = min(range(servers), key=lambda first: max(loads[first : first + more], default=0))
+            first = self.first[key] = min(
+                range(num_servers), key=lambda first: max(loads[first : first + extra], default=0)
+            )
             for chunk, size in enumerate(sizes):
-                self.load[(first + chunk) % servers] += size
+                self.load[(first + chunk) % num_servers] += size
         return self.first[key]

@@ -29,13 +29,13 @@ def can_compute(array: Any) -> bool:
 
 def downloaded(lists: Sequence[Sequence[Any]]) -> list[list[Any]]:
     """Return copies of `lists` in which each CuPy array is replaced by a NumPy one, all downloaded in one batch."""
-    arrays = [array for own in lists for array in own if is_cupy(array)]
+    arrays = [array for entries in lists for array in entries if is_cupy(array)]
     if not arrays:
-        return [list(own) for own in lists]
+        return [list(entries) for entries in lists]
     from kvstore.compression.kernels.cuda.transfers import all_moved
 
     copies = iter(all_moved([_flat(array) for array in arrays], None))
-    return [[next(copies).reshape(array.shape) if is_cupy(array) else array for array in own] for own in lists]
+    return [[next(copies).reshape(array.shape) if is_cupy(array) else array for array in entries] for entries in lists]
 
 
 def summed(lists: Sequence[Sequence[Any]], dtypes: Sequence[DType]) -> list[Any]:
@@ -46,25 +46,29 @@ def summed(lists: Sequence[Sequence[Any]], dtypes: Sequence[DType]) -> list[Any]
     from kvstore.compression.kernels.cuda import device, spans, transfers
 
     # Lists with the same device, length and dtypes are summed by the same kernel launches.
-    alike = defaultdict(list)
+    groups = defaultdict(list)
     for index, (terms, dtype) in enumerate(zip(lists, dtypes, strict=True)):
-        alike[terms[0].device.id, len(terms), terms[0].dtype, dtype].append(index)
+        groups[terms[0].device.id, len(terms), terms[0].dtype, dtype].append(index)
 
     sums = [device.empty(terms[0].size, dtype, terms[0].device.id) for terms, dtype in zip(lists, dtypes, strict=True)]
 
     # Move a bucket's terms to the device, regroup them into their lists, and add them in one launch.
-    for (number, count, _, _), indices in alike.items():
+    for (device_id, length, _, _), indices in groups.items():
         for bucket in transfers.in_buckets(indices, [lists[index][0].nbytes for index in indices]):
-            here = transfers.all_moved([array for index in bucket for array in lists[index]], number)
-            spans.add([sums[index] for index in bucket], [here[at : at + count] for at in range(0, len(here), count)])
+            moved = transfers.all_moved([array for index in bucket for array in lists[index]], device_id)
+            spans.add(
+                [sums[index] for index in bucket], [moved[at : at + length] for at in range(0, len(moved), length)]
+            )
     return sums
 
 
 def converted(flats: Sequence[Any], dtypes: Sequence[DType]) -> list[Any]:
     """Return each flat floating-point CuPy array in its entry of `dtypes`. Arrays that have it are not copied."""
-    others = [index for index, (flat, dtype) in enumerate(zip(flats, dtypes, strict=True)) if flat.dtype != dtype]
-    copies = summed([[flats[index]] for index in others], [dtypes[index] for index in others]) if others else []
-    by_index = dict(zip(others, copies, strict=True))
+    to_convert = [index for index, (flat, dtype) in enumerate(zip(flats, dtypes, strict=True)) if flat.dtype != dtype]
+    copies = (
+        summed([[flats[index]] for index in to_convert], [dtypes[index] for index in to_convert]) if to_convert else []
+    )
+    by_index = dict(zip(to_convert, copies, strict=True))
     return [by_index.get(index, flat) for index, flat in enumerate(flats)]
 
 

@@ -63,18 +63,20 @@ class MixingMonitor:
         Two groups are reported only once. Failures within one group are forgotten.
         """
         # Forget the failures of pairs that have mixed through others. Without failures, the groups start afresh.
-        self._failures = {pair: found for pair, found in self._failures.items() if pair[1] not in self._group(pair[0])}
+        self._failures = {
+            pair: failures for pair, failures in self._failures.items() if pair[1] not in self._group(pair[0])
+        }
         if not self._failures:
             self._groups.clear()
 
         # Collect the failed pairs by the two groups that they connect.
-        between: defaultdict[frozenset[frozenset[int]], list[tuple[int, int]]] = defaultdict(list)
+        pairs_between: defaultdict[frozenset[frozenset[int]], list[tuple[int, int]]] = defaultdict(list)
         for pair in self._failures:
-            between[frozenset(map(self._group, pair))].append(pair)
+            pairs_between[frozenset(map(self._group, pair))].append(pair)
 
         texts = []
-        for groups, pairs in between.items():
-            rounds = {failed for pair in pairs for failed in self._failures[pair].rounds}
+        for groups, pairs in pairs_between.items():
+            rounds = {failed_round for pair in pairs for failed_round in self._failures[pair].rounds}
             first, second = sorted(groups, key=min)
             if len(rounds) < FAILED_ROUNDS or round < min(rounds) + self._t_thres or self._was_reported(first, second):
                 continue

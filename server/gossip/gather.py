@@ -121,7 +121,8 @@ class FinalModelCoordinator:
         if not self.calls or self.tree:
             return []
 
-        newest = max([*self.results.values(), *([self.final] if self.final else [])], default=None)
+        earlier_final = [self.final] if self.final else []
+        newest = max([*self.results.values(), *earlier_final], default=None)
 
         # Callers that have not trained since the newest final model must get that one, and immediately if users have
         # it.
@@ -152,11 +153,11 @@ class FinalModelCoordinator:
 
     def _has_result(self, rank: int) -> bool:
         """Return whether a worker of the tree has received the attempt's result, or no longer waits for it."""
-        place = self.tree[rank]
+        gather = self.tree[rank]
         result = self.results.get(rank)
         if rank not in self.calls:
             return True
-        return result is not None and (result == place.result or result.attempt == place.attempt)
+        return result is not None and (result == gather.result or result.attempt == gather.attempt)
 
     def _gather(self, waiting: list[int]) -> list[Answer]:
         """Begin an attempt at a new final model from the `waiting` workers' models, and return the messages.

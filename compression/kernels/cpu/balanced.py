@@ -92,7 +92,7 @@ def _codes(x: Floats, rows: int, least: int, columns: int, first: int, inverses:
     The column codes are empty if fewer than `least` rows are live. `inverses` is the table `INVERSES`.
     """
     mean_squares = np.empty(rows)
-    live = 0
+    live_rows = 0
     size = 0
 
     # Find each row's mean square, while prefetching the next row in cache lines of 16 elements.
@@ -106,14 +106,14 @@ def _codes(x: Floats, rows: int, least: int, columns: int, first: int, inverses:
             value = np.float64(x[uint64(start + j)])
             total = add_in_any_order(total, value * value)
         mean_squares[r] = total / length
-        live += total > 0
+        live_rows += total > 0
         size += length if total > 0 else 0
 
     # The columns are measured after the rows have been scaled.
     row_codes = _codes_of(mean_squares)
-    if live < least:
+    if live_rows < least:
         return row_codes, np.empty(0, np.uint8), size
-    return row_codes, _codes_of(_column_squares(x, _scales_of(row_codes, inverses), columns, first) / live), size
+    return row_codes, _codes_of(_column_squares(x, _scales_of(row_codes, inverses), columns, first) / live_rows), size
 
 
 @jit
@@ -178,15 +178,15 @@ def _encode(
 
     # Lay out the payload: row codes, column codes, padding to four bytes, block scales, bit planes.
     padded = _padded(size, block)
-    head = (len(row_codes) + len(column_codes) + 3) // 4 * 4
-    split = head + 4 * ((size + block - 1) // block)
-    data = np.zeros(split + bits * padded // 8, np.uint8)
+    scales_start = (len(row_codes) + len(column_codes) + 3) // 4 * 4
+    planes_start = scales_start + 4 * ((size + block - 1) // block)
+    data = np.zeros(planes_start + bits * padded // 8, np.uint8)
     for i in range(len(row_codes)):
         data[i] = row_codes[i]
     for i in range(len(column_codes)):
         data[len(row_codes) + i] = column_codes[i]
-    scales = data[head:split].view(np.float32)
-    planes = data[split:].view(np.uint32)
+    scales = data[scales_start:planes_start].view(np.float32)
+    planes = data[planes_start:].view(np.uint32)
 
     row_factors = _scales_of(row_codes, inverses)
     column_factors = _column_scales(column_codes, inverses, min(columns, len(x)))
@@ -248,7 +248,7 @@ def _decode(
     `level` and `mask` come from `levels_of` and `masks_of`.
     """
     row_scales = _scales_of(row_codes, table)
-    most = float32(FLOAT32_MAX)
+    limit = float32(FLOAT32_MAX)
     padded = _padded(size, block)
     column_scales = _column_scales(column_codes, table, min(columns, len(out)))
     signs = words(key, chunk, padded // 32)
@@ -288,8 +288,8 @@ def _decode(
             factors = column_scales[column:]
             for j in range(count):
                 value = source[j] * factors[j] * scale
-                value = most if value > most else value
-                value = -most if value < -most else value
+                value = limit if value > limit else value
+                value = -limit if value < -limit else value
                 row[j] = (row[j] if add else float32(0)) + value
             start = start + count
             column = column + count

@@ -62,11 +62,11 @@ def _squared_distance(first: Bits, second: Bits) -> float:
     for start in range(0, len(first), _PIECE):
         a = first[start : start + _PIECE]
         b = second[start:]
-        part = float32(0)
+        partial_sum = float32(0)
         for i in range(len(a)):
             value = _round(_widen(a[i]) - _widen(b[i]))
-            part = add_in_any_order(part, value * value)
-        total += part
+            partial_sum = add_in_any_order(partial_sum, value * value)
+        total += partial_sum
     return total
 
 

@@ -32,14 +32,14 @@ _SURE = 57
 @jit
 def _swapped(x: np.uint64) -> np.uint64:
     """Return `x` with its 8 bytes in reverse order, since streams are big-endian."""
-    a = np.uint64(0x00FF00FF00FF00FF)
-    b = np.uint64(0x0000FFFF0000FFFF)
-    c = np.uint64(32)
+    byte_mask = np.uint64(0x00FF00FF00FF00FF)
+    pair_mask = np.uint64(0x0000FFFF0000FFFF)
+    half = np.uint64(32)
 
     # Swap neighbouring bytes, then neighbouring pairs of bytes, then the two halves.
-    x = ((x >> np.uint64(8)) & a) | ((x & a) << np.uint64(8))
-    x = ((x >> np.uint64(16)) & b) | ((x & b) << np.uint64(16))
-    return (x >> c) | (x << c)
+    x = ((x >> np.uint64(8)) & byte_mask) | ((x & byte_mask) << np.uint64(8))
+    x = ((x >> np.uint64(16)) & pair_mask) | ((x & pair_mask) << np.uint64(16))
+    return (x >> half) | (x << half)
 
 
 @jit
@@ -113,26 +113,26 @@ def _sparse(symbols: NDArray[Any], zero: int, largest: int, gaps: NDArray[Any], 
 
     A gap of `largest` or more is split with the escape code `largest`. The result is (gaps written, symbols sent).
     """
-    size = 0
-    count = 0
-    last = -1
+    num_gaps = 0
+    num_sent = 0
+    last_sent = -1
 
     # To avoid an unpredictable branch, always write, but advance only if the symbol is sent.
     for i in range(len(symbols)):
-        gap = i - last - 1
+        gap = i - last_sent - 1
         is_sent = symbols[i] != zero
 
         # This one condition is rarely true, whereas `is_sent` alone cannot be predicted.
         while gap * is_sent >= largest:
-            gaps[size] = largest
-            size = size + 1
+            gaps[num_gaps] = largest
+            num_gaps = num_gaps + 1
             gap = gap - largest
-        gaps[size] = gap
-        sent[count] = symbols[i]
-        size = size + is_sent
-        count = count + is_sent
-        last += (i - last) * is_sent
-    return size, count
+        gaps[num_gaps] = gap
+        sent[num_sent] = symbols[i]
+        num_gaps = num_gaps + is_sent
+        num_sent = num_sent + is_sent
+        last_sent += (i - last_sent) * is_sent
+    return num_gaps, num_sent
 
 
 @jit
@@ -141,7 +141,7 @@ def _write(symbols: NDArray[Any], words: NDArray[np.uint64], at_once: int, out: 
 
     `at_once` (1, 2 or 4) codewords are joined for each store, and must fit into 56 bits together.
     """
-    low = np.uint64(255)
+    length_mask = np.uint64(255)
     eight = np.uint64(8)
     full = len(symbols) // 4 * 4
     at = 0
@@ -157,23 +157,23 @@ def _write(symbols: NDArray[Any], words: NDArray[np.uint64], at_once: int, out: 
 
         # Join the codewords in pairs, each with its total length, and then both pairs if they fit.
         if at_once > 1:
-            first = (a >> eight) << (b & low) | b >> eight
-            m = (a & low) + (b & low)
-            second = (c >> eight) << (d & low) | d >> eight
-            n = (c & low) + (d & low)
+            first = (a >> eight) << (b & length_mask) | b >> eight
+            first_bits = (a & length_mask) + (b & length_mask)
+            second = (c >> eight) << (d & length_mask) | d >> eight
+            second_bits = (c & length_mask) + (d & length_mask)
             if at_once > 2:
-                at, word, count = _put(out, at, word, count, first << n | second, m + n)
+                at, word, count = _put(out, at, word, count, first << second_bits | second, first_bits + second_bits)
             else:
-                at, word, count = _put(out, at, word, count, first, m)
-                at, word, count = _put(out, at, word, count, second, n)
+                at, word, count = _put(out, at, word, count, first, first_bits)
+                at, word, count = _put(out, at, word, count, second, second_bits)
         else:
             for entry in (a, b, c, d):
-                at, word, count = _put(out, at, word, count, entry >> eight, entry & low)
+                at, word, count = _put(out, at, word, count, entry >> eight, entry & length_mask)
 
     # Write the up to three remaining symbols one by one.
     for i in range(full, len(symbols)):
         entry = words[symbols[i]]
-        at, word, count = _put(out, at, word, count, entry >> eight, entry & low)
+        at, word, count = _put(out, at, word, count, entry >> eight, entry & length_mask)
     return 8 * at + count
 
 
@@ -195,14 +195,14 @@ def _read(
     place = np.int64(0)
     i = 0
     m = len(levels)
-    rest = np.uint64(64 - head)
+    head_shift = np.uint64(64 - head)
 
     while i < m:
         if place > bits:
             return False
         word = _load(data, place)
         stop = min(m, i + _SURE // head)
-        entry = heads[word >> rest]
+        entry = heads[word >> head_shift]
         if entry == 0:  # It is longer than `head` bits, or invalid: search all codewords.
             at = np.searchsorted(starts, word, side="right") - 1
             entry = order[at]
@@ -216,7 +216,7 @@ def _read(
             levels[i] = np.int64(entry >> uint32(8)) - s
             place += used
             word <<= np.uint64(used)
-            entry = heads[word >> rest]
+            entry = heads[word >> head_shift]
             i += 1
     return place == bits
 
@@ -224,16 +224,16 @@ def _read(
 @jit
 def _four(data: int, place: int | np.int64, heads: NDArray[np.uint32]) -> Any:
     """Decode four Huffman codewords from bit `place`. Return the next position, and their bytes as one uint32."""
-    low = np.uint32(255)
-    top = np.uint64(64 - MAX_CODEWORD_BITS)
-    found = uint32(0)
+    length_mask = np.uint32(255)
+    head_shift = np.uint64(64 - MAX_CODEWORD_BITS)
+    decoded = uint32(0)
     word = _load(data, place)
     for i in range(4):
-        entry = heads[word >> top]
-        word <<= np.uint64(entry & low)
-        place += np.int64(entry & low)
-        found = uint32(found | uint32(uint32(entry >> uint32(8)) << uint32(8 * i)))
-    return place, found
+        entry = heads[word >> head_shift]
+        word <<= np.uint64(entry & length_mask)
+        place += np.int64(entry & length_mask)
+        decoded = uint32(decoded | uint32(uint32(entry >> uint32(8)) << uint32(8 * i)))
+    return place, decoded
 
 
 @jit
@@ -320,11 +320,11 @@ def _lookup(coding: Code, s: int) -> tuple[int, NDArray[np.uint32], NDArray[np.u
 
     # For each pattern of `head` bits, find the last codeword at or below it, and check that it is a prefix.
     head = fixed_bits(s) if coding == Coding.FIXED else MAX_CODEWORD_BITS
-    nexts = np.arange(1 << head, dtype=np.uint64) << np.uint64(64 - head)
-    found = np.maximum(np.searchsorted(starts, nexts, side="right") - 1, 0)
-    size = entries[found] & np.uint64(255)
-    known = (size <= head) & ((starts[found] ^ nexts) >> (np.uint64(64) - size) == 0)
-    return head, np.where(known, entries[found], 0).astype(np.uint32), starts, entries.astype(np.uint32)
+    patterns = np.arange(1 << head, dtype=np.uint64) << np.uint64(64 - head)
+    nearest = np.maximum(np.searchsorted(starts, patterns, side="right") - 1, 0)
+    size = entries[nearest] & np.uint64(255)
+    is_prefix = (size <= head) & ((starts[nearest] ^ patterns) >> (np.uint64(64) - size) == 0)
+    return head, np.where(is_prefix, entries[nearest], 0).astype(np.uint32), starts, entries.astype(np.uint32)
 
 
 def read(coding: Code, data: Bytes, bits: int, s: int, levels: Levels) -> None:

@@ -109,11 +109,11 @@ def _quantise_keys(gradients: Floats, table: Longs, fixed: float, sample: int) -
         residual = carray(_floats_at(addresses[key]), n)
 
         # A fixed threshold is also the least magnitude that is sent. With an automatic one, half of it is.
-        threshold = least = fixed
+        threshold = min_sent = fixed
         if not fixed:
             threshold = _threshold_for(x, residual, rounds[key], sample, scratch) or 1.0
-            least = threshold / 2
-        _quantise2(x, residual, threshold, least, codes[byte : byte + _packed_size(n)])
+            min_sent = threshold / 2
+        _quantise2(x, residual, threshold, min_sent, codes[byte : byte + _packed_size(n)])
         thresholds[key] = threshold
         start += n
         byte += _packed_size(n)

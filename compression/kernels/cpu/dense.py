@@ -80,13 +80,13 @@ def _round_floats(
 
     # float32 has 23 bits of mantissa, and an exponent bias of 127. `least` is the format's smallest normal number, as
     # float32 bits.
-    drop = uint32(23 - mantissa)
+    dropped_bits = uint32(23 - mantissa)
     half = uint32((1 << (22 - mantissa)) - 1)
     rebias = uint32((127 - bias) << mantissa)
     magic_bits = uint32((151 - bias - mantissa) << 23)
     least = uint32((128 - bias) << 23)
-    most = uint32(top)
-    sign = uint32(32 - 8 * nbytes)
+    max_code = uint32(top)
+    sign_shift = uint32(32 - 8 * nbytes)
     shifted_bits[0] = magic_bits
     magic = shifted[0]
 
@@ -99,12 +99,12 @@ def _round_floats(
     # Round it as a normal number too, choose the result that applies, and move the sign to the code's top bit.
     for i in range(n):
         magnitude = uint32(scaled_bits[i] & uint32(0x7FFFFFFF))
-        odd = uint32(uint32(magnitude >> drop) & uint32(1))  # This makes ties round to even.
-        normal = uint32(uint32(uint32(magnitude + uint32(half + odd)) >> drop) - rebias)
-        normal = min(normal, most)
-        small = uint32(shifted_bits[i] - magic_bits)
-        code = small if magnitude < least else normal
-        scaled_bits[i] = uint32(code | uint32(uint32(scaled_bits[i] & uint32(0x80000000)) >> sign))
+        odd = uint32(uint32(magnitude >> dropped_bits) & uint32(1))  # This makes ties round to even.
+        normal = uint32(uint32(uint32(magnitude + uint32(half + odd)) >> dropped_bits) - rebias)
+        normal = min(normal, max_code)
+        subnormal = uint32(shifted_bits[i] - magic_bits)
+        code = subnormal if magnitude < least else normal
+        scaled_bits[i] = uint32(code | uint32(uint32(scaled_bits[i] & uint32(0x80000000)) >> sign_shift))
     for i in range(n):
         codes[i] = scaled_bits[i]
 
@@ -136,12 +136,12 @@ def _widen(codes: NDArray[Any], scale: np.float32, kind: Kind, f: Floats, target
     nbytes, mantissa, bias, _ = kind
     w = f.view(np.uint32)
     shift = uint32(23 - mantissa)
-    magnitude = uint32((1 << (8 * nbytes - 1)) - 1)
-    top = uint32(1 << (8 * nbytes - 1))
+    magnitude_mask = uint32((1 << (8 * nbytes - 1)) - 1)
+    sign_bit = uint32(1 << (8 * nbytes - 1))
 
     # CPUs are slow with subnormal factors. So a subnormal code first gets the exponent of the smallest normal number.
     # `excess` is the amount that this adds, and is subtracted below.
-    least = uint32(1 << mantissa)
+    min_normal = uint32(1 << mantissa)
     rebias = uint32((127 - bias) << 23)
     unit = uint32(1 << 23)
     w[0] = uint32(rebias + unit)
@@ -149,12 +149,12 @@ def _widen(codes: NDArray[Any], scale: np.float32, kind: Kind, f: Floats, target
 
     # Build each magnitude's float32 bits, and then correct the subnormal ones and apply the sign.
     for i in range(len(codes)):
-        code = uint32(uint32(codes[i]) & magnitude)
-        w[i] = uint32(uint32(code << shift) + uint32(rebias + (unit if code < least else uint32(0))))
+        code = uint32(uint32(codes[i]) & magnitude_mask)
+        w[i] = uint32(uint32(code << shift) + uint32(rebias + (unit if code < min_normal else uint32(0))))
     for i in range(len(codes)):
         code = uint32(codes[i])
-        value = f[i] - (excess if uint32(code & magnitude) < least else float32(0))
-        target[i] += (-value if uint32(code & top) else value) * scale
+        value = f[i] - (excess if uint32(code & magnitude_mask) < min_normal else float32(0))
+        target[i] += (-value if uint32(code & sign_bit) else value) * scale
 
 
 @jit
@@ -265,35 +265,35 @@ def _encode_signs(x: Floats, residual: Floats, bucket: int, means: int, scales: 
     for b in range(len(scales) // means):
         start = b * bucket
         stop = min(n, (b + 1) * bucket)
-        m = stop - start
-        full = m // LANES * LANES
-        gs = x[start:stop]
-        rs = residual[start:stop]
+        size = stop - start
+        full = size // LANES * LANES
+        gradients = x[start:stop]
+        residuals = residual[start:stop]
         up[:] = 0
         down[:] = 0
-        if m < len(codes):
+        if size < len(codes):
             codes[:] = 0
 
         # Add the gradient to the residual, note each sign as a byte of `codes`, and sum each side's magnitudes in
         # lanes. They are scaled down so that the sums cannot overflow.
         for base in range(0, full, LANES):
-            gl = gs[base : base + LANES]
-            rl = rs[base : base + LANES]
-            cl = codes[base : base + LANES]
+            x_lanes = gradients[base : base + LANES]
+            residual_lanes = residuals[base : base + LANES]
+            code_lanes = codes[base : base + LANES]
             for line in range(start + base + 2 * AHEAD, start + base + LANES + 2 * AHEAD, 16):
                 prefetch(x, line)
                 prefetch(residual, line)
             for i in range(LANES):
-                v = rl[i] + gl[i]
-                rl[i] = v
-                cl[i] = uint8(v >= 0)
+                v = residual_lanes[i] + x_lanes[i]
+                residual_lanes[i] = v
+                code_lanes[i] = uint8(v >= 0)
             for i in range(LANES):
-                small = rl[i] * _SHRINK
+                small = residual_lanes[i] * _SHRINK
                 up[i] += small if small >= 0 else float32(0)
                 down[i] += float32(0) if small >= 0 else -small
-        for i in range(full, m):
-            v = rs[i] + gs[i]
-            rs[i] = v
+        for i in range(full, size):
+            v = residuals[i] + gradients[i]
+            residuals[i] = v
             small = v * _SHRINK
             up[i - full] += small if small >= 0 else float32(0)
             down[i - full] += float32(0) if small >= 0 else -small
@@ -320,19 +320,19 @@ def _encode_signs(x: Floats, residual: Floats, bucket: int, means: int, scales: 
 
         # Compute the bucket's scales: the mean magnitude of each side of zero, or one for both.
         if means == 2:
-            first = _mean(sum_lanes(up), np.int64(count))
-            last = _mean(sum_lanes(down), m - np.int64(count))
-            scales[2 * b] = first
-            scales[2 * b + 1] = last
+            positive = _mean(sum_lanes(up), np.int64(count))
+            negative = _mean(sum_lanes(down), size - np.int64(count))
+            scales[2 * b] = positive
+            scales[2 * b + 1] = negative
         else:
-            first = _mean(sum_lanes(up) + sum_lanes(down), m)
-            last = first
-            scales[b] = first
+            positive = _mean(sum_lanes(up) + sum_lanes(down), size)
+            negative = positive
+            scales[b] = positive
 
         # Subtract the decoded values from the residual.
-        for i in range(m):
-            v = rs[i]
-            rs[i] = v - (first if v >= 0 else -last)
+        for i in range(size):
+            v = residuals[i]
+            residuals[i] = v - (positive if v >= 0 else -negative)
 
 
 @jit
@@ -343,20 +343,20 @@ def _decode_signs_add(bits: Bytes, scales: Floats, bucket: int, means: int, out:
 
     for b in range(len(scales) // means):
         stop = min(len(out), (b + 1) * bucket)
-        first = scales[means * b]
-        last = -scales[means * b + means - 1]
+        positive = scales[means * b]
+        negative = -scales[means * b + means - 1]
         for base in range(b * bucket, stop, _PIECE):
             end = min(stop, base + _PIECE)
             piece = out[base:end]
-            line = bits[base // 8 : (end + 7) // 8]
+            packed = bits[base // 8 : (end + 7) // 8]
             for ahead in range(base + AHEAD, end + AHEAD, 16):
                 prefetch(out, ahead)
-            for j in range(len(line)):
+            for j in range(len(packed)):
                 # Copy the byte into all eight bytes of a word, and let each keep its own bit, the first the top one.
-                z = uint64(uint64(line[j]) * uint64(0x0101010101010101))
+                z = uint64(uint64(packed[j]) * uint64(0x0101010101010101))
                 words[j] = uint64(z & uint64(0x0102040810204080))
             for i in range(len(piece)):
-                piece[i] += first if codes[i] != 0 else last
+                piece[i] += positive if codes[i] != 0 else negative
 
 
 def max_abs(x: Floats) -> float:

@@ -190,17 +190,17 @@ def encode_block(
     """
     width = len(y)
     lanes = len(y) // 32
-    lengths = scratch[:lanes]
+    lane_squares = scratch[:lanes]
     sums = scratch[lanes : 2 * lanes].view(np.float32)
     fused = bits == 2 and len(piece) == width == WIDTH
 
     # Normalize the block by `factor`, so that its rotated elements are close to N(0, 1).
     if fused:
-        sum_squares(piece, lengths)
+        sum_squares(piece, lane_squares)
     else:
-        sums_of_squares(piece, lengths)
-    length = sum_lanes(lengths)  # The squared norm.
-    factor = float32(min(1 / np.sqrt(length), FLOAT32_MAX))
+        sums_of_squares(piece, lane_squares)
+    squared_norm = sum_lanes(lane_squares)  # The squared norm.
+    factor = float32(min(1 / np.sqrt(squared_norm), FLOAT32_MAX))
 
     if fused:
         rotate(piece, signs, factor, y, ahead)
@@ -214,7 +214,9 @@ def encode_block(
     # `product` is <y, c> for the rounded block c, and `square` is |c|^2. `codecs/eden.py` derives both scales.
     if not product > 0:
         return 0.0
-    scale: float = product / np.float64(factor) / (width * square) if scaled else length * np.float64(factor) / product
+    scale: float = (
+        product / np.float64(factor) / (width * square) if scaled else squared_norm * np.float64(factor) / product
+    )
     return scale
 
 
@@ -243,15 +245,15 @@ def decode_block(
 
     # Start each element at the signed lowest level. XOR in mask i wherever the element's index has all bits of i.
     lanes = len(y) // 32
-    both = np.empty(lanes, np.uint32)
+    has_bits = np.empty(lanes, np.uint32)
     _fill(y, planes[:lanes], level[0])
     for i in range(1, len(mask)):
-        both[:] = uint32(0xFFFFFFFF)
+        has_bits[:] = uint32(0xFFFFFFFF)
         for plane in range(1, bits):
             if i >> (plane - 1) & 1:
                 for j in range(lanes):
-                    both[j] &= planes[plane * lanes + j]
-        _flip(y.view(np.uint32), both, mask[i])
+                    has_bits[j] &= planes[plane * lanes + j]
+        _flip(y.view(np.uint32), has_bits, mask[i])
 
     # Undo the rotation: apply the Hadamard transform, and then the random signs with the scale.
     transform(y)

@@ -86,9 +86,9 @@ def _signed_six_stages(
     """
     source = x + start
     words = signs + word
-    up = shift.in_all_lanes()
+    shifts = shift.in_all_lanes()
     factors = factor.in_all_lanes()
-    vectors = [source[i] * (factors ^ (words[i] << up) & SIGN) for i in range(0, _RUN, LANES)]
+    vectors = [source[i] * (factors ^ (words[i] << shifts) & SIGN) for i in range(0, _RUN, LANES)]
     _store_six_stages(vectors, y + start)
 
 
@@ -115,10 +115,10 @@ def _integer_stages(planes: Memory, y: Memory, word: Scalar, ahead: Memory, star
     target = y + word
 
     # Lane b shifts bit b of each byte to the byte's top, where it selects the sign and the level.
-    up = [7 - bit for bit in range(LANES)]
+    shifts = [7 - bit for bit in range(LANES)]
     levels = []
     for j in range(LANES):
-        negative, large = ((words.in_all_lanes(plane + j) << up).packed(8) for plane in (0, WORDS))
+        negative, large = ((words.in_all_lanes(plane + j) << shifts).packed(8) for plane in (0, WORDS))
         levels.append(negative.select(large.select(-HIGH, -LOW), large.select(HIGH, LOW)))
 
     # Widen to 16 bits after three stages, before the sums can overflow a byte.

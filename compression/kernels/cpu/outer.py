@@ -32,10 +32,10 @@ def _squared_distance(first: Floats, second: Floats) -> float:
     for start in range(0, len(first), _PIECE):
         a = first[start : start + _PIECE]
         b = second[start:]
-        part = float32(0)
+        partial_sum = float32(0)
         for i in range(len(a)):
-            part = add_in_any_order(part, (a[i] - b[i]) * (a[i] - b[i]))
-        total += part
+            partial_sum = add_in_any_order(partial_sum, (a[i] - b[i]) * (a[i] - b[i]))
+        total += partial_sum
     return total
 
 
@@ -93,8 +93,8 @@ def _copy(source: Floats, target: Floats) -> None:
 def _nesterov(value: Floats, grad: Floats, momentum: Floats, factor: np.float32, rate: np.float32, new: Floats) -> None:
     """Take a Nesterov step: update `momentum` in place with `factor` and `grad`, and write the new value to `new`."""
     for i in range(len(value)):
-        momentum[i] = moved = momentum[i] * factor + grad[i]
-        new[i] = value[i] - (grad[i] + moved * factor) * rate
+        momentum[i] = new_momentum = momentum[i] * factor + grad[i]
+        new[i] = value[i] - (grad[i] + new_momentum * factor) * rate
 
 
 def squared_distance(first: Array, second: Array) -> float:
@@ -168,8 +168,10 @@ def keep_remainder(master: Array, rounded: Array, value: Array) -> Array:
 
 def copy(source: Array, target: Array) -> None:
     """Copy `source` into a `target` that will not be read soon. A large float32 copy bypasses the caches."""
-    large = target.size >= _MIN_STREAMED_ELEMENTS and source.dtype == target.dtype == np.float32 and target.flags.carray
-    if large and not np.may_share_memory(source, target):
+    is_large = (
+        target.size >= _MIN_STREAMED_ELEMENTS and source.dtype == target.dtype == np.float32 and target.flags.carray
+    )
+    if is_large and not np.may_share_memory(source, target):
         _copy(read(np.asarray(source).reshape(-1), np.float32, target.size), np.asarray(target).reshape(-1))
     else:
         reference.copy(source, target)

@@ -53,9 +53,9 @@ def fill_dither(
     """
     low = np.int64(key_low)
     high = np.int64(key_high)
-    number = np.int64(chunk)
+    chunk_index = np.int64(chunk)
     for j in range(0, blocks, LANES):
-        _draw((words, 4 * j, low, high, number, first_block + j))
+        _draw((words, 4 * j, low, high, chunk_index, first_block + j))
 
 
 @jit

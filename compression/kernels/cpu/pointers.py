@@ -64,8 +64,8 @@ def private_folder() -> Path | None:
         return None
 
     # The mode bits 0o077 would give access to the group or to other users.
-    private = stat.S_ISDIR(status.st_mode) and status.st_uid == user and not stat.S_IMODE(status.st_mode) & 0o077
-    return folder if private else None
+    is_private = stat.S_ISDIR(status.st_mode) and status.st_uid == user and not stat.S_IMODE(status.st_mode) & 0o077
+    return folder if is_private else None
 
 
 @functools.cache
@@ -163,13 +163,13 @@ def jit(function: Callable[..., Any]) -> Any:
 
     # Fall back to the private folder. numba's setting is changed only while this cache chooses its location.
     if (folder := private_folder()) is not None:
-        before = _numba.config.CACHE_DIR
+        previous_dir = _numba.config.CACHE_DIR
         _numba.config.CACHE_DIR = str(folder)
         try:
             with contextlib.suppress(RuntimeError):  # As for a package in a zip file.
                 compiled._cache = Cache(function)
         finally:
-            _numba.config.CACHE_DIR = before
+            _numba.config.CACHE_DIR = previous_dir
     return compiled
 
 
@@ -203,12 +203,12 @@ def address_of(array: NDArray[Any]) -> int:
 def emit_prefetch(builder: Any, place: Any) -> None:
     """Emit an LLVM instruction that prefetches the data at the pointer `place` into all cache levels, for reading."""
     pointer = builder.bitcast(place, ir.IntType(8).as_pointer())
-    number = ir.IntType(32)
-    kind = ir.FunctionType(ir.VoidType(), [pointer.type, number, number, number])
-    call = builder.module.declare_intrinsic("llvm.prefetch", [pointer.type], kind)
+    int32 = ir.IntType(32)
+    function_type = ir.FunctionType(ir.VoidType(), [pointer.type, int32, int32, int32])
+    declared = builder.module.declare_intrinsic("llvm.prefetch", [pointer.type], function_type)
 
     # The arguments mean: for reading (0), into all cache levels (3), as data (1).
-    builder.call(call, [pointer, number(0), number(3), number(1)])
+    builder.call(declared, [pointer, int32(0), int32(3), int32(1)])
 
 
 @intrinsic

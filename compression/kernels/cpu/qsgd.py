@@ -33,13 +33,13 @@ def _quantise(
     """
     bit_norms = norms.view(np.uint32)
     bit_x = x.view(np.uint32)
-    low = uint32(key)
-    high = uint32(key >> np.uint64(32))
+    key_low = uint32(key)
+    key_high = uint32(key >> np.uint64(32))
     words = np.empty(_BLOCK // 2 + GROUP, np.uint32)
-    numbers = words.view(np.uint16)
+    random_numbers = words.view(np.uint16)
     lanes = np.empty(LANES)
-    top = float32(s)
-    step = float32(65536)
+    max_level = float32(s)
+    dither_range = float32(65536)
     written = 0
 
     for bucket in range(len(norms)):
@@ -58,17 +58,17 @@ def _quantise(
             size = min(_BLOCK, stop - start)
             # Random numbers come in groups of eight, and a block may begin inside a group.
             skip = start & 7
-            fill_dither(words, low, high, chunk, start >> 3, (size + skip + 7) >> 3)
+            fill_dither(words, key_low, key_high, chunk, start >> 3, (size + skip + 7) >> 3)
             block = x[start : start + size]
-            dither = numbers[skip : skip + size]
+            dither = random_numbers[skip : skip + size]
             target = levels[written : written + size]
 
             # Round up with the probability of the fractional part, by comparing it with a random 16-bit number.
             for i in range(size):
-                a = min(abs(block[i]) / nu * top, top)
-                below = np.int32(a)
-                up = float32(dither[i]) < (a - float32(below)) * step
-                level = np.int32(below + np.int32(up))
+                scaled = min(abs(block[i]) / nu * max_level, max_level)
+                below = np.int32(scaled)
+                rounds_up = float32(dither[i]) < (scaled - float32(below)) * dither_range
+                level = np.int32(below + np.int32(rounds_up))
                 target[i] = -level if block[i] < float32(0) else level
             written += size
     return written
@@ -77,7 +77,7 @@ def _quantise(
 @jit
 def _dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Floats, add: bool) -> None:
     """Write `norm * level / s` of each element to `out`, or add it with `add`. Buckets of norm 0 decode to zeros."""
-    top = float32(s)
+    max_level = float32(s)
     at = 0
     for bucket in range(len(norms)):
         target = out[bucket * d : bucket * d + d]
@@ -93,10 +93,10 @@ def _dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Floats, add:
         at += len(target)
         if add:
             for i in range(len(target)):
-                target[i] += nu * (float32(values[i]) / top)
+                target[i] += nu * (float32(values[i]) / max_level)
         else:
             for i in range(len(target)):
-                target[i] = nu * (float32(values[i]) / top)
+                target[i] = nu * (float32(values[i]) / max_level)
 
 
 @jit
@@ -141,19 +141,19 @@ def _decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, ad
                     codes[2 * j] = uint8(uint32(128) + high if high < uint32(8) else uint32(136) - high)
                     codes[2 * j + 1] = uint8(uint32(128) + low if low < uint32(8) else uint32(136) - low)
             else:
-                ones = data[at : at + size]
+                byte_codes = data[at : at + size]
                 for i in range(size):
-                    code = uint32(ones[i])
+                    code = uint32(byte_codes[i])
                     codes[i] = uint8(uint32(128) + code if code < uint32(128) else uint32(256) - code)
 
             if add:
                 for i in range(size):
-                    part = float32(codes[i]) - float32(128)
-                    target[i] += nu * (part * coarse + part * rest)
+                    level = float32(codes[i]) - float32(128)
+                    target[i] += nu * (level * coarse + level * rest)
             else:
                 for i in range(size):
-                    part = float32(codes[i]) - float32(128)
-                    target[i] = nu * (part * coarse + part * rest)
+                    level = float32(codes[i]) - float32(128)
+                    target[i] = nu * (level * coarse + level * rest)
             at += size
 
 
@@ -166,8 +166,8 @@ def quantise(x: Floats, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple
     norms = np.empty(-(-x.size // d), np.float32)
     levels = np.empty(x.size, np.int16)
     d = min(d, max(x.size, 1))
-    m = _quantise(read(x, np.float32, x.size), d, s, l2, np.uint64(key), np.uint32(chunk), norms, levels)
-    return norms, levels[:m]
+    num_levels = _quantise(read(x, np.float32, x.size), d, s, l2, np.uint64(key), np.uint32(chunk), norms, levels)
+    return norms, levels[:num_levels]
 
 
 def dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Floats, add: bool) -> None:

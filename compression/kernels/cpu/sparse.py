@@ -46,13 +46,13 @@ def _collect(bits: Words, least: np.uint32, room: int, where: Indices, magnitude
             mask[i] = uint8(uint32(piece[i] & MAGNITUDE) >= least)
 
         # List the groups of eight that hold a candidate, without a branch.
-        hit = 0
+        num_hits = 0
         for j in range((len(piece) + 7) // 8):
-            hits[hit] = j
-            hit += words[j] != 0
+            hits[num_hits] = j
+            num_hits += words[j] != 0
 
         # Always write, but advance only past a candidate.
-        for h in range(hit):
+        for h in range(num_hits):
             for i in range(8 * hits[h], min(8 * hits[h] + 8, len(piece))):
                 where[count] = base + i
                 magnitudes[count] = uint32(piece[i] & MAGNITUDE)
@@ -74,8 +74,8 @@ def select_largest(x: Floats, k: int) -> Indices:
     least = _sampled_threshold(x, k)
     room = 3 * k + _SMALL
     indices = np.empty(room + _PIECE, np.int64)
-    sizes = np.empty(room + _PIECE, np.uint32)
-    count = _collect(x.view(np.uint32), np.uint32(least), room, indices, sizes)
+    magnitudes = np.empty(room + _PIECE, np.uint32)
+    count = _collect(x.view(np.uint32), np.uint32(least), room, indices, magnitudes)
 
     # Fall back if there are too many candidates (-1), or too few although non-zero elements were left out.
     if count < (k if least > 1 else 0):
@@ -83,18 +83,18 @@ def select_largest(x: Floats, k: int) -> Indices:
 
     # Make the exact cut among the candidates.
     indices = indices[:count]
-    sizes = sizes[:count]
+    magnitudes = magnitudes[:count]
     surplus = count - k
     if surplus <= 0:
         return indices
 
     # Take all magnitudes above the k-th largest, and fill up with its ties, lowest index first.
-    cut = np.partition(sizes, surplus)[surplus]
-    taken = sizes > cut
-    ties = np.flatnonzero(sizes == cut)
+    kth_largest = np.partition(magnitudes, surplus)[surplus]
+    taken = magnitudes > kth_largest
+    ties = np.flatnonzero(magnitudes == kth_largest)
     taken[ties[: k - int(taken.sum())]] = True
-    found: Indices = indices[taken]
-    return found
+    selected: Indices = indices[taken]
+    return selected
 
 
 def _sampled_threshold(x: Floats, k: int) -> int:

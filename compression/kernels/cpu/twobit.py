@@ -45,20 +45,20 @@ def _quantise2(gradient: Floats, residual: Floats, threshold: float, cutoff: flo
     words = codes.view(np.uint32)
 
     for base in range(0, n, _BLOCK):
-        m = min(_BLOCK, n - base)
-        g = gradient[base : base + m]
-        r = residual[base : base + m]
+        size = min(_BLOCK, n - base)
+        g = gradient[base : base + size]
+        r = residual[base : base + size]
 
         # The packed codes fill whole 4-byte words, of 16 codes each.
-        packed = out[base // 4 : (base + m + 15) // 16 * 4]
-        if m < _BLOCK:
+        packed = out[base // 4 : (base + size + 15) // 16 * 4]
+        if size < _BLOCK:
             codes[:] = 0
-        for line in range(base + AHEAD, base + m + AHEAD, 16):
+        for line in range(base + AHEAD, base + size + AHEAD, 16):
             prefetch(gradient, line)
             prefetch(residual, line)
 
         # The code is 0b11 for +t, 0b10 for -t, and 0 otherwise.
-        for i in range(m):
+        for i in range(size):
             v = r[i] + g[i]
             up = v >= least
             down = v <= -least
@@ -86,7 +86,7 @@ def _best_threshold(x: Floats) -> float:
     # Try the thresholds from the largest down. `count` and `total` cover the magnitudes >= threshold / 2, and `gain` is
     # the squared error that sending them removes.
     best = 0.0
-    most = 0.0
+    best_gain = 0.0
     count = counts[255]
     total = sums[255]
     count = count + counts[254]
@@ -96,9 +96,9 @@ def _best_threshold(x: Floats) -> float:
         count = count + counts[exponent]
         total = total + sums[exponent]
         gain = threshold * (2 * total - threshold * count)
-        if gain > 0 and gain >= most:
+        if gain > 0 and gain >= best_gain:
             best = threshold
-            most = gain
+            best_gain = gain
         threshold /= 2
     return best
 
@@ -137,24 +137,24 @@ def _decode2(data: NDArray[np.int64], threshold: float, out: Floats, add: bool) 
 
     for base in range(0, len(out), _BLOCK):
         target = out[base : base + _BLOCK]
-        m = len(target)
-        for line in range(base + AHEAD, base + m + AHEAD, 16):
+        size = len(target)
+        for line in range(base + AHEAD, base + size + AHEAD, 16):
             prefetch(out, line)
 
         # Sum the payloads as integers, with a counter of one byte per element.
-        block = carray(bytes_at(data[0] + base // 4), (m + 3) // 4)
+        block = carray(bytes_at(data[0] + base // 4), (size + 3) // 4)
         for j in range(len(block)):
             words[j] = spread(block[j])
-        for q in range(1, len(data)):
-            block = carray(bytes_at(data[q] + base // 4), (m + 3) // 4)
+        for sender in range(1, len(data)):
+            block = carray(bytes_at(data[sender] + base // 4), (size + 3) // 4)
             for j in range(len(block)):
                 words[j] = uint32(words[j] + spread(block[j]))
 
         if add:
-            for i in range(m):
+            for i in range(size):
                 target[i] += (float32(counts[i]) - zero) * t
         else:
-            for i in range(m):
+            for i in range(size):
                 target[i] = (float32(counts[i]) - zero) * t
 
 

@@ -44,13 +44,13 @@ def balance(x: Array, columns: int, first: int) -> tuple[Array, Array, Array]:
     row_codes = codes_of(sums.sum(axis=1) / lengths)
 
     # Compute the column scales of the scaled rows, if enough rows are live, which means not all zeros.
-    live, size = live_size(row_codes, n, columns, first)
+    live_rows, size = live_size(row_codes, n, columns, first)
     column_codes = row_codes[:0]
     row_factors = scales_of(row_codes, INVERSES)
-    if live >= min_live_rows(rows, columns):
+    if live_rows >= min_live_rows(rows, columns):
         sums = np.empty_like(sums, shape=(min(_LANES, rows), columns))
         launch("balanced_column_squares", sums.size, x, n, columns, first, rows, len(sums), row_factors, sums)
-        column_codes = codes_of(sums.sum(axis=0) / live)
+        column_codes = codes_of(sums.sum(axis=0) / live_rows)
 
     y = np.empty_like(x, shape=(size,))
     launch("balanced_divide", n, x, n, columns, first, *_layout(row_codes, column_codes, columns, first, INVERSES), y)
@@ -82,6 +82,8 @@ def _layout(
     """
     live = (row_codes[1:] > 0).astype(np.int64)
     places = (live.cumsum() - 1) * columns - live[0] * first
-    of_rows = scales_of(row_codes, table)
-    of_columns = scales_of(column_codes, table) if column_codes.size else of_rows  # Unused without column codes.
-    return places, of_rows, of_columns, np.int32(column_codes.size > 0)
+    row_factors = scales_of(row_codes, table)
+    column_factors = (
+        scales_of(column_codes, table) if column_codes.size else row_factors
+    )  # Unused without column codes.
+    return places, row_factors, column_factors, np.int32(column_codes.size > 0)

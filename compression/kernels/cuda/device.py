@@ -65,9 +65,9 @@ def free_bytes(device: int) -> int:
 
     A limit of CuPy's memory pool is respected.
     """
-    with cupy.cuda.Device(device) as chosen:
+    with cupy.cuda.Device(device) as cuda_device:
         pool = cupy.get_default_memory_pool()
-        free = int(chosen.mem_info[0] + pool.free_bytes())
+        free = int(cuda_device.mem_info[0] + pool.free_bytes())
         return min(free, int(pool.get_limit() - pool.used_bytes())) if pool.get_limit() else free
 
 
@@ -181,19 +181,19 @@ def _binary(file: str, capability: str) -> bytes:
             "a 'dist_sync' or 'dist_async' store, which compresses on the host"
         )
 
-    known = nvrtc.getSupportedArchs()
-    nearest = max((number for number in known if number <= int(capability)), default=None)
+    supported = nvrtc.getSupportedArchs()
+    nearest = max((number for number in supported if number <= int(capability)), default=None)
     if nearest is None:
         raise NotSupportedError(
-            f"this GPU has compute capability {capability}, and the installed NVRTC needs at least {min(known)}: "
+            f"this GPU has compute capability {capability}, and the installed NVRTC needs at least {min(supported)}: "
             "install a CuPy for an older CUDA, such as cupy-cuda12x"
         )
 
-    target, result = ("sm", nvrtc.getCUBIN) if nearest == int(capability) else ("compute", nvrtc.getPTX)
+    target, get_binary = ("sm", nvrtc.getCUBIN) if nearest == int(capability) else ("compute", nvrtc.getPTX)
     program = nvrtc.createProgram(source(file), f"{file}.cu", (), ())
     try:
         nvrtc.compileProgram(program, (*OPTIONS, f"--gpu-architecture={target}_{nearest}"))
-        binary: bytes = result(program)
+        binary: bytes = get_binary(program)
         return binary
     except nvrtc.NVRTCError as error:  # The error has only a status, and the log names the cause.
         log = nvrtc.getProgramLog(program).strip()

@@ -50,8 +50,10 @@ def encode(
 
     # Round to the levels, and compute the scales from the sums that the rounding collects.
     launch("eden_round", words, y, padded, block, *levels, codes, sums, counts)
-    rule = np.int32(scaled), np.float64(largest_scale(bits, block))
-    launch("eden_scales", blocks, sums, counts, padded, block, *levels, *rule, squared_norms, factors, scales)
+    scale_arguments = np.int32(scaled), np.float64(largest_scale(bits, block))
+    launch(
+        "eden_scales", blocks, sums, counts, padded, block, *levels, *scale_arguments, squared_norms, factors, scales
+    )
 
 
 def decode(

@@ -24,13 +24,13 @@ def quantise(x: Array, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple[
     else the largest magnitude. The int16 levels omit buckets of norm 0. `key` and `chunk` select the Philox stream.
     """
     n = x.size
-    count = -(-x.size // d)
+    num_buckets = -(-x.size // d)
     check(x, np.float32, n)
-    norms = empty_bytes(4 * count, x).view(np.float32)
+    norms = empty_bytes(4 * num_buckets, x).view(np.float32)
     levels = empty_bytes(2 * x.size, x).view(np.int16)
 
     # A thread of `qsgd_levels` rounds eight elements.
-    launch("qsgd_norms", count, x, n, d, np.int32(l2), norms)
+    launch("qsgd_norms", num_buckets, x, n, d, np.int32(l2), norms)
     launch("qsgd_levels", -(-n // 8), x, n, d, np.int32(s), norms, np.uint64(key), np.uint32(chunk), levels)
 
     host_norms = on_host(norms)
@@ -53,8 +53,8 @@ def dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Array, add: b
 def decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Array, add: bool) -> None:
     """Decode the fixed coding of `bits` bits on the host, and dequantise the levels into `out` on its device."""
     s = (1 << (bits - 1)) - 1
-    m = int(_held(norms, d, out.size).sum())
-    dequantise(decode(Coding.FIXED, data, bits * m, m, s), norms, d, s, out, add)
+    num_levels = int(_held(norms, d, out.size).sum())
+    dequantise(decode(Coding.FIXED, data, bits * num_levels, num_levels, s), norms, d, s, out, add)
 
 
 def _held(norms: Floats, d: int, n: int) -> Any:

@@ -30,8 +30,8 @@ def place_of(array: Array) -> int | None:
 
 def all_moved(arrays: Sequence[Array], place: int | None) -> list[Array]:
     """Return the arrays on the device `place`, or on the host for None. Arrays already there are not copied."""
-    found = dict(itertools.chain.from_iterable(bucket.items() for bucket in moved_in_buckets(arrays, place)))
-    return [found[index] for index in range(len(arrays))]
+    by_index = dict(itertools.chain.from_iterable(bucket.items() for bucket in moved_in_buckets(arrays, place)))
+    return [by_index[index] for index in range(len(arrays))]
 
 
 def moved_in_buckets(arrays: Sequence[Array], place: int | None) -> Iterator[dict[int, Array]]:
@@ -50,7 +50,8 @@ def moved_in_buckets(arrays: Sequence[Array], place: int | None) -> Iterator[dic
         # Packing on a device needs the `spans` kernels. Without them the limit is 0, so that each array is its own
         # bucket.
         may_pack = source is None or len(indices) == 1 or not why_no_kernels(source)
-        for bucket in in_buckets(indices, [arrays[index].nbytes for index in indices], BUCKET_BYTES * may_pack):
+        sizes = [arrays[index].nbytes for index in indices]
+        for bucket in in_buckets(indices, sizes, BUCKET_BYTES * may_pack):
             try:
                 copies = _moved_together([arrays[index] for index in bucket], place)
             except MemoryError:

@@ -77,10 +77,12 @@ def best_thresholds(pairs: Sequence[tuple[Array, Array]], lines: Sequence[range 
     `best_threshold`.
     """
     rows = []
-    for (gradient, residual), some in zip(pairs, lines, strict=True):
+    for (gradient, residual), sampled in zip(pairs, lines, strict=True):
         # A row has the number of sampled elements, the addresses of the first sampled line, and the step between lines.
-        count, skipped, step = (len(some) * LINE, 4 * LINE * some.start, some.step) if some else (gradient.size, 0, 1)
-        rows.append((count, address_of(gradient) + skipped, address_of(residual) + skipped, step))
+        count, skip_bytes, step = (
+            (len(sampled) * LINE, 4 * LINE * sampled.start, sampled.step) if sampled else (gradient.size, 0, 1)
+        )
+        rows.append((count, address_of(gradient) + skip_bytes, address_of(residual) + skip_bytes, step))
 
     # The first kernel builds a histogram of exponents for each pair, and the second picks the thresholds.
     bins = zeros(256 * len(rows), np.uint64, out.device.id)
@@ -111,9 +113,9 @@ def decode_all(outs: Sequence[Array], payloads: Sequence[Sequence[tuple[Array, f
     threshold.
     """
     rows = []
-    for out, own in zip(outs, payloads, strict=True):
+    for out, terms in zip(outs, payloads, strict=True):
         row = [out.size, address_of(out)]
-        for codes, threshold in sorted(own, key=lambda payload: payload[1]):
+        for codes, threshold in sorted(terms, key=lambda payload: payload[1]):
             row += address_of(codes), _bits(threshold)
         rows.append(row)
     launch("decode2", *tiled(outs[0], rows), *map(np.int32, (len(payloads[0]), MAX_SUMMED_PAYLOADS, add)))

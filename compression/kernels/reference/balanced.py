@@ -84,10 +84,10 @@ def balance(x: Array, columns: int, first: int) -> tuple[Array, Array, Array]:
     column = column[live]
 
     # Scale the columns too, if enough rows are live.
-    rows, _ = live_size(row_codes, x.size, columns, first)
-    if rows < min_live_rows(row_codes.size - 1, columns):
+    live_rows, _ = live_size(row_codes, x.size, columns, first)
+    if live_rows < min_live_rows(row_codes.size - 1, columns):
         return row_codes, row_codes[:0], y
-    column_codes = codes_of(np.bincount(column, np.square(y, dtype=np.float64), columns) / rows)
+    column_codes = codes_of(np.bincount(column, np.square(y, dtype=np.float64), columns) / live_rows)
     return row_codes, column_codes, y * scales_of(column_codes, INVERSES)[column]
 
 

@@ -68,10 +68,10 @@ def read(coding: Code, data: Bytes, bits: int, s: int, levels: Levels) -> None:
 
     Raises BrokenCodeError unless the `bits` bits of `data` are exactly `len(levels)` valid codewords.
     """
-    found, end = _read(_digits(data)[:bits], _symbols(coding, s), levels.size)
+    decoded, end = _read(_digits(data)[:bits], _symbols(coding, s), levels.size)
     if end != bits:
         raise BrokenCodeError(f"{bits - end} bits are left over")
-    levels[:] = found
+    levels[:] = decoded
 
 
 def read_pairs(data: Bytes, ends: Counts, lengths: Counts, count: int) -> Bytes:
@@ -82,12 +82,12 @@ def read_pairs(data: Bytes, ends: Counts, lengths: Counts, count: int) -> Bytes:
     symbols = {_text(word): symbol for symbol, word in enumerate(canonical(lengths)[0].tolist()) if word}
     pairs = []
     for start, stop in pairwise(ends):
-        found, end = _read(_digits(data[start:stop]), symbols, count // 4)
+        decoded, end = _read(_digits(data[start:stop]), symbols, count // 4)
 
         # Only the padding of the last byte may be left over.
         if end <= 8 * (stop - start) - 8:
             raise BrokenCodeError("a Huffman stream ends before the next one starts")
-        pairs += found
+        pairs += decoded
     return np.array(pairs, np.uint8)
 
 
@@ -96,7 +96,7 @@ def _read(text: str, symbols: dict[str, int], count: int) -> tuple[list[int], in
 
     `symbols` maps codewords to symbols. Raises BrokenCodeError if no codeword matches.
     """
-    found = []
+    decoded = []
     start = 0
     for _ in range(count):
         # Try ever longer prefixes, up to 32 bits. In a prefix code, at most one of them is a codeword.
@@ -104,9 +104,9 @@ def _read(text: str, symbols: dict[str, int], count: int) -> tuple[list[int], in
         stop = next((stop for stop in stops if text[start:stop] in symbols), None)
         if stop is None:
             raise BrokenCodeError("invalid codeword")
-        found.append(symbols[text[start:stop]])
+        decoded.append(symbols[text[start:stop]])
         start = stop
-    return found, start
+    return decoded, start
 
 
 def _digits(data: Bytes) -> str:
