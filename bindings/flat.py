@@ -49,6 +49,7 @@ numbers = itertools.count(1)
 """The source of new handles. Numbers are never reused, so any use of a freed handle is detected."""
 _stores: dict[int, KVStore] = {}
 _failure = threading.local()
+"""Each thread's last error message, in the attribute `text`."""
 
 
 def reported(failed: Any) -> Callable[[Callable[P, R]], Callable[P, R]]:
@@ -66,6 +67,10 @@ def reported(failed: Any) -> Callable[[Callable[P, R]], Callable[P, R]]:
 
         @functools.wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
+            """Return the result of `function`.
+
+            If it raises, record the message for `last_error` and return `failed`.
+            """
             try:
                 return function(*args, **kwargs)
             except Exception as error:  # Callers in other languages cannot catch exceptions.

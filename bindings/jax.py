@@ -95,6 +95,7 @@ def average(kv: KVStore, tree: Any, name: str = "") -> Any:
         kv.sync_initial_values(list(new), list(new.values()), in_place=False)
         known.update(new)
 
+    # Unless the store averages, the servers only sum the pushes.
     sums = kv.pushpull(keys, leaves) if keys else []
     divisor = 1 if kv.average else kv.num_workers
     return form.unflatten([total / divisor for total in sums])
@@ -139,6 +140,7 @@ def average_gradients(kv: KVStore, name: str = "") -> Any:
         raise ImportError(f"average_gradients needs optax ({error}): {_ADVICE}", name="optax") from error
 
     def update(updates: Any, state: Any, params: Any = None) -> tuple[Any, Any]:
+        """Return the mean of `updates` over all workers, and the unchanged `state`. `params` is ignored."""
         return average(kv, updates, name), state
 
     return optax.GradientTransformation(lambda params: optax.EmptyState(), update)

@@ -73,10 +73,12 @@ class NDArray(np.ndarray[Any, Any]):
     stype = "default"
 
     def __getitem__(self, index: Any) -> Any:
-        """Return an element as an array of shape (1,) that shares its memory, as MXNet does."""
+        """Index as NumPy does, but return a single element as a view of shape (1,), as MXNet does."""
         found = super().__getitem__(index)
         if isinstance(found, np.ndarray):
             return found
+
+        # With `...` at the end of the index, NumPy returns a view instead of a scalar.
         element = super().__getitem__((*index, ...) if isinstance(index, tuple) else (index, ...))
         return element.reshape(1)
 
@@ -92,14 +94,18 @@ class NDArray(np.ndarray[Any, Any]):
         # Plain views keep NumPy from calling this method again.
         result = getattr(ufunc, method)(*map(_plain, inputs), **options)
         results = result if isinstance(result, tuple) else (result,)
+
+        # A result that was written into an `out` array is returned as that array.
         given = outs or (None,) * len(results)
         wrapped = [_as_ndarray(value) if out is None else out for value, out in zip(results, given, strict=True)]
         return tuple(wrapped) if isinstance(result, tuple) else wrapped[0]
 
     def __float__(self) -> float:
+        """Return the only element as a float. Raise ValueError unless there is exactly one."""
         return float(self.asscalar())
 
     def __int__(self) -> int:
+        """Return the only element as an int. Raise ValueError unless there is exactly one."""
         return int(self.asscalar())
 
     def __repr__(self) -> str:
@@ -109,6 +115,7 @@ class NDArray(np.ndarray[Any, Any]):
         return str(self.asnumpy())
 
     def __format__(self, form: str) -> str:
+        """Format the array's only element if there is a format spec `form`, and otherwise return `str(self)`."""
         return format(self.asscalar() if form else str(self), form)
 
     def asnumpy(self) -> np.ndarray[Any, Any]:
@@ -195,6 +202,7 @@ class RowSparseNDArray(RowSparse):
     stype = "row_sparse"
 
     def __init__(self, indices: Any, values: Any, shape: Any) -> None:
+        """Hold `indices` and `values` as `NDArray` views, without copying NumPy arrays."""
         super().__init__(np.asarray(indices).view(NDArray), np.asarray(values).view(NDArray), shape)
 
     @property
@@ -208,6 +216,7 @@ class RowSparseNDArray(RowSparse):
         return self.values.dtype
 
     def __mul__(self, factor: float) -> RowSparseNDArray:
+        """Return a new row-sparse array with the same row ids, and the values multiplied by `factor`."""
         return RowSparseNDArray(self.indices.copy(), self.values * float(factor), self.shape)
 
     __rmul__ = __mul__
@@ -275,6 +284,7 @@ class KVStore:
         self._store = store
 
     def __getattr__(self, name: str) -> Any:
+        """Delegate all other attributes to the wrapped store."""
         return getattr(self._store, name)
 
     def __contains__(self, key: object) -> bool:
@@ -359,7 +369,7 @@ class KVStore:
             target._assign(self._store.row_sparse_pull(name, row_ids=_integer_ids(ids[0]), priority=priority), name)
             return
 
-        # Start all pulls before waiting for the first.
+        # Start all pulls before waiting for the first. A single array of ids is repeated for all targets.
         handles = [
             self._store.row_sparse_pull_async(name, row_ids=_integer_ids(own), priority=priority)
             for (name, _), own in zip(targets, ids * (len(targets) // len(ids)), strict=True)
@@ -450,6 +460,7 @@ def _scheduler(name: str, *positions: str) -> Callable[..., Scheduler]:
     positions = (*positions, "warmup_steps", "warmup_begin_lr", "warmup_mode")
 
     def make(*values: Any, **numbers: Any) -> Scheduler:
+        """Return a `Scheduler` from MXNet's positional and keyword arguments. `base_lr` defaults to 0.01."""
         numbers = _named(f"the schedule {name!r}", positions, values, numbers)
         base_lr = numbers.pop("base_lr", None)
         schedule = make_schedule({"name": name, **numbers})
@@ -519,6 +530,7 @@ class _Optimizers:
             raise AttributeError(name)
 
         def make(*values: Any, **params: Any) -> OptimizerSpec:
+            """Return the optimizer's spec from MXNet's positional and keyword arguments."""
             # A single positional argument may be the schedule, as in `create`.
             if len(values) == 1 and isinstance(values[0], Scheduler | None):
                 return self.create(name, *values, **params)
@@ -672,6 +684,7 @@ def row_sparse_array(arg1: Any, shape: Any = None, ctx: str | None = None, dtype
     Raises:
         ArrayError: `shape` contradicts `arg1`, or a floating-point id is not an exact whole number.
     """
+    # `arg1` is a row-sparse array, a dense array, a shape, or a pair of rows and ids.
     result: Any
     if isinstance(arg1, RowSparseNDArray):
         result = row_sparse_array((arg1.data, arg1.indices), arg1.shape, ctx, dtype)
@@ -723,6 +736,7 @@ def _integer_ids(given: Any) -> np.ndarray[Any, Any]:
     if ids.dtype.kind != "f":
         return ids
 
+    # Below this limit, which the mantissa's bits give, the dtype represents every whole number exactly.
     limit = 2 ** (np.finfo(ids.dtype).nmant + 1)
     if (wrong := ids[~((ids == np.floor(ids)) & (np.abs(ids) < limit))]).size:
         raise ArrayError(
@@ -739,7 +753,11 @@ def _flattened(arrays: Any) -> list[Any]:
 
 
 def _by_key(key: Any, out: Any) -> list[tuple[Key, Any]]:
-    """Pair each array of `out` with its key. A key may have a list of arrays, one for each device."""
+    """Return a flat list of (key, array) pairs, one for each array of `out`.
+
+    A key may have a list of arrays, one for each device. Raises ArrayError if a list of keys lacks an equally long
+    `out`.
+    """
     if not isinstance(key, list | tuple):
         return [(key, target) for target in _flattened(out)]
     if not isinstance(out, list | tuple) or len(out) != len(key):
@@ -748,7 +766,10 @@ def _by_key(key: Any, out: Any) -> list[tuple[Key, Any]]:
 
 
 def _plain(array: Any) -> Any:
-    """Return an `NDArray`, or a list of them, as plain NumPy views, for which the store needs fewer checks."""
+    """Return an `NDArray`, or those in a list, as plain NumPy views. Other values are returned unchanged.
+
+    The store needs fewer checks for plain arrays.
+    """
     if type(array) is list:
         return [one.view(np.ndarray) if isinstance(one, NDArray) else one for one in array]
     return array.view(np.ndarray) if isinstance(array, NDArray) else array
@@ -764,6 +785,8 @@ def _is_float32_arithmetic(ufunc: np.ufunc, operands: Sequence[Any]) -> bool:
     arrays = [value for value in operands if not isinstance(value, int | float | np.integer | np.floating)]
     if ufunc not in _ARITHMETIC or not all(isinstance(a, NDArray) and a.dtype in (np.float32, bool) for a in arrays):
         return False
+
+    # NumPy refuses to subtract or negate bool arrays.
     if len(arrays) == len(operands) and ufunc in (np.subtract, np.negative):
         return True
     return bool(arrays) and (ufunc is np.true_divide or np.result_type(*operands).kind == "f")

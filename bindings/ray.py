@@ -63,6 +63,7 @@ class Job:
     """
 
     def __init__(self, workers: int, servers: int = 1) -> None:
+        """Start the actor that runs the scheduler and the servers on this node, without waiting for it."""
         here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
         actor = ray.remote(RayJobServices).options(num_cpus=0, scheduling_strategy=here)
         self._services = actor.remote(workers, servers, ray.util.get_node_ip_address())
@@ -138,9 +139,10 @@ class KVStoreBackend(Backend):  # type: ignore[misc]
         self._job: Job | None = None
 
     def on_training_start(self, worker_group: Any, backend_config: KVStoreConfig) -> None:
-        """Join `worker_group` to the job. It holds all workers, or a single replacement worker.
+        """Have each worker of `worker_group` enter the job, which is created on the first call.
 
-        When the number of workers changes, Ray restarts all of them, and they start a new job.
+        The group holds all workers, or a single replacement worker. When the number of workers changes, Ray restarts
+        all of them, and they start a new job.
         """
         workers = worker_group.execute_single(0, _count_workers)
         if self._job is None or self._job.workers != workers:
@@ -154,5 +156,5 @@ def _count_workers() -> int:
 
 
 def _enter(job: Job) -> None:
-    """Have this Ray Train worker enter `job`, with its world rank."""
+    """Set this Ray Train worker's environment, so that `kvstore.create` joins `job` with the worker's world rank."""
     job.enter(get_context().get_world_rank())

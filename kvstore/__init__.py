@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from kvstore.values.rows import RowSparse
     from kvstore.values.seeded import SeededTable
 
+# This keeps the module paths of earlier releases importable.
 sys.meta_path.append(MovedModules())
 
 __version__ = "0.10.0"
@@ -116,7 +117,10 @@ def __dir__() -> list[str]:
 
 
 def __getattr__(name: str) -> Any:
-    """Import stores and NumPy on first use: schedulers, launchers and relays start faster without them."""
+    """Return a public name or submodule, importing it on first use. Raise AttributeError for other names.
+
+    Stores and NumPy are imported lazily because schedulers, launchers and relays start faster without them.
+    """
     if name in _LAZY_NAMES:
         globals()[name] = getattr(importlib.import_module(f"kvstore.{_LAZY_NAMES[name]}"), name)
         return globals()[name]

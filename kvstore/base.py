@@ -188,6 +188,10 @@ class BaseStore(ABC):
 
     @public
     def __contains__(self, key: object) -> bool:
+        """Return whether this worker has created `key`, without communicating. Raise ClosedError if closed.
+
+        Anything but a string or an integer gives False, and so does a bool.
+        """
         existing = self._existing_keys()
         return isinstance(key, str | Integral) and not isinstance(key, bool) and key in existing
 
@@ -266,7 +270,10 @@ class BaseStore(ABC):
         return self
 
     def __exit__(self, exception: object, *_: object) -> None:
-        """Close the store. If the block raised an exception, notify the other workers immediately of the failure."""
+        """Close the store. If the block raised an exception, notify the other workers immediately of the failure.
+
+        `SystemExit` counts as a normal end. No exception is suppressed.
+        """
         if exception in (None, SystemExit):
             self.close()
         else:

@@ -299,6 +299,7 @@ def _tidied(name: str, value: object) -> object:
     Addresses, ports and the log level are stripped of whitespace. A boolean `dashboard` becomes 0 or "off", and a
     `timings` mapping becomes JSON. Paths and the secret are left as they are.
     """
+    # A number is a port, although 0 and 1 could also be read as booleans. Port 0 means any free port.
     if name == "dashboard" and not (str(value).strip().isdecimal() or read_boolean(value) is None):
         return 0 if read_boolean(value) else "off"
     if name in ("root_uri", "interface", "node_host", "bind_host", "port", "gateway_port", "proxy", "dashboard", "log"):
@@ -335,6 +336,7 @@ def read_config(
     if "timeout" not in values:
         values.setdefault("peer_timeout", _process_group_timeout() or DEFAULT_PEER_TIMEOUT)
 
+    # The advice differs between `gradkv scheduler` or `gradkv server`, which have flags, and a worker's script.
     missing = [name for name in required if name not in values]
     if missing and (role := str(values.get("role", "")).strip().lower()) in (Role.SCHEDULER, Role.SERVER):
         listed = "".join(f"\n  {_FLAGS[name]}  (or {ENVIRONMENT[name]})" for name in missing)
@@ -351,6 +353,7 @@ def read_config(
             f"To start each process manually, provide these missing settings:\n{listed}"
         )
 
+    # Errors name a setting by its documented keyword.
     values = {name: _tidied(name, value) for name, value in values.items()}
     renamed = {field: keyword for keyword, field in KEYWORDS.items()}
     config = convert_parameters(Config, values, "a distributed store", ENVIRONMENT, renamed)
@@ -399,6 +402,7 @@ def _check(config: Config, gossip: bool) -> None:
         """Return the error for the setting `name`, which names its variable and says what is `allowed`."""
         return wrong_parameter(ENVIRONMENT[name], name, getattr(config, name), allowed)
 
+    # Check the numbers of processes, and this process's rank.
     if config.root_uri and not config.num_workers:
         raise refused("num_workers", "at least 1")
     if config.root_uri and not config.num_servers and not gossip:
@@ -419,6 +423,7 @@ def _check(config: Config, gossip: bool) -> None:
         allowed = "1 or more with KVSTORE_ON_STALE=scale: with 0 every late push would be multiplied by 0"
         raise refused("staleness", allowed)
 
+    # Check the addresses, and then the remaining settings.
     port = str(config.dashboard)
     if port not in ("", "off") and not (port.isdecimal() and int(port) < 1 << 16):
         raise refused("dashboard", "a port from 0 to 65535, or off")
@@ -451,6 +456,7 @@ class Throttle:
     """
 
     def __init__(self, seconds: float, clock: Callable[[], float] = time.monotonic) -> None:
+        """Allow one line per `seconds` on `clock`. The first message is logged immediately."""
         self._seconds = seconds
         self._clock = clock
         self._next = -math.inf

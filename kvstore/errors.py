@@ -53,12 +53,16 @@ class KVStoreError(Exception):
     round: int | None
 
     def __init__(self, text: str, /, **facts: Fact) -> None:
+        """Keep the message as `text`, and the keyword arguments as the dict `facts`."""
         super().__init__(text)
         self.text = text
         self.facts = facts
 
     def __getattr__(self, name: str) -> Any:
-        """Return a fact. Real attributes are looked up first, so facts from a hostile peer cannot override them."""
+        """Return the detail `name` from `facts`, or None if there is none. Private names raise AttributeError.
+
+        Real attributes are looked up first, so facts from a hostile peer cannot override them.
+        """
         if name.startswith("_") or name == "facts":
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
         return self.facts.get(name)
@@ -72,6 +76,7 @@ class KVStoreError(Exception):
         return from_wire(type(self).__name__, self.text, self.facts | more)
 
     def __reduce__(self) -> tuple[object, ...]:
+        """Pickle the error as its class name, message and details, from which `from_wire` rebuilds it."""
         return (from_wire, (type(self).__name__, self.text, self.facts))
 
 

@@ -160,6 +160,8 @@ def create(name: str = "local", *, average: bool = False, **settings: Any) -> Ba
             raise ParameterError(
                 "a 'dist_gossip' store always averages: omit the argument average", parameter="average"
             )
+
+        # Settings that are not fields of `Config` are gossip's own.
         chosen = read_gossip_settings(**{name: settings.pop(name) for name in settings.keys() - ENVIRONMENT.keys()})
         with _job_config(settings, REQUIRED_FOR_GOSSIP) as config:
             gossip = _with_local_rank(GossipStore(config, chosen), config)
@@ -215,6 +217,7 @@ class _Membership:
                 )
             return
 
+        # A store that was inherited through fork, or that has failed, does not hold a slot.
         is_member = store._process == os.getpid() and store._thread.state_machine.member.error is None
         # Threads of one process may be different workers, of which one joins while the job runs.
         is_same_worker = config.worker_id is not None and config.worker_id == own.worker_id
@@ -235,6 +238,7 @@ def _with_local_rank(store: _Store, config: Config) -> _Store:
     from kvstore.launchers.place import foreign_local_rank
     from kvstore.network.addresses import is_loopback
 
+    # The sources are in order of precedence.
     on_one_machine = is_loopback(config.root_uri) or store.num_workers == 1
     known = config.local_rank, foreign_local_rank(os.environ), store.rank if on_one_machine else None
     store._local_rank = next((number for number in known if number is not None), None)

@@ -70,7 +70,7 @@ class Piggyback:
         return np.zeros_like(self.table)
 
     def before_round(self) -> NDArray:
-        """Return the array to push."""
+        """Return the array to push in the next round. By default, it is `own` itself, not a copy."""
         return self.own
 
     def after_round(self) -> None:

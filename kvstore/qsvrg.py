@@ -131,6 +131,10 @@ class QSVRG:
         objective: Callable[[Values], float] | None = None,
         seed: int = 0,
     ) -> None:
+        """Validate the settings, compare them between ranks, set the store's compression, and create its keys.
+
+        All ranks must call it. Afterwards `y` holds rank 0's initial values. No epoch is run.
+        """
         self.snapshot: str = convert_value(snapshot, Literal["exact", "diff", "paper"], "snapshot", "QSVRG")
         self.sampling: str = convert_value(sampling, Literal["local", "global"], "sampling", "QSVRG")
         self.average: str = convert_value(average, Literal["all", "last"], "average", "QSVRG")
@@ -141,6 +145,7 @@ class QSVRG:
             text = "snapshot='paper' does not converge to the optimum: its noise plateaus; use 'diff' or 'exact'"
             warnings.warn(text, UserWarning, stacklevel=2)
 
+        # These settings must be equal on all ranks.
         shared = {"lr": lr, "epoch_len": epoch_len, "snapshot": snapshot, "sampling": sampling, "average": average}
         shared |= {"levels": str(levels), "seed": str(seed), "has objective": objective is not None}
         kv.group.check_settings("QSVRG", shared)
@@ -183,6 +188,7 @@ class QSVRG:
         x = {name: value.copy() for name, value in self.y.items()}
         total = {name: np.zeros_like(value) for name, value in x.items()}
 
+        # Each inner step sends the change in one sample's gradient since the snapshot, plus the full gradient `h`.
         for _ in range(self.epoch_len):
             for name, value in x.items():
                 total[name] += value
@@ -259,6 +265,7 @@ class QSVRG:
         rules = {_SCALARS: {"type": "none"}}
 
         for name, value in self.y.items():
+            # As in the paper, `d` is the size of a bucket, and `s` the number of levels: with "sqrt", ceil(sqrt(d)).
             d = max(min(value.size, chunk_length(value.size, chunk)), 1)
             s = math.isqrt(d - 1) + 1 if levels == "sqrt" else int(levels)
             rule = {"type": "qsgd", "levels": str(s), "bucket_size": str(d), "norm": "l2", "seed": str(seed)}
@@ -293,6 +300,7 @@ class QSVRG:
             raise wrong_parameter("QSVRG", "kv", kv, "a store that has no optimizer and is not used for anything else")
         self._scale = workers / ones  # This factor turns a pulled value into a sum.
 
+        # With local sampling, a worker draws from its own samples, and its gradients are weighted by w_i.
         total = round(self._sum(float(samples)))
         self._share = samples / total
         local = self.sampling == "local"

@@ -132,6 +132,7 @@ class KVStore(BaseStore):
         if self._checkpoints is None:
             from kvstore.checkpoint.interface import Checkpoints  # it needs NumPy
 
+            # The proxy is weak, so that the store and its `Checkpoints` form no reference cycle.
             store = proxy(self)
             self._checkpoints = Checkpoints(lambda path: store.save(path))
         return self._checkpoints
@@ -234,6 +235,7 @@ class KVStore(BaseStore):
         It maps names to numbers and strings, at most 4096 bytes as JSON. Anything else raises `ParameterError`. Assign
         a dictionary, or edit it in place: `kv.user_state["epoch"] = 3`.
         """
+        # The script sees only its own entries, not gradkv's. The copy refers to the store, to write edits back.
         register_with_yaml()
         state = ScriptState(without_own(self.checkpoints.user_state))
         state.store = self

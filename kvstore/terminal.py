@@ -10,6 +10,7 @@ log = logging.getLogger("kvstore")
 
 FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 ERASE_LINE = "\r\x1b[K"
+"""The terminal's control codes that return to the start of the line and erase it."""
 _DETAILED = logging.Formatter(FORMAT)
 _BRIEF = logging.Formatter("gradkv: %(message)s")
 
@@ -62,6 +63,7 @@ def inform(text: str, *arguments: object) -> None:
     if not log.hasHandlers():
         show_messages()
 
+    # Create the record directly, since `log.info` would be dropped at the level WARNING.
     record = log.makeRecord(log.name, logging.INFO, __file__, 0, text, arguments, None)
     tqdm = getattr(sys.modules.get("tqdm"), "tqdm", None)
 

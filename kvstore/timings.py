@@ -56,6 +56,8 @@ class Timings(Durations, frozen=True):
         for start, change in sorted(self.changes.items()):
             if start <= step and getattr(change, name) is not None:
                 value = getattr(change, name)
+
+        # A tuple has a value for each rank, and its last one applies to all further ranks.
         return float(value[min(rank, len(value) - 1)] if isinstance(value, tuple) else value or 0)
 
     def round_trip_of(self, measured: float) -> float:

@@ -14,12 +14,15 @@ from decimal import Decimal
 import msgspec
 
 _NUMBER = r"[+-]?(?:\d[\d_,]*\.?\d*|\.\d+)(?:[eE][+-]?\d{1,3})?"
+"""The pattern of a number, with an optional sign, digit separators, fraction and exponent."""
 _THOUSANDS = r"[+-]?[1-9]\d{0,2}(,\d{3})+(\.\d*)?"
+"""The pattern of a number whose commas may separate thousands."""
 _PREFIXES: dict[str, int] = {
     "": 1,
     **{letter: 1000**power for power, letter in enumerate("kmgt", 1)},
     **{f"{letter}i": 1024**power for power, letter in enumerate("kmgt", 1)},
 }
+"""The factor of each unit prefix in lower case: powers of 1000, or of 1024 with an "i"."""
 
 
 def _spellings(factors: Mapping[str, str]) -> dict[str, Decimal]:
@@ -44,6 +47,7 @@ class AmbiguousError(ValueError):
     """An error for input that has several common meanings. `choices` are unambiguous spellings of them."""
 
     def __init__(self, *choices: str) -> None:
+        """Build a message that offers the `choices`, and keep them as an attribute."""
         super().__init__(f"{' or '.join(choices)}; the value as written could mean either")
         self.choices = choices
 
@@ -62,6 +66,7 @@ def read_number(text: str) -> Decimal:
             raise AmbiguousError(text.replace(",", ""), text.replace(",", "."))
         text = text.replace(",", "")
 
+    # Any comma that is left is a decimal comma.
     try:
         return Decimal(text.replace(",", "."))
     except ArithmeticError:
@@ -101,6 +106,8 @@ def read_size(text: str) -> Decimal:
     found = re.fullmatch(r"([kmgt]i?|)(b|bytes?|)", unit.lower())
     if found is None:
         raise ValueError(allowed)
+
+    # A decimal prefix without a "B" could mean a power of 1000 or of 1024.
     if len(found[1]) == 1 and not found[2]:
         raise AmbiguousError(f"{number:f}{unit.upper()}B", f"{number:f}{unit.upper()}iB")
     return number * _PREFIXES[found[1]]
@@ -136,6 +143,8 @@ def read_duration(text: str) -> Decimal:
 
     # Split where a digit follows a letter, except for the e of an exponent.
     parts = [_split(part, allowed) for part in re.split(r"(?<=[a-df-z])\s*(?=\d)", text)]
+
+    # Each part is a number and a unit. A single number without a unit is in seconds.
     if len(parts) == 1 and not parts[0][1]:
         return parts[0][0]
     if any(unit not in _SECONDS for _, unit in parts):

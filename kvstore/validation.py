@@ -64,6 +64,7 @@ def convert_parameters(
     renamed = renamed or {}
     fields = {field.name: field for field in fields_of(struct)}
 
+    # `given_as` keeps the user's spelling of each name, to notice two spellings of one parameter.
     values: dict[str, Any] = {}
     given_as: dict[str, str] = {}
     for given, value in parameters.items():
@@ -211,6 +212,7 @@ def did_you_mean(name: str, known: Collection[str], prefix: str = "") -> str:
             return 0.0
         return 1.0 if sorted(one) == sorted(other) else difflib.SequenceMatcher(None, one, other).ratio()
 
+    # All candidates that tie for the best similarity are suggested, if it reaches `_MISSPELT`.
     best = max([_MISSPELT, *map(similarity, known)])
     near = [repr(candidate) for candidate in known if similarity(candidate) == best]
     return f"; did you mean {' or '.join(near)}?" if near else ""

@@ -46,13 +46,16 @@ class _DdpStandIn:
     """
 
     def __init__(self, patches: Patches, model: nn.Module, compressor: Compressor) -> None:
+        """Register hooks on the model's forward pass and on its trained parameters. `patches` removes them."""
         self._name = type(uncompiled(model)).__name__
         self._average = compressor.after_backward
         self._is_accumulating = False
         self._has_new_gradients = has_new_gradients = threading.Event()
+        """Set when a backward pass accumulates into a parameter, and cleared by the average."""
 
         @torch.compiler.disable  # type: ignore[untyped-decorator]
         def before_forward(module: nn.Module, _: Any) -> None:
+            """Call `compressor.before_forward` before each forward pass of the model that records gradients."""
             # A copy of the model has these hooks too, so compare the module.
             if module is model and torch.is_grad_enabled():
                 compressor.before_forward()

@@ -34,17 +34,21 @@ class AcceleratorExtension:
     """gradkv's addition to one accelerator, which extends its `save_state`, `load_state` and `log`.
 
     Attributes:
-        cycles: The life cycle of each module, until `accelerator.free_memory`.
+        cycles: The life cycle of each module, until `accelerator.free_memory`. A life cycle is the object that runs the
+            module's gradient compression (`Compressor`) or local steps (`LocalTraining`).
         patches: The changes to the accelerator that `accelerator.free_memory` undoes.
     """
 
     def __init__(self, accelerator: Any) -> None:
+        """Start without life cycles, and hook `save_state`, `load_state`, `log` and `free_memory` for good."""
         self.cycles: dict[nn.Module, LifeCycle] = {}
         self.patches = Patches()
         self._accelerator = accelerator
         self._metrics: IntervalMetrics | None = None
         self._warned = False
+        """Whether rank 0 has warned that other ranks did not call `save_state`."""
         self._has_chosen_checkpoint = False
+        """Whether this process has taken part in the job's one decision on where to resume from."""
         accelerator.register_save_state_pre_hook(self._save)
         internals.add_hooks(accelerator, self._may_load, self._restore, self._read_metrics, self._clear)
 
@@ -112,10 +116,13 @@ class AcceleratorExtension:
         flaw = None
         if directory is not None and self._accelerator.is_main_process:
             flaw = find_flaw(self._accelerator, directory)
+
+        # A script that passes a numbered directory may take its step count from that number.
         script_counts = input_dir is not None and number_in(Path(input_dir)) is not None
         if flaw is not None:
             log.warning("%s", flaw)
 
+        # The first replica decides whether the job uses this checkpoint or continues from its own state.
         if not cycle.resumes_from_framework(str(input_dir or "the latest checkpoint"), script_counts=True):
             if flaw is not None and script_counts and not cycle.local.kvstore.replaces:
                 # An interrupted save does not record its step, so it may be ahead of the job.
@@ -137,6 +144,7 @@ class AcceleratorExtension:
         return True
 
     def _local_training(self) -> LocalTraining | None:
+        """Return the life cycle of local steps, or None if this accelerator does not use them."""
         return next((cycle for cycle in self.cycles.values() if isinstance(cycle, LocalTraining)), None)
 
     def _save(self, models: Any, weights: Any, directory: str) -> None:
@@ -163,6 +171,7 @@ class AcceleratorExtension:
         main = self._accelerator.is_main_process
         timeout = max(start_timeout(config), 0 if main else config.peer_timeout or 0)  # Rank 0 may be evaluating.
 
+        # Creating a `StoreExchange` announces this rank. Only `values` and `missing` wait for the others.
         if any(isinstance(cycle, LocalTraining) and cycle.local.replica_size > 1 for cycle in cycles):
             StoreExchange("accelerator.save_state", None, timeout).values(ranks, timeout)
         elif len(ranks) > 1 and (compressors := [cycle for cycle in cycles if isinstance(cycle, Compressor)]):

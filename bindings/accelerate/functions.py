@@ -256,6 +256,7 @@ def use_local_steps(
     )
     started = cycle.start(training)
 
+    # `started` is False in a single process, which needs none of these hooks.
     if started:
         extension.add(module, cycle)
         _skip_later_broadcasts(accelerator, model)
@@ -313,6 +314,7 @@ class LocalStepsHandle(FixedSettings):
     """
 
     def __init__(self, accelerator: Any, module: nn.Module, optimizer: Any, local: LocalTraining | None) -> None:
+        """Wrap the optimizer's `step` to count steps. With a life cycle, also warn at exit if `finish` is missing."""
         self._cycle = local
         self._loader: JobLoader | None = None
         self._steps = 0
@@ -392,6 +394,8 @@ class LocalStepsHandle(FixedSettings):
         cycle = self._cycle
         patches = self._extension.patches
 
+        # A number that differs from the accelerator's is allowed only if the accelerator does not accumulate, and the
+        # job does not set its accumulation.
         of_accelerator = accelerator.gradient_accumulation_steps
         if accumulation_steps is None:
             accumulation_steps = of_accelerator
@@ -402,11 +406,13 @@ class LocalStepsHandle(FixedSettings):
             allowed = f"the accelerator's gradient_accumulation_steps, {of_accelerator}, {reason}"
             raise refused("accumulation_steps", accumulation_steps, allowed)
 
+        # A single process has no job to share with, but its loader ends at the same step.
         if cycle is None:
             alone = SingleProcessLoader(accelerator, loader, settings, lambda: self.steps)
             internals.replace_skipping(patches, accelerator, alone, alone.skipping)
             return alone
 
+        # The job divides the whole dataset, so undo the sharding of `prepare`.
         check_shared_data(accelerator)
         given = loader
         loader = unprepared(accelerator, loader)
@@ -419,6 +425,8 @@ class LocalStepsHandle(FixedSettings):
             seed=seed,
             divide_accumulation=divides,
         )
+
+        # The script may end its loop at the step count that it derives from its own loader.
         passes_of(shared).limits.add(settings.steps_of(given))
 
         # Set the prepared schedulers from the job's progress. They count one step for each process.
@@ -507,7 +515,10 @@ class LocalStepsHandle(FixedSettings):
         internals.stop_synchronizing_generators(self._extension.patches, loader)
 
     def _step(self) -> None:
-        """Count an optimizer step that has just ended, and pass it on to the life cycle and the shared loader."""
+        """Count an optimizer step that has just ended, and pass it on to the life cycle and the shared loader.
+
+        The life cycle runs a round here if one is due.
+        """
         self._steps += 1
         if self._cycle is not None:
             self._cycle.step()
@@ -516,6 +527,7 @@ class LocalStepsHandle(FixedSettings):
 
 
 def _warn_if_unfinished(divergence: Divergence) -> None:
+    """Warn at exit if the replicas have trained since their models were last merged by `finish`."""
     if divergence.is_unfinished:
         log.warning("the replicas' models may differ: call finish() on the result of use_local_steps after training")
 
@@ -546,6 +558,7 @@ def _skip_later_broadcasts(accelerator: Any, model: nn.Module) -> None:
 
 
 def _check_accelerator(accelerator: Any) -> None:
+    """Raise ParameterError unless `accelerator` has the hook method by which an `Accelerator` is recognized."""
     if not hasattr(accelerator, "register_save_state_pre_hook"):
         raise refused("accelerator", type(accelerator).__name__, "an accelerate.Accelerator")
 

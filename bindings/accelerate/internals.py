@@ -203,13 +203,17 @@ def add_hooks(
         return result
 
     def log(method: Callable[..., Any], values: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+        """Run accelerate's `log` with gradkv's metrics added. The script's values win if a name is in both."""
         return method({**metrics(), **values}, *args, **kwargs)
 
     def free_memory(method: Callable[..., Any], *args: Any) -> Any:
+        """Call `before_free`, and then accelerate's `free_memory`."""
         before_free()
         return method(*args)
 
     accelerator.register_load_state_pre_hook(lambda models, directory: directories.append(Path(directory)))
+
+    # These `Patches` are never closed, so the wrappers outlast `free_memory`.
     for wrapper in (load_state, log, free_memory):
         Patches().wrap(accelerator, wrapper.__name__, wrapper)
 
@@ -250,6 +254,7 @@ def before_backward(patches: Patches, accelerator: Any, callback: Callable[[Any]
     """
 
     def backward(method: Callable[..., Any], loss: Any, **options: Any) -> Any:
+        """Pass the batch's detached share of the loss to `callback`, and then run accelerate's `backward`."""
         callback(loss.detach() / accelerator.gradient_accumulation_steps)
         return method(loss, **options)
 
@@ -260,6 +265,7 @@ def replace_skipping(patches: Patches, accelerator: Any, loader: Any, skip: Call
     """Have `accelerator.skip_first_batches(loader, count)` return `skip(count)`."""
 
     def skip_first_batches(method: Callable[..., Any], dataloader: Any, num_batches: int = 0) -> Any:
+        """Return `skip(num_batches)` for `loader`, and accelerate's own result for any other loader."""
         return skip(num_batches) if dataloader is loader else method(dataloader, num_batches)
 
     patches.wrap(accelerator, "skip_first_batches", skip_first_batches)
@@ -271,6 +277,7 @@ def extend_no_sync(patches: Patches, accelerator: Any, model: nn.Module, wrapper
 
     @contextlib.contextmanager
     def no_sync(method: Callable[..., Any], model: nn.Module) -> Iterator[None]:
+        """Enter accelerate's `no_sync`, and for the trained model also `wrapper.no_sync()`."""
         with method(model), wrapper.no_sync() if uncompiled(model) is trained else contextlib.nullcontext():
             yield
 
@@ -306,6 +313,7 @@ def after_prepare(patches: Patches, accelerator: Any, name: str, callback: Calla
     """
 
     def prepare(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Call the accelerator's method, pass its result to `callback`, and return that result."""
         result = method(*args, **kwargs)
         callback(result)
         return result
@@ -337,6 +345,7 @@ def replace_initial_broadcast(accelerator: Any, own_tensors: Callable[[nn.Module
             synchronize(ddp, options, own_tensors(ddp.module))
             handler.register_comm_hook(ddp)
 
+        # accelerate calls `register_comm_hook` just after it has wrapped the model in DDP.
         with Patches() as patches:
             stand_in = SimpleNamespace(to_kwargs=lambda: without_broadcast(options), register_comm_hook=after_wrapping)
             patches.set(accelerator, "ddp_handler", stand_in)

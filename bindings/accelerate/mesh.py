@@ -46,6 +46,7 @@ def check_mesh(accelerator: Any, model: nn.Module, replica_size: int | None) -> 
     if not meshes or accelerator.num_processes == 1 or worker_name():
         return
 
+    # A mesh with replicas has two dimensions: the replicas, and the shards of each.
     machines = find_machines(None, accelerator.device)
     if any(mesh.ndim != 2 or mesh.size(0) == 1 for mesh in meshes):
         raise ConfigError(
@@ -53,6 +54,7 @@ def check_mesh(accelerator: Any, model: nn.Module, replica_size: int | None) -> 
             f"gradkv could reduce: {remedy(machines, replica_size)}"
         )
 
+    # Each row of a mesh has the ranks of one replica. Find the rows that lie on several machines.
     machine_of = {rank: number for number, ranks in enumerate(machines) for rank in ranks}
     spanning = [ranks for mesh in meshes for ranks in mesh.mesh.tolist() if len({*map(machine_of.get, ranks)}) > 1]
     if spanning and replica_size is None and dist.get_rank() == 0:
@@ -70,6 +72,7 @@ def mesh_shape(machines: Sequence[Sequence[int]], replica_size: int | None = Non
     A replica is one machine, or `replica_size` ranks. Returns None unless that gives at least two equal replicas, each
     of at least two consecutive ranks.
     """
+    # Machines can be replicas only if they have consecutive ranks, and equally many.
     ranks = [rank for machine in machines for rank in machine]
     if replica_size is None and (ranks != sorted(ranks) or len(set(map(len, machines))) > 1):
         return None

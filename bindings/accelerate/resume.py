@@ -42,6 +42,7 @@ def find_flaw(accelerator: Any, directory: Path) -> str | None:
         # The script's hooks may load the models from other files.
         if not internals.has_load_hooks_of_script(accelerator):
             for name in _numbered("model", ".safetensors", len(prepared.models)):
+                # Without safetensors, accelerate writes "pytorch_model.bin" instead.
                 unsafe = "pytorch_" + name.replace(".safetensors", ".bin")
                 is_unsafe = (directory / unsafe).exists() and not (directory / name).exists()
                 needed.append(unsafe if is_unsafe else name)

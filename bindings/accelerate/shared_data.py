@@ -38,17 +38,22 @@ class JobLoader:
         before_pass: Callable[[], None],
         cycle: LocalTraining,
     ) -> None:
+        """Wrap `shared` without reading from it. `before_pass` is called at the start of each pass."""
         self._accelerator = accelerator
         self._shared = shared
         self._before_pass = before_pass
         self._cycle = cycle
         self._passes = passes_of(shared)
+
+        # `_has_taken_last_step`: the job's last optimizer step is done. `_has_finished`: no further `finish` is due.
+        # `_has_backward`: the script has begun its first backward pass.
         self._has_finished = self._has_taken_last_step = self._has_backward = False
         self._rates: list[float] = []
         """The learning rates of the first steps, for `_check_schedule`."""
         self._script_accumulation_steps: int = accelerator.gradient_accumulation_steps
         """The script's own `gradient_accumulation_steps`, which is restored after each pass."""
         self._step: int | None = None
+        """The step whose accumulation was last given to the accelerator, or None at the start of a pass."""
 
     def __getattr__(self, name: str) -> Any:
         """Delegate public attributes to the shared loader. For `sampler`, explain why there is none."""
@@ -117,8 +122,10 @@ class JobLoader:
             return
 
         self._has_taken_last_step = True
-        # The script may yet update buffers in this step, so the end of the pass finishes again. That needs all
-        # machines to get there or none. It is certain if they have counted the same steps, or none is at a limit.
+
+        # The script may yet update buffers in this step, so the end of the pass finishes again. That needs all machines
+        # to get there or none. It is certain if they have counted the same steps, or none is at a limit, a step at
+        # which its script may end the loop. `finish` gives each machine's note on these two facts to all.
         cycle.finish(note=[shared.steps_taken == steps, steps < min(self._passes.limits)])
         notes = [note or [False, False] for note in cycle.notes.values()]  # A machine that stopped early has no note.
         self._has_finished = not (all(same for same, _ in notes) or all(below for _, below in notes))
@@ -161,6 +168,7 @@ class SingleProcessLoader:
     """A replacement for `JobLoader` in a process that trains alone, so that the same script runs there."""
 
     def __init__(self, accelerator: Any, loader: Any, settings: DataSettings, steps: Callable[[], int]) -> None:
+        """Prepare `loader` with the accelerator. `steps` returns the number of optimizer steps so far."""
         self._loader = accelerator.prepare_data_loader(loader)
         self._settings = settings
         self._steps = steps
@@ -178,6 +186,7 @@ class SingleProcessLoader:
 
     @property
     def total_steps(self) -> int:
+        """The number of optimizer steps of the whole run."""
         return self._settings.steps_of(self._loader)
 
     @property
@@ -187,6 +196,7 @@ class SingleProcessLoader:
 
     @property
     def is_done(self) -> bool:
+        """Whether the run has taken its last optimizer step."""
         return self._steps() >= self.total_steps
 
     def set_epoch(self, epoch: int) -> None:
@@ -199,6 +209,7 @@ class SingleProcessLoader:
         return len(self._loader)
 
     def __iter__(self) -> Iterator[Any]:
+        """Return the batches of one pass, without the first ones that `skipping` has asked to skip."""
         return islice(self._batches(), self._to_skip, None)
 
     def _batches(self) -> Iterator[Any]:
@@ -244,6 +255,7 @@ def unprepared(accelerator: Any, loader: Any) -> Any:
         return loader  # `share_data` reports the problem.
     internals.add_generator(batch_sampler)
 
+    # A plain `BatchSampler` is replaced by the arguments from which a `DataLoader` creates one.
     if type(batch_sampler) is not BatchSampler:
         return loader_like(loader, batch_sampler=batch_sampler)
     return loader_like(

@@ -16,6 +16,7 @@ def include_state(accelerator: Any, cycle: LocalTraining, patches: Patches) -> N
     """
 
     def save() -> dict[str, Any]:
+        """Return the `state_dict` of the loss scaler, each stateful loader and each custom object, by name."""
         return {name: stateful.state_dict() for name, stateful in _objects(accelerator, cycle).items()}
 
     saved = cycle.include_framework_state(save)

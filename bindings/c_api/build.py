@@ -62,6 +62,7 @@ except Exception as error:
 
 def declarations(header: str) -> str:
     """Return the text of a header without its preprocessor directives, which cffi cannot parse."""
+    # Drop the C++ blocks with their contents, and then the remaining directives.
     plain = re.sub(r"^#ifdef __cplusplus$.*?^#endif$", "", header, flags=re.MULTILINE | re.DOTALL)
     return re.sub(r"^#.*$", "", plain, flags=re.MULTILINE)
 
@@ -87,9 +88,12 @@ def build(folder: Path) -> Path:
     shutil.copy(HEADER, folder)
     header = HEADER.read_text()
 
+    # The library exports the header's functions, which Python implements.
     builder = FFI()
     builder.embedding_api(declarations(header))
     builder.cdef('int free_stores_at_exit(void); extern "Python" void free_stores(void);')
+
+    # Link against this Python's library, and have cffi start Python through the function in `SOURCE`.
     libraries = [str(sysconfig.get_config_var("LIBDIR"))]
     builder.set_source(
         "_kvstore_c",

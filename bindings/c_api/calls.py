@@ -45,6 +45,8 @@ def _create(type: Any, out: Any) -> int:
     handle = flat.create(_text(type, "type"))
     if handle > 0:
         out[0] = ffi.cast("void *", handle)
+
+    # `flat` returns a positive handle or -1, and C expects 0 or -1.
     return min(handle, 0)
 
 
@@ -68,6 +70,7 @@ def _set_updater(store: int, updater: Any, str_updater: Any, updater_handle: Any
 
         handles = handle_of(np.ascontiguousarray(gradient)), handle_of(value)
         try:
+            # `address` raises if the callback is NULL. Its message continues this name with "is NULL".
             address(function, f"key {key!r} needs {name}, which")(c_key, *handles, updater_handle)
         finally:
             for handle in handles:
@@ -88,7 +91,8 @@ def _get_type(store: int, type: Any) -> int:
 def _get_num_dead_node(store: int, node_id: int, ret: Any, timeout_sec: int) -> int:
     """Write the number of dead processes in the roles of the bit mask `node_id` to `ret`.
 
-    A `timeout_sec` of 0 uses the job's setting. Returns 0, or -1 on failure.
+    A `timeout_sec` of 0 uses the job's setting. Returns 0, or -1 if the store fails. An invalid mask raises
+    ParameterError.
     """
     if not 1 <= node_id <= sum(NODES):
         allowed = "a sum of 1 (scheduler), 2 (servers) and 4 (workers)"
@@ -100,7 +104,10 @@ def _get_num_dead_node(store: int, node_id: int, ret: Any, timeout_sec: int) -> 
 
 
 def _write_result(ret: Any, value: int) -> int:
-    """Write `value` to the C pointer `ret`, and return 0. A negative value means a failure: return -1 instead."""
+    """Write `value` to the C pointer `ret`, and return 0.
+
+    A negative value means a failure: nothing is written, and the result is -1. A NULL pointer raises ParameterError.
+    """
     if value < 0:
         return -1
     address(ret, "the pointer to the result")[0] = value
@@ -211,6 +218,7 @@ def _as_c(name: str) -> Callable[..., int]:
 
     @reported(-1)
     def call(*arguments: Any) -> int:
+        """Call the Python function behind `name` with C's arguments, and return its status code, or 0 for None."""
         if name in _OTHERS:
             return _OTHERS[name](*arguments) or 0
         return _OF_STORES[name](number(arguments[0]), *arguments[1:])
@@ -237,6 +245,7 @@ def connect(library: Any, functions: Any) -> None:
             functions.free_stores_at_exit()
         return code
 
+    # `error` is the value that cffi returns to C if the Python function raises.
     for name, call in {**CALLS, "MXKVStoreCreate": create}.items():
         library.def_extern(name=name, error=ffi.NULL if name == "MXGetLastError" else -1)(call)
     library.def_extern(name="free_stores")(_free_stores)

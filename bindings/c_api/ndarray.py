@@ -74,6 +74,7 @@ def MXNDArrayCreateEx(
     `dev_id` and `delay_alloc` are ignored. Raises NotSupportedError for another `dev_type` than the CPU, and ArrayError
     for an invalid dtype or shape.
     """
+    # This raises if `out` is NULL.
     address(out, "out")
     if dev_type != CPU:
         raise NotSupportedError(f"dev_type is {dev_type}, but this API supports only host memory (dev_type {CPU})")
@@ -102,6 +103,7 @@ def MXNDArrayCreate(shape: Any, ndim: int, dev_type: int, dev_id: int, delay_all
 
 
 def MXNDArrayFree(handle: Any) -> None:
+    """Free the handle of an array. Raise ParameterError if it is unknown or already freed."""
     array_of(handle)  # This raises if the handle is unknown.
     del _arrays[number(handle)]
 
@@ -133,17 +135,25 @@ def MXNDArrayWaitAll() -> None:
 
 
 def MXNDArrayGetData(handle: Any, out_pdata: Any) -> None:
+    """Write a pointer to the array's own memory, not to a copy, to `out_pdata`."""
     address(out_pdata, "out_pdata")[0] = _memory(array_of(handle))
 
 
 def MXNDArrayGetShape(handle: Any, out_dim: Any, out_pdata: Any) -> None:
+    """Write the number of dimensions to `out_dim`, and a pointer to the shape to `out_pdata`.
+
+    The pointer stays valid until the handle is freed.
+    """
     array, lengths = _entry(handle)
+
+    # Check both pointers before writing to either.
     address(out_pdata, "out_pdata")
     address(out_dim, "out_dim")[0] = array.ndim
     out_pdata[0] = lengths
 
 
 def MXNDArrayGetDType(handle: Any, out_dtype: Any) -> None:
+    """Write the array's type code, from `CODES`, to `out_dtype`."""
     address(out_dtype, "out_dtype")[0] = CODES[array_of(handle).dtype.name]
 
 

@@ -64,7 +64,9 @@ class Compressor(LifeCycle):
         self._compression_params = codec_fields(compression_params)
         self._exempt = list(exempt) if isinstance(exempt, Iterable) and not isinstance(exempt, str) else exempt
         self._number = number
+
         self._model: weakref.ref[nn.Module] | None = None
+        """The model or wrapper to which the hook is attached, or None before `attach`."""
         self._shards = 1
         """The number of processes over which FSDP2 shards a replica, or 1 without FSDP2."""
         self._spans_groups = False
@@ -122,6 +124,7 @@ class Compressor(LifeCycle):
         if self._model is not None and self._model() is model:
             return True
 
+        # There are three ways to attach: to a DDP wrapper, to an FSDP2 model, or to the bare model of a lone process.
         self._has_ddp = True
         if isinstance(model, nn.parallel.DistributedDataParallel):
             self._hook = self._hook_ddp(model)
@@ -209,6 +212,7 @@ class Compressor(LifeCycle):
             log.warning("the machines train on the same samples, unless the script shards them. %s", SHARD_THE_DATA)
 
     def stats(self) -> dict[str, Any]:
+        """Return the hook's counters of communication."""
         return self._hook.stats()
 
     def has_error_feedback(self) -> bool:
@@ -217,6 +221,7 @@ class Compressor(LifeCycle):
 
     @property
     def process_name(self) -> str:
+        """This process's rank among those whose gradients are averaged, as a string."""
         return str(self._place.rank)
 
     def save(self, directory: Path) -> None:
@@ -244,6 +249,7 @@ class Compressor(LifeCycle):
             log.warning(text, directory, shards, self._shards)
             return
 
+        # The hook's "memory" is its error feedback, which is valid only for the same rank in a job of the same size.
         saver = saved_by, state["world_size"] * shards
         if state["memory"] and saver != self._place:
             log.warning("rank %d resumes without its error feedback: %s was saved by rank %d of %d", rank, path, *saver)
@@ -257,6 +263,8 @@ class Compressor(LifeCycle):
         """
         own = self._hook.state_dict()
         rank, size = rank_and_size() or (0, 1)
+
+        # The hook's "memory" is its error feedback.
         if own["memory"] and not collective and rank == 0 and size > 1:
             log.warning("the ranks do not save this checkpoint at the same step, so it lacks their error feedback")
 
@@ -272,6 +280,8 @@ class Compressor(LifeCycle):
         if state is None:
             return
 
+        # Use this rank's own state if there is one. Under `gradkv launch`, the list covers only one process group, so
+        # its length is not compared.
         first = state[0]
         codec = self._hook.state_dict()["codec"]
         own = [saved for saved in state if (saved["rank"], saved["world_size"]) == self._place]
@@ -318,7 +328,7 @@ def _warn_of_large_buffers(ddp: nn.parallel.DistributedDataParallel) -> None:
     """
     buffer_bytes = sum(buffer.nbytes for buffer in ddp.modules_buffers if has_elements(buffer))
 
-    # This assumes two bits per element.
+    # This assumes two bits per element, which is four elements per byte.
     gradient_bytes = sum(p.numel() for p in ddp.parameters() if p.requires_grad) // 4
     if ddp.broadcast_buffers and buffer_bytes > max(gradient_bytes, _FEW_BUFFER_BYTES):
         log.warning(

@@ -37,6 +37,10 @@ class FrameworkState:
     """
 
     def __init__(self, handle: FrameworkHandle, parts: Callable[[], Mapping[str, Any]]) -> None:
+        """Create the entry, which checkpoints include only after `register`.
+
+        `parts` returns the framework's state to save, by name.
+        """
         self._replica = handle.replica_group
         self._entry = handle.periodic_entry(_NAME, self._collect)
         self._parts = parts
@@ -87,6 +91,7 @@ class FrameworkState:
         if self._replica.position > 0:
             return None
 
+        # Each part is serialized separately, so that one that fails does not lose the others.
         serialized = {}
         for name, part in parts.items():
             try:
@@ -96,6 +101,7 @@ class FrameworkState:
         return serialize({"version": VERSION, "parts": serialized, "random": random})
 
     def _warn_once(self, what: str, error: Exception) -> None:
+        """Log that periodic checkpoints lack the part `what` because of `error`, once for each `what`."""
         if what not in self._unsaved:
             self._unsaved.add(what)
             log.warning("periodic checkpoints lack the framework's %s: %s", what, error)

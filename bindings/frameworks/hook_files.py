@@ -42,11 +42,13 @@ class HookFiles:
     def write(self, rank: int, state: Mapping[str, Any], shards: int) -> None:
         """Save the hook's `state` as this rank's file, and delete previous versions that are no longer needed.
 
-        `shards` is the number of processes over which FSDP2 shards a replica. Raises CheckpointError.
+        The directory is created if necessary, and an existing file becomes a previous version. `shards` is the number
+        of processes over which FSDP2 shards a replica. Raises CheckpointError.
         """
         file = self._file(rank)
         step = max((parameter["round"] for parameter in state["parameters"].values()), default=0)
 
+        # Write under a temporary name first, so that an interruption leaves the old file intact.
         try:
             self._directory.mkdir(parents=True, exist_ok=True)
             save_states({"version": FILE_VERSION, "hook": state, "shards": shards, "step": step}, staged(file))
@@ -56,7 +58,8 @@ class HookFiles:
         finally:
             discard([staged(file)])
 
-        # List the previous versions before reading the labels, since other ranks may be saving.
+        # List the previous versions before reading the labels (each file's step and number of ranks), since other ranks
+        # may be saving. Without a complete checkpoint, only one previous version of this rank's file is kept.
         previous = previous_in(self._directory, f"{self._prefix}.*")
         if (whole := _latest_complete_label(self._labelled())) is None:
             discard(previous_versions(file)[1:])
@@ -84,11 +87,16 @@ class HookFiles:
 
     def _numbered(self, suffix: str) -> dict[int, Path]:
         """Return the current path of each rank's file with this suffix, even if only a previous version exists."""
+        # The rank is the third part of the name "codec_hook.MODEL.RANK.SUFFIX".
         files = {file.name.split(".")[2]: file for file in self._directory.glob(f"{self._prefix}.*.{suffix}")}
         return {int(rank): current_name(file) for rank, file in files.items() if rank.isdecimal()}
 
     def _labelled(self) -> dict[int, dict[_Label | None, Path]]:
-        """Return the versions of each rank's file by their labels, the latest first."""
+        """Return for each rank a mapping from label to version of its file, the latest first.
+
+        A label is the step and the number of ranks in a file's header, or None if that is unreadable. Of several
+        versions with one label, the latest is kept.
+        """
         labelled: defaultdict[int, dict[_Label | None, Path]] = defaultdict(dict)
         for rank, file in self._numbered("safetensors").items():
             for version in versions(file):
@@ -119,6 +127,7 @@ def read_hook_file(path: Path) -> tuple[dict[str, Any], int]:
 
 def _latest_complete_label(labelled: Mapping[int, Mapping[_Label | None, Path]]) -> _Label | None:
     """Return the label of the latest checkpoint for which every rank in `labelled` has a file, or None."""
+    # The candidates are the labels of the lowest rank, the latest first.
     for label in labelled[min(labelled)] if labelled else ():
         # Files of higher ranks are left from a larger job.
         if label is not None and all(label in labelled[rank] for rank in labelled if rank < label.ranks):
@@ -131,6 +140,7 @@ def _label_of(path: Path) -> _Label | None:
 
     Only the header is read, since error feedback has the model's size.
     """
+    # A safetensors file begins with the length of its JSON header, in 8 bytes.
     try:
         with path.open("rb") as file:
             header = file.read(min(int.from_bytes(file.read(8), "little"), MAX_HEADER))

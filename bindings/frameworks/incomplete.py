@@ -39,6 +39,7 @@ def is_truncated(file: Path) -> bool:
         except SafetensorError:
             return True
 
+    # `torch.save` writes a zip file, whose directory is at its end. An empty file counts as truncated too.
     with file.open("rb") as content:
         return _ZIP_START.startswith(content.read(len(_ZIP_START))) and not zipfile.is_zipfile(content)
 
@@ -58,11 +59,14 @@ def first_checkpoint_loads(cycle: LocalTraining, flaw: str | None, script_counts
     """
     local = cycle.local
     first_flaw, script_counts = cycle.handle.first_replica_value([flaw, script_counts], "the flaw") or (None, False)
+
+    # The first machine's checkpoint is complete. Others may lack files, unless one process group spans them.
     if first_flaw is None:
         if flaw is not None and local.group_spans_replicas:
             raise _IncompleteError(f"{flaw}: replace it with a copy of the first machine's")
         return True
 
+    # Otherwise the job needs a periodic checkpoint to continue from. `joined_at` is 0 without one.
     if not local.kvstore.joined_at:
         reason = "The job has no periodic checkpoint"
     elif script_counts:

@@ -18,11 +18,13 @@ class Interval(int):
     _remainder: Callable[[int], int]
 
     def __new__(cls, value: int, remainder: Callable[[int], int]) -> Interval:
+        """Create the integer `value`, with the function `remainder` that answers `count % interval`."""
         interval = super().__new__(cls, value)
         interval._remainder = remainder
         return interval
 
     def __rmod__(self, count: int) -> int:
+        """Return `remainder(count)` as the result of `count % self`, instead of the arithmetic remainder."""
         return self._remainder(count)
 
     def __reduce__(self) -> tuple[Any, ...]:

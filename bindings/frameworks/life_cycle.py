@@ -53,7 +53,10 @@ class LifeCycle(ABC):
     """
 
     def own_tensors(self, module: nn.Module) -> set[int]:
-        """Return the `id` of each tensor of a model that keeps its rank's values when the framework wraps it."""
+        """Return the `id` of each tensor of a model that keeps its rank's values when the framework wraps it.
+
+        By default there are none.
+        """
         return set()
 
     @abstractmethod
@@ -61,10 +64,10 @@ class LifeCycle(ABC):
         """Begin a run. Returns False, with a warning, in a single process: call no other method then."""
 
     def step(self) -> None:  # noqa: B027
-        """Count an optimizer step, also one that the gradient scaler skipped."""
+        """Count an optimizer step, also one that the gradient scaler skipped. By default it does nothing."""
 
     def finish(self) -> None:  # noqa: B027
-        """Give all ranks the same model. Training may continue."""
+        """Give all ranks the same model. Training may continue. By default it does nothing."""
 
     @property
     @abstractmethod

@@ -95,7 +95,10 @@ class LocalTraining(LifeCycle):
     local: LocalSteps
 
     def __init__(self, arguments: Mapping[str, Any], interface: Interface = Interface.TORCH) -> None:
-        """Validate `arguments`, the settings that the user has given to this `interface`. Raises ParameterError."""
+        """Validate `arguments`, the settings that the user has given to this `interface`. Raises ParameterError.
+
+        No job is joined, and no `LocalSteps` is created, until `start`.
+        """
         for name in _FROM_FRAMEWORK:
             if name in arguments:
                 text = f"{name} is not a setting here, because the binding takes it from the framework: remove it"
@@ -118,7 +121,9 @@ class LocalTraining(LifeCycle):
         self.has_caught_up = False
         self.notes: dict[int, Any] = {}
         self._follows_round = False
+        """Whether a round began in the last step. `step` sets it, and the next `begin_step` clears it."""
         self._finished_at: int | None = None
+        """The step of the last `finish`, or None if this run has not finished."""
         self._open: list[LocalStepsCloser] = []
         """The closer of `local`, as the list's only entry, until another run closes it."""
 
@@ -186,6 +191,8 @@ class LocalTraining(LifeCycle):
                 ddp=training.ddp,
                 **self.settings.values_of(names_of(Interface.TORCH)) | defaults,
             )
+
+            # The context stays open until the run ends, or is closed here if `LocalSteps` raises.
             training.cleanup.push(stack.pop_all())
 
         self._open.append(self.handle.closing)
@@ -233,6 +240,8 @@ class LocalTraining(LifeCycle):
         A script that reads the data itself knows its position only from the framework's checkpoint. So for such a
         script that checkpoint takes precedence over a periodic one.
         """
+        # `replaces` is true for a replacement worker. `joined_at` is nonzero if the job was already under way or
+        # resumed.
         store = self.local.kvstore
         return bool(store.replaces or (store.joined_at and self.loader is not None))
 
@@ -252,6 +261,7 @@ class LocalTraining(LifeCycle):
                 log.warning("the job continues at its step %d, so %s is not used", self.local.steps, checkpoint)
             return False
 
+        # One process group runs one framework. Otherwise, the first replica's finding holds for all.
         if self.local.group_spans_replicas:
             return checkpoint is not None
         if self.handle.first_replica_value(checkpoint, "the checkpoint to resume from") is not None:
@@ -368,6 +378,8 @@ class LocalTraining(LifeCycle):
         """
         loader = self.loader
         local = self.local
+
+        # The loop may end if it was asked to, has no shared data, has used all of it, or has already finished here.
         if not (is_asked or loader is None or loader.is_done or self._finished_at == local.steps):
             raise ConfigError(
                 f"the training loop has ended at step {local.steps} of {loader.total_steps}, although nothing has "
@@ -375,6 +387,7 @@ class LocalTraining(LifeCycle):
                 "have the versions that gradkv needs, and that its trainer has no loop of its own"
             )
 
+        # Each replica's note is a pair: the caller's `note`, and the first replica's random generators.
         self.handle.set_final_note([note, self._randomness and self._randomness.final_note()])
         local.finish(stop_others=is_asked or loader is not None)
         # A worker with a loop of its own sends no note.
@@ -387,6 +400,7 @@ class LocalTraining(LifeCycle):
         self._finished_at = local.steps
 
     def stats(self) -> dict[str, Any]:
+        """Return the cumulative communication counters of the current `LocalSteps`."""
         return self.local.stats()
 
     @property
@@ -451,6 +465,7 @@ class LocalTraining(LifeCycle):
             if self.local.group_spans_replicas:
                 return self.local.checkpoint_dict(*self._training.replica_state())
 
+            # Write this replica's files to a temporary folder, and gather their bytes from its processes.
             with tempfile.TemporaryDirectory(prefix="framework_checkpoint.") as folder:
                 self.save(Path(folder))
                 own = {path.name: torch.from_numpy(np.fromfile(path, np.uint8)) for path in Path(folder).glob(PATTERN)}
@@ -506,4 +521,5 @@ def _inner_optimizers(training: TrainingRunSpec) -> list[torch.optim.Optimizer] 
 
 
 def warn_of_single_process(remedy: str) -> None:
+    """Log a warning that local steps do nothing in a single process, ending with the advice `remedy`."""
     log.warning("training runs in a single process, so nothing is exchanged and no outer step is taken: %s", remedy)

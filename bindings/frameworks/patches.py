@@ -71,4 +71,5 @@ def view_of(owner: Any, **attributes: Any) -> Any:
 
 
 def _constant_property(value: Any) -> property:
+    """Return a read-only property that always gives `value`."""
     return property(lambda self: value)

@@ -47,6 +47,7 @@ class OwnRandomness:
     """
 
     def __init__(self, replica: int, device: torch.device, all_gather: Callable[[NDArray], Sequence[Any]]) -> None:
+        """Record the script's seed and the state of the generators. Nothing is seeded or exchanged yet."""
         self._replica = replica
         self._device = device
         self._all_gather = all_gather
@@ -79,6 +80,8 @@ class OwnRandomness:
                 self._offsets = self._compare_generators()
 
         self._seeded[stage] = step
+
+        # Seeding also changes `torch.initial_seed()`, so the script's value is put back.
         if self._replica:
             of_script = torch.initial_seed()
             self._seed_generators(_digest(f"{of_script} {self._replica} {step} {stage}".encode()))
@@ -102,6 +105,8 @@ class OwnRandomness:
         first replica has another seed or sent no note, this replica returns to its generators from before training.
         """
         self._seeded.clear()
+
+        # The note is a pair of the seed and the encoded generators, which are "" if they have not changed.
         if of_first is not None:
             self._final_state = of_first[1] or self._final_state
         if self._replica == 0:
@@ -114,6 +119,8 @@ class OwnRandomness:
             is_own = {"python": python, "numpy": numpy, "cuda": any(gpus), "gpus": any(gpus)}
             own = {name: state for name, state in self._initial_state.items() if is_own.get(name)}
             state = deserialize(zlib.decompress(base64.b64decode(self._final_state)), "the first machine's generators")
+
+            # The states of another type of device cannot be loaded.
             if state["device"] != self._device.type:
                 state["gpus"] = []
             self._set_state(state | own)
@@ -123,6 +130,7 @@ class OwnRandomness:
 
         A generator's offset is the position of the first generator of its kind that is equal to it.
         """
+        # There are three kinds of generator: Python's, NumPy's and the GPUs'. Each kind has a list of digests.
         own = [[_digest(serialize([self._initial_state[name]]).tobytes())] for name in ("python", "numpy")]
         own.append([_digest(str(gpu.initial_seed()).encode()) for gpu in gpu_generators(self._device)])
         processes = [deserialize(data, "the seeds of another process") for data in self._all_gather(serialize(own))]
@@ -151,6 +159,7 @@ class OwnRandomness:
         return global_state() | {"device": self._device.type, "gpus": gpus}
 
     def _set_state(self, state: dict[str, Any]) -> None:
+        """Set the global generators, and those of the device's GPUs, to a result of `_state`."""
         for gpu, saved in zip(gpu_generators(self._device), state["gpus"], strict=False):
             gpu.set_state(saved)
         set_global_state(state)

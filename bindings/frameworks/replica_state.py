@@ -27,6 +27,7 @@ class ReplicaState(NamedTensors):
     """
 
     def __init__(self, optimizers: Iterable[Any], schedulers: Iterable[Any], scaler: Any) -> None:
+        """Hold the optimizers. The schedulers and the scaler are included only if there is a scaler."""
         self._parts = {f"optimizer {number}": part for number, part in enumerate(optimizers)}
 
         # With a scaler, replicas skip different steps, and so their schedulers differ too.
@@ -40,6 +41,7 @@ class ReplicaState(NamedTensors):
         return [{"params": list(filter(is_sharded, group["params"]))} for group in groups]
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the format version, and under "parts" the `state_dict` of each held object by name."""
         return {"version": VERSION, "parts": {name: part.state_dict() for name, part in self._parts.items()}}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

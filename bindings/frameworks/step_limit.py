@@ -27,6 +27,7 @@ def explain_step_limit(cycle: LocalTraining, max_steps: int, may_divide: bool = 
     if local.num_replicas == 1 or not speaks_for_job:
         return
 
+    # Suggest dividing the accumulation only if the settings, the model's sharding and the dataset allow it.
     remedy = "lower max_steps"
     if (
         may_divide

@@ -23,6 +23,7 @@ class JobAccumulation:
     """
 
     def __init__(self, patches: Patches, trainer: Any, batches: Callable[[], int]) -> None:
+        """Wrap the Trainer's fetching of a step's batches, `on_step_end` and `on_epoch_end`, until `patches` closes."""
         self.steps = self.total_batches = 0
         self._trainer = trainer
         self._batches = batches
@@ -39,6 +40,9 @@ class JobAccumulation:
         It also sets `gradient_accumulation_steps` to that number until the step ends.
         """
         batches = self._batches()
+
+        # The Trainer ends a step when its count of the epoch's batches is a multiple of the accumulation.
+        # `counted_from` makes those multiples count from this step's first batch.
         interval = counted_from(self._batches_in_epoch, batches)
         override_arguments(self._within_step, self._trainer, gradient_accumulation_steps=interval)
         self._batches_in_epoch += batches

@@ -61,6 +61,7 @@ def attach(trainer: Any) -> None:
 
     A Trainer that has such a callback keeps its own. Raises ConfigError if it has a `CompressionCallback`.
     """
+    # These two apply to every call, also for a Trainer that has been handled before.
     TRAINER_FOUND.set()
     always_show_messages(checked_level(os.environ.get(ENVIRONMENT["log"]) or "warning"))
     if trainer in _seen:
@@ -124,7 +125,11 @@ def _choose_output_dir(trainer: Any, may_lock: bool) -> Path | None:
 
 
 def _is_free(directory: Path, may_lock: bool) -> bool:
-    """Return whether no other process holds the directory. With `may_lock`, hold it until this process exits."""
+    """Return whether no other process has locked the directory, which is created if it is missing.
+
+    With `may_lock`, this process then holds the lock until it exits. It never waits. On a file system without locks,
+    the result is True.
+    """
     directory.mkdir(parents=True, exist_ok=True)
     path = directory.resolve() / _LOCK_FILE
     if not (may_lock or path.exists()):

@@ -27,7 +27,8 @@ class SharedDataPlugin(BasePlugin):  # type: ignore[misc]  # Axolotl is not read
     def post_trainer_create(self, cfg: Any, trainer: Any) -> None:
         """Turn `max_steps` back into epochs, and the warm-up into a share of the run.
 
-        Axolotl derives the steps from `num_epochs` for one machine, so N machines would train N times as much.
+        Axolotl derives the steps from `num_epochs` for one machine, so N machines would train N times as much. Nothing
+        changes if the user has set `max_steps`, and a `warmup_steps` of the user's is kept.
         """
         args = trainer.args
         if cfg.max_steps or args.max_steps <= 0:

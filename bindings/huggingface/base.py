@@ -42,6 +42,7 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
     """A Trainer callback that adds the state of a `LifeCycle` to the checkpoints, and its metrics to the logs."""
 
     def __init__(self, cycle: Cycle) -> None:
+        """Hold `cycle`, the object that runs gradient compression or local steps. No Trainer is attached yet."""
         self._cycle = cycle
         self._attached: AttachedTrainer | None = None
         self._run: TrainerRun | None = None
@@ -72,6 +73,7 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
         if any(callback is not self for callback in present):
             raise ConfigError(f"this Trainer already has another {type(self).__name__}: keep only one")
 
+        # Undo the patches of any Trainer that this callback has served before.
         self._close()
         if self._attached is not None:
             self._attached.close()
@@ -109,6 +111,7 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
 
     def _new_run(self, state: Any) -> TrainerRun | None:
         """Return a `TrainerRun` for the Trainer that owns `state`, or None if no Trainer is calling."""
+        # A callback that was passed to the Trainer's constructor is not attached, and has to search for its Trainer.
         if self._attached is not None and self._attached.trainer.state is state:
             return TrainerRun(self._attached.trainer, self._attached.train_arguments)
         trainer = trainer_search.find_trainer(state)
@@ -180,6 +183,7 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
 
         The final summary gets them only if something was sent since the last log.
         """
+        # A log during training has "loss", and the final summary has "train_loss".
         if "loss" in logs or "train_loss" in logs:
             metrics = interval.read(time.monotonic())
             logs.update(metrics if "loss" in logs or metrics["gradkv/sent_bytes"] else {})

@@ -35,6 +35,7 @@ class StepCollectives:
     """
 
     def __init__(self, run: TrainerRun, replica: Replica, gather_within_replica: bool) -> None:
+        """Wrap the Trainer's `training_step` and the accelerator's collectives, until `run` closes."""
         self.narrowed = False
         self._trainer = trainer = run.trainer
         self._within_replica = WithinReplica(replica)
@@ -54,9 +55,10 @@ class StepCollectives:
             run.around_collective(name, partial(self._collective, name))
 
     def _training_step(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Run the Trainer's `training_step`, and mark it as running.
+        """Run the Trainer's `training_step` and return its result, with `_in_step` set meanwhile.
 
-        A known trainer's gets the narrowed collectives.
+        A known trainer's step runs on a view of the trainer whose collectives are *narrowed*: they cover only this
+        replica.
         """
         self._in_step = True
         try:
@@ -108,6 +110,7 @@ class DeferredCollectives:
     def __init__(
         self, run: TrainerRun, loader: Any, sync_every: Interval, replica: Replica, gather_within_replica: bool
     ) -> None:
+        """Patch the run's Trainer, and warn of a loader or logging interval that makes all machines wait."""
         self._trainer = run.trainer
         args = run.trainer.args
         self._tokens = 0
@@ -118,6 +121,8 @@ class DeferredCollectives:
         self._step_collectives = StepCollectives(run, replica, gather_within_replica)
 
         override_arguments(run, run.trainer, average_tokens_across_devices=False)
+
+        # The Trainer would gather the count of input tokens in every step. Count them here instead, if possible.
         if args.include_num_input_tokens_seen not in ("no", False):
             self._counts_tokens = run.divert_token_count(self._add_tokens)
             if not self._counts_tokens:
@@ -156,6 +161,7 @@ class DeferredCollectives:
         if is_first:
             tokens = self._trl.new_tokens
 
+        # `pending` has, for each process, the unlogged values of each metric. Average them by their position.
         counts, pending = zip(*self._gather_json([tokens, self._trl.pending]), strict=True)
         merged = {}
         for name in sorted(set().union(*pending)):
@@ -166,9 +172,12 @@ class DeferredCollectives:
     def _gather_json(self, value: Any) -> list[Any]:
         """Return every process's `value`, which must fit JSON, in rank order."""
         accelerator = self._trainer.accelerator
+
+        # Send the JSON as bytes. Gathering needs equal lengths, and JSON ignores trailing spaces.
         text = torch.tensor([list(json.dumps(value, default=float).encode())], dtype=torch.uint8)
         padded = accelerator.pad_across_processes(text.to(accelerator.device), dim=1, pad_index=ord(" "))
         return [json.loads(bytes(row)) for row in accelerator.gather(padded).tolist()]
 
     def _add_tokens(self, count: int) -> None:
+        """Add `count` to this process's input tokens, which the next `flush` sums over all processes."""
         self._tokens += count

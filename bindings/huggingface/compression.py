@@ -76,6 +76,7 @@ class CompressionCallback(CommunicationCallback[Compressor]):
     def __init__(
         self, compression_params: Compression = AUTO, *, exempt: Patterns = (), share_data: bool = False
     ) -> None:
+        """Validate the codec and keep the settings. The hook is registered only when training begins."""
         super().__init__(Compressor(compression_params, exempt))
         self._share_data = share_data
 
@@ -111,6 +112,8 @@ class CompressionCallback(CommunicationCallback[Compressor]):
             optimizers=partial(optimizers_of, trainer),
             schedulers=[trainer.lr_scheduler],
         )
+
+        # `start` returns False in a single process, where the callback then does nothing.
         if self._cycle.start(training):
             stand_in_for_ddp(run, trainer.accelerator, trainer.model_wrapped, self._cycle)
             self._cycle.expect_run(
@@ -119,6 +122,7 @@ class CompressionCallback(CommunicationCallback[Compressor]):
             if run.resumed_from is not None:
                 self._cycle.restore(run.resumed_from, state.global_step, strict=True)
 
+            # Only a job of `gradkv launch` has this channel.
             everyone = self._cycle.job_channel()
             if everyone is not None:
                 _count_tokens_of_job(run, everyone)
@@ -145,8 +149,12 @@ def _count_tokens_of_job(run: TrainerRun, everyone: JobChannel) -> None:
     def get_batch_samples(method: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[Any, Any]:
         """Return a step's batches, and this machine's token count as if the job's tokens were spread evenly."""
         batches, machine_tokens = method(*args, **kwargs)
-        if machine_tokens is None:  # the loss is a mean over the batch
+
+        # Without a token count, the loss is a mean over the batch.
+        if machine_tokens is None:
             return batches, None
+
+        # Each process reports an equal part of its machine's tokens.
         shares = everyone.all_gather(float(machine_tokens) / processes, "the tokens of a step", float)
         tokens_per_process = sum(shares.values()) / everyone.size
         return batches, torch.tensor(tokens_per_process * processes, dtype=torch.float32, device=trainer.args.device)

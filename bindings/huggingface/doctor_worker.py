@@ -18,6 +18,7 @@ from kvstore.bindings.huggingface.automatic import job_settings
 from kvstore.bindings.huggingface.publishing import own_worker
 
 ROUNDS = 6
+"""The number of rounds that the data suffices for, with two workers."""
 TIMED_ROUNDS = 2
 BATCH = 4
 TOKENS = 16
@@ -31,6 +32,7 @@ class RoundTimer(transformers.TrainerCallback):  # type: ignore[misc,unused-igno
     """
 
     def __init__(self, sync_every: int) -> None:
+        """Create a CPU profiler, which will run from the last step of the third round for `TIMED_ROUNDS` rounds."""
         self._first_step = 3 * sync_every - 1
         self._last_step = self._first_step + TIMED_ROUNDS * sync_every
         self._profiler = torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU])
@@ -44,6 +46,7 @@ class RoundTimer(transformers.TrainerCallback):  # type: ignore[misc,unused-igno
             self._profiler.stop()
             for event in self._profiler.key_averages():
                 if event.key.startswith("gradkv::"):
+                    # The profiler's times are in microseconds.
                     self.milliseconds[event.key.removeprefix("gradkv::")] = event.cpu_time_total / 1e3 / TIMED_ROUNDS
 
 

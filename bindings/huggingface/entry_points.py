@@ -89,6 +89,8 @@ def _is_one_worker(trainer: Any) -> bool:
     """Return whether the Trainer's processes together are one worker of the job. All of them call it."""
     if trainer.args.world_size == 1:
         return True
+
+    # A process that no launcher has started reports -1.
     workers = internals.gather_numbers(trainer, own_worker() if worker_name() else -1)
     return min(workers) == max(workers) >= 0
 

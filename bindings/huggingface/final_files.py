@@ -18,7 +18,8 @@ from kvstore.checkpoint.final_files import Files, span_of, stamps_in
 def follow_trainer(final_model: FinalModelUploader, trainer: Any) -> None:
     """Set up `final_model` to export this Trainer's files, but only its floor until `is_deferred` is cleared.
 
-    If the script has overridden a save method, the Trainer's save methods are watched for the files that they write.
+    The *floor* is the fallback export: the weights of the last round, and the configuration. If the script has
+    overridden a save method, the Trainer's save methods are watched for the files that they write.
     """
     final_model.is_deferred = True
     final_model.framework_save = partial(_save_for_export, final_model, trainer)
@@ -34,6 +35,7 @@ def save_with_library(final_model: FinalModelUploader, trainer: Any, folder: str
 
     If the script has any, the result is as close to that as the libraries' own methods can get.
     """
+    # Prefer `save_model`, then the library's own save method, and lastly save the model and processor separately.
     if not _script_takes_part(trainer):
         save_without_upload(trainer, folder)
     elif not (trainer.is_fsdp_enabled or _script_saves_parts(trainer)) and (save := library_method(trainer, SAVE)):

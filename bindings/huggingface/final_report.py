@@ -46,6 +46,7 @@ class FinalReport:
     """
 
     def __init__(self, run: TrainerRun, cycle: LocalTraining) -> None:
+        """Start tracking the sum of the Trainer's losses, and hook the moment before it loads its best model."""
         self.added: dict[str, float] = {}
         self._run = run
         self._trainer = run.trainer
@@ -54,6 +55,10 @@ class FinalReport:
         self._loss_sum = track_loss_sum(run)
         run.before_best_model(self._conclude)
         self._notes: dict[int, _WorkerFigures] = {}
+        """Each worker's figures from the last `finish`, by replica index. It is empty before that."""
+
+        # What has happened since the last step: an evaluation of this replica's own weights, an evaluation of the
+        # merged model, and a checkpoint of the merged model.
         self._evaluated_own = self._evaluated_merged = self._saved_merged = False
 
     def after_step(self) -> None:
@@ -85,6 +90,8 @@ class FinalReport:
         """
         state = self._trainer.state
         self._conclude()
+
+        # A filled `added` means that an earlier call has corrected the summary.
         others = [note for worker, note in self._notes.items() if worker != self._cycle.local.replica]
         if not others or self.added:
             return

@@ -118,6 +118,7 @@ def set_objective(trainer: Any, objective: Any) -> None:
 
 
 def stop_training(trainer: Any) -> None:
+    """Set the Trainer's `control.should_training_stop`, so that its loop ends at its next check."""
     trainer.control.should_training_stop = True
 
 
@@ -355,6 +356,8 @@ def begin_with_bars_last(trainer: Any, event: Callable[[], Any]) -> Any:
     """
     module = sys.modules["transformers.trainer_callback"]
     bars = callbacks_of(trainer, module.ProgressCallback)
+
+    # First run the event for the other callbacks, with the bars' handlers disabled.
     with Patches() as patches:
         for bar in bars:
             patches.set(bar, "on_train_begin", lambda *args, **kwargs: None)
@@ -363,6 +366,7 @@ def begin_with_bars_last(trainer: Any, event: Callable[[], Any]) -> Any:
     if not bars:
         return control
 
+    # Then create the bars, starting at the current step.
     with Patches() as patches:
         patches.set(module, "tqdm", functools.partial(module.tqdm, initial=trainer.state.global_step))
         control = call_callbacks(trainer, bars, "on_train_begin", control)
@@ -461,6 +465,7 @@ class TrainerRun(Patches):
         """Call `callback` on all ranks before the Trainer writes a checkpoint and deletes older ones."""
 
         def save_checkpoint(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+            """Call the callback, and then the Trainer's `_save_checkpoint`."""
             callback()
             return method(*args, **kwargs)
 
@@ -473,6 +478,7 @@ class TrainerRun(Patches):
         """
 
         def load_best_model(method: Callable[[], None]) -> None:
+            """Call the callback, and then the Trainer's `_load_best_model`."""
             callback()
             method()
 
@@ -488,6 +494,7 @@ class TrainerRun(Patches):
         """Call `callback` with the values of each log before the loggers get them, so that it can change them."""
 
         def log(method: Callable[..., Any], logs: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+            """Let the callback change `logs` in place, and then pass them to the Trainer's `log`."""
             callback(logs)
             return method(logs, *args, **kwargs)
 
@@ -540,6 +547,8 @@ class TrainerRun(Patches):
         def track(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
             """Count the batch's tokens without gathering, pass them to the callback, and restore the total."""
             before = self._state.num_input_tokens_seen
+
+            # With `gather` as the identity, the Trainer adds only this process's tokens to its total.
             with Patches() as patches:
                 patches.set(self.trainer.accelerator, "gather", lambda own: own)
                 method(*args, **kwargs)
@@ -567,6 +576,7 @@ class TrlMetrics:
     """
 
     def __init__(self, trainer: Any) -> None:
+        """Detect whether `trainer` has TRL's metrics, and record its current token total."""
         self._trainer = trainer
         self.present = hasattr(trainer, "_total_train_tokens") and "train" in getattr(trainer, "_metrics", ())
         self._tokens: int = getattr(trainer, "_total_train_tokens", 0)
@@ -584,5 +594,7 @@ class TrlMetrics:
     def replace(self, new_tokens: int, pending: dict[str, list[float]]) -> None:
         """Overwrite the trainer's pending metrics, and set its token total to the previous total plus `new_tokens`."""
         self._trainer._total_train_tokens = self._tokens = self._tokens + new_tokens
+
+        # TRL logs the running total as "num_tokens", so that metric gets the new total instead of a mean.
         counted = {"num_tokens": [self._tokens]} if new_tokens and "num_tokens" in pending else {}
         self._trainer._metrics["train"].update(pending | counted)

@@ -124,6 +124,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         gather_within_replica: bool = False,
         **settings: Any,
     ) -> None:
+        """Validate the settings, and patch the `Trainer` class once per process. The job is joined only in `train`."""
         super().__init__(LocalTraining(settings_among(locals()) | settings, Interface.TRAINER))
         entry_points.install()
 
@@ -133,6 +134,10 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
         self._data: SharedData | None = None
         self._started = False
+        """Whether the current or last `train` has begun local steps. It stays False in a single process."""
+
+        # `_is_in_step` holds from `on_step_begin` to `on_step_end`, and `_is_epoch_empty` from `on_epoch_begin` to the
+        # epoch's first step.
         self._is_in_step = self._is_epoch_empty = False
         self._collectives: DeferredCollectives | None = None
         self._flow: StepFlow | None = None
@@ -266,11 +271,13 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         elif first:
             warn_of_shared_gpus(args, local)
 
+        # Either one Trainer spans all replicas, or each replica has a Trainer of its own.
         if local.group_spans_replicas:
             check_common_steps(args, state, self._cycle.settings)
         else:
             self._register_buffers(args, model)
 
+        # The machines compare these values, and warn of differences.
         self._cycle.handle.add_hyperparameters({name: getattr(args, name, None) for name in _HYPERPARAMETERS})
         self._cycle.handle.add_hyperparameters(
             {f"args.{name}": getattr(args, name, None) for name in _OPTIMIZER_ARGUMENTS}
@@ -343,6 +350,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
                 cycle.check_last_step(state.max_steps)
                 load_state(run.trainer, saved)
 
+            # Without shared data, the Trainer's own loader has to skip to the job's step too.
             if self._data is None and cycle.local.steps != state.global_step:
                 continue_data_at(run, cycle.local.steps)
             run.skip_to(cycle.local.steps)
@@ -438,6 +446,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         if self._started:
             (self._report or self._cycle).finish(self._is_stop_asked())
 
+        # `restart` broadcasts the first worker's model. Only then may the deferred export be sent.
         if self._run is not None and not ends_with_finish:
             if self._needs_best_model_broadcast(args):
                 self._cycle.local.restart(self._cycle.local.steps)
@@ -473,6 +482,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         step = run.trainer.state.global_step
         may_save = (args.save_strategy != "no" or run.trainer.control.should_save) and not args.save_only_model
 
+        # Several events may call this at one step. Only the first call still has the separate states.
         if may_save and self._before_finish != step:
             try:
                 self._stage(run)

@@ -62,6 +62,7 @@ class _ResumedEpochRunner:
         args = self._trainer.args
         loader = arguments["train_dataloader"]
 
+        # Only the first call has steps to skip. A stream has no length, so its batches are skipped by reading them.
         epochs, steps = divmod(self._steps_to_skip, arguments["num_update_steps_per_epoch"])
         self._epoch += epochs
         self._steps_to_skip = 0

@@ -44,6 +44,7 @@ def prompt_loader(loader: Any, args: Any) -> DataLoader[Any] | None:
     if type(sampler).__name__ != "RepeatSampler":  # A subclass may have an order of its own, such as a curriculum.
         return None
 
+    # TRL's sampler repeats each batch `repeat_count` times, and each prompt in it `mini_repeat_count` times.
     if sampler.repeat_count != accumulation:
         raise _refused(
             f"each optimizer step must generate once, but steps_per_generation x num_iterations is "

@@ -70,6 +70,7 @@ def checkpoint_to_resume(trainer: Any, requested: Any, job_has_state: Callable[[
             log.warning("%s is incomplete (%s), so the Trainer loads %s", directory, flaw, earlier)
             return str(earlier)
 
+    # No usable checkpoint is left. `own_worker()` is nonzero on all workers but the first.
     if own_worker() or job_has_state():
         outcome = "this machine takes the job's state"
     elif is_latest and not _is_intact(directory / _STATE):  # The machine was lost during its first save.
@@ -111,6 +112,7 @@ def _is_intact(file: Path) -> bool:
     from safetensors import SafetensorError, safe_open  # The transformers package depends on it.
 
     try:
+        # An index of sharded weights lists its shards under "weight_map". Other JSON files only have to parse.
         if file.suffix == ".json":
             shards = set(json.loads(file.read_bytes()).get("weight_map", {}).values())
             return all(_is_intact(file.parent / shard) for shard in shards)

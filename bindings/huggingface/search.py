@@ -47,7 +47,7 @@ def check_trials_of_sweep(patches: Patches, trainer: Any, store: KVStore | None)
     """
 
     def train(method: Callable[..., Any], *args: Any, trial: Mapping[str, Any], **kwargs: Any) -> Any:
-        """Check that all workers have the same trial parameters, and then run the trial."""
+        """Run the trial and return its result. Raise ConfigError first if the workers' trial parameters differ."""
         own = {name: value for name, value in trial.items() if not name.startswith("_")}
         trials = {} if store is None else store.group.all_gather(own, "the next trial")
         if any(other != trials[min(trials)] for other in trials.values()):
@@ -97,6 +97,8 @@ class OptunaSearch:
         """
         if self._store is None:
             return best
+
+        # A `BestRun` begins with its id, objective and hyperparameters. Only these three fields are sent.
         runs = best if isinstance(best, list) else [best]
         own = json.dumps([run[:3] for run in runs], default=lambda value: type(value).__name__)
         first = self._from_first_worker(own, "the best trial")
@@ -127,6 +129,8 @@ class OptunaSearch:
         # The Trainer would evaluate next. Each machine gets another result, at least by rounding.
         if trainer.objective is None:
             internals.set_objective(trainer, trainer.compute_objective(trainer.evaluate()))
+
+        # Only a Trainer's process zero has a trial with a study.
         if not hasattr(trial, "study"):
             return output
 
@@ -190,12 +194,14 @@ class _SharedSampler:
     """
 
     def __init__(self, sampler: Any, first_workers: Callable[[Any, str], Any]) -> None:
+        """Wrap `sampler`. `first_workers(value, topic)` is the collective that returns the first worker's value."""
         self._sampler = sampler
         self._first_workers = first_workers
         self._joint_space: Mapping[str, Any] = {}
         self._joint_values: Mapping[str, Any] = {}
 
     def __getattr__(self, name: str) -> Any:
+        """Delegate all other attributes to the wrapped sampler."""
         return getattr(self._sampler, name)
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -59,6 +59,7 @@ class SharedData:
         self._divides = divides
         self._accumulation: JobAccumulation | None = None
 
+        # The run's length is given either in steps or in epochs. The other one stays None.
         self._steps: int | None = None
         self._epochs: float | None = None
         if args.max_steps > 0:
@@ -133,6 +134,7 @@ class SharedData:
         explain_step_limit(cycle, args.max_steps, divides is not False and not _is_layer_wise(self._trainer))
         self.dataset = self.loader.dataset
 
+        # If the Trainer would use a plain seeded shuffle, give the job that order for each epoch.
         sampler = self._original.sampler
         is_plain = type(sampler) is RandomSampler and not sampler.replacement and len(sampler) == len(self.dataset)
         if is_plain and not self._has_prompts and self._trainer.accelerator.use_seedable_sampler:
@@ -193,6 +195,8 @@ class SharedData:
         """
         if self.loader.ends_by_data and "train_steps_per_second" in logs:
             args = self._trainer.args
+
+            # If the job has divided the accumulation, the mean number of batches in a step counts.
             batches = self._trainer.args.gradient_accumulation_steps
             if self._accumulation is not None and self._accumulation.steps:
                 batches = self._accumulation.total_batches / self._accumulation.steps

@@ -35,6 +35,7 @@ class SkippedSteps:
         self._control: Any = None
         """The `TrainerControl` that collects the callbacks' requests in skipped steps, or None."""
         self._reported: set[type] = set()
+        """The callback classes of which the user has been warned."""
 
     def before_training(self, until: int) -> None:
         """Advance `global_step` to `until`, sending both events for each skipped step.

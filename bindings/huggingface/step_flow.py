@@ -39,6 +39,9 @@ class StepFlow:
 
         args = run.trainer.args
         state = run.trainer.state
+
+        # Count the intervals that are no fixed number of steps. For the others, have every worker train the steps at
+        # which the Trainer evaluates or saves.
         for kind in ("logging", "eval", "save"):
             name = f"{kind}_steps"
             if getattr(args, f"{kind}_strategy") != "steps" or not getattr(state, name):
@@ -67,12 +70,15 @@ class StepFlow:
         """
         args = self._run.trainer.args
         state = self._run.trainer.state
+
+        # A logging step may be among the steps that this worker has skipped.
         before = self._own_step, state.max_steps
         skipped = range(self._own_step, self._local.steps)
         logs_by_steps = args.logging_strategy == "steps" and "logging_steps" not in self._counters
         if logs_by_steps and any(step % state.logging_steps == 0 for step in skipped):
             control.should_log = True
 
+        # Callbacks get the events of skipped steps, except after a join or a late round.
         if not self._cycle.has_caught_up:
             self._skipped.within_step_end(until=self._local.steps)
         self._skipped.pass_on_requests(control)
@@ -99,5 +105,7 @@ class StepFlow:
     def _state_with(self, due: Container[str] = ()) -> Any:
         """Return a copy of the Trainer's state in which, of the fractional intervals, only those in `due` end now."""
         state = copy.copy(self._run.trainer.state)
+
+        # The default flow acts if the step is a multiple of the interval: always for 1, and never for `maxsize`.
         vars(state).update({name: 1 if name in due else sys.maxsize for name in self._counters})
         return state

@@ -60,6 +60,7 @@ class WithinReplica:
             if own.is_nested or not -own.ndim <= dim < own.ndim:
                 return own
 
+            # `shape` becomes that of the padding: along `dim`, the difference to the largest size.
             shape = list(own.shape)
             shape[dim] = max(self._exchange(shape[dim])) - shape[dim]
             padding = own.new_full(shape, pad_index)
@@ -89,6 +90,7 @@ def _map(function: Callable[[torch.Tensor], torch.Tensor], data: Any) -> Any:
 
 
 def _has_only_tensors(data: Any) -> bool:
+    """Return whether `data` is a tensor, or nested lists, tuples and dicts with nothing but tensors."""
     try:
         _map(lambda tensor: tensor, data)
     except TypeError:

@@ -41,6 +41,7 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
     """
 
     def __init__(self, cycle: Cycle) -> None:
+        """Hold `cycle`, the object that runs gradient compression or local steps. Nothing is started yet."""
         self._cycle = cycle
         self._reset()
 
@@ -107,6 +108,7 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
                 )
             return
 
+        # Some unsupported strategies are subclasses of the supported ones.
         is_plain = is_instance(strategy, "DDPStrategy", "SingleDeviceStrategy")
         if not is_plain or is_instance(strategy, "DeepSpeedStrategy", "XLAStrategy", "SingleDeviceXLAStrategy"):
             raise NotSupportedError(
@@ -159,6 +161,7 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
             self._step()
         self._after_batch(trainer, batch_idx)
 
+        # The next batch compares `global_step` with this value, to notice an optimizer step.
         self._global_step = trainer.global_step
         if stepped and internals.logs_now(trainer):
             self._log(trainer)

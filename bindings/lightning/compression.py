@@ -68,6 +68,7 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         exempt: Sequence[str] | str = (),
         share_data: bool = False,
     ) -> None:
+        """Validate the codec and keep the settings. The hook is registered only when training starts."""
         super().__init__(Compressor(compression_params, exempt))
         self._share_data = share_data
 

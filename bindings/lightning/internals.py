@@ -96,10 +96,12 @@ def _package(trainer: Any) -> str:
 
 
 def _is_ddp(trainer: Any) -> bool:
+    """Return whether the Trainer's strategy is a `DDPStrategy`, or a subclass, of either Lightning package."""
     return is_instance(trainer.strategy, "DDPStrategy")
 
 
 def has_comm_hook(trainer: Any) -> bool:
+    """Return whether the Trainer has a DDP strategy that was given a `ddp_comm_hook`."""
     return _is_ddp(trainer) and trainer.strategy._ddp_comm_hook is not None
 
 
@@ -113,6 +115,7 @@ def replace_initial_broadcast(trainer: Any, own_tensors: Callable[[Any], Collect
     if not _is_ddp(trainer) or strategy in _WITHOUT_BROADCAST:
         return
 
+    # Find the module of `DDPStrategy` in the Lightning package that this Trainer comes from.
     ddp_module = sys.modules[type(trainer.fit_loop).__module__.partition(".loops.")[0] + ".strategies.ddp"]
     missing = first_missing(strategy, "configure_ddp", "_ddp_kwargs")
     missing = missing or first_missing(ddp_module, "_sync_module_states")
@@ -160,6 +163,7 @@ def wrap_loader_preparation(trainer: Any, wrapper: Callable[..., Any]) -> None:
 
 
 def syncs_batchnorm(trainer: Any) -> bool:
+    """Return whether the Trainer has a DDP strategy and `sync_batchnorm`."""
     return _is_ddp(trainer) and trainer.strategy._layer_sync is not None
 
 
@@ -220,6 +224,7 @@ def before_collective_save(patches: Patches, trainer: Any, callback: Callable[[]
     """Call `callback` before each checkpoint that all ranks save at the same step."""
 
     def save_checkpoint(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Call `callback` if all ranks are saving together, and then in any case save the checkpoint."""
         if saves_on_all_ranks(trainer):
             callback()
         method(*args, **kwargs)
@@ -276,6 +281,7 @@ def skip_truncated_checkpoint(patches: Patches, trainer: Any, callback: Callable
 
 
 def has_nothing_to_train(trainer: Any) -> bool:
+    """Return whether Lightning would skip the fit loop, for example because its last step has been reached."""
     return bool(trainer.fit_loop.skip)
 
 
@@ -283,6 +289,7 @@ def keep_train_loader_whole(patches: Patches, trainer: Any) -> None:
     """Keep Lightning's DistributedSampler out of the train loader. It then counts batches as in a single process."""
 
     def prepare(method: Callable[..., Any], dataloader: Any, shuffle: bool, mode: Any) -> Any:
+        """Return a train loader unchanged, and any other loader as Lightning prepares it."""
         return dataloader if mode == "train" else method(dataloader, shuffle=shuffle, mode=mode)
 
     patches.wrap(trainer._data_connector, "_prepare_dataloader", prepare)

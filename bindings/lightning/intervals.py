@@ -23,6 +23,8 @@ def fixed_intervals(trainer: Any, batch_steps: int) -> list[int]:
     counts = [(steps, batch_steps) for _, steps in _checkpoint_intervals(trainer)]
     if trainer.check_val_every_n_epoch is None and isinstance(trainer.val_check_interval, int):
         counts.append((trainer.val_check_interval, trainer.accumulate_grad_batches))
+
+    # A counter that advances by `per_step` is a multiple of `interval` once in this many steps.
     return [interval // math.gcd(interval, per_step) for interval, per_step in counts if interval]
 
 
@@ -47,6 +49,7 @@ def align_intervals_with_data(patches: Patches, trainer: Any, local: LocalSteps,
     if steps := trainer.log_every_n_steps:
         internals.log_every(patches, trainer, Interval(steps, remainder_of(steps, is_common=False)))
 
+    # Validation counts batches, so it is due only after a step's last batch.
     if isinstance(batches := trainer.val_check_interval, int):
         of_step = remainder_of(math.ceil(batches / trainer.accumulate_grad_batches), is_common=True)
         patches.callback(internals.validate_every, trainer, batches)

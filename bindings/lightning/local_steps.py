@@ -116,6 +116,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         fragments: int | None = None,
         **settings: Any,
     ) -> None:
+        """Validate the settings, and refuse `kvstore`. The job is joined only when training starts."""
         if "kvstore" in settings:
             raise refused("kvstore", repr(settings["kvstore"]), "no value under Lightning: the callback joins the job")
         super().__init__(LocalTraining(settings_among(locals()) | settings, Interface.LIGHTNING))
@@ -151,6 +152,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         """The path of the checkpoint that Lightning could not read. The job decides whether it can do without it."""
 
     def __getstate__(self) -> dict[str, Any]:
+        """Return the state for a copy, which has the settings but no patches, progress or optimizer state."""
         of_run = {"_patches": Patches(), "_progress": None, "_initial_state": None}
         return super().__getstate__() | of_run
 
@@ -271,6 +273,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             flaw = f"{checkpoint} is incomplete (it is truncated)"
             log.warning("%s", flaw)
 
+        # Resume from Lightning's checkpoint, at the first replica's step, or else from the job's own state.
         if cycle.resumes_from_framework(checkpoint) and first_checkpoint_loads(cycle, flaw):
             step = own_step = trainer.global_step // batch_steps(trainer)
             if not local.group_spans_replicas:
@@ -292,6 +295,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             is_at_jobs_step = loaded is None and local.steps == 0
             internals.without_callback(self, load_state, trainer, saved)
 
+        # The job's count drives Lightning, unless both agree and the data is not shared.
         self._progress = JobProgress(trainer, local, cycle.loader, self._patches)
         if self._shares_data or not is_at_jobs_step:
             self._progress.begin_at_jobs_count()
@@ -321,6 +325,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             self._progress.after_restore()
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
+        """During a run, restore the validation interval and let Lightning's estimates follow the job."""
         if self._progress is not None:
             self._progress.before_epoch()
 
@@ -414,6 +419,7 @@ def _has_scheduler() -> bool:
 
 
 def _is_last_epoch(trainer: Any) -> bool:
+    """Return whether the current epoch is the last of `max_epochs`. Without such a limit, it is False."""
     return trainer.max_epochs is not None and bool(0 <= trainer.max_epochs <= trainer.current_epoch + 1)
 
 

@@ -15,6 +15,7 @@ class OptimizerState:
     """A snapshot of a Trainer's optimizers and schedulers. It refers to the optimizers' tensors without copying."""
 
     def __init__(self, trainer: Any) -> None:
+        """Take the snapshot: shallow copies of the optimizers' state and settings, and deep ones of schedulers."""
         self._states = {optimizer: dict(optimizer.state) for optimizer in trainer.optimizers}
         self._settings = {optimizer: list(map(_settings, optimizer.param_groups)) for optimizer in trainer.optimizers}
         self._schedulers = [

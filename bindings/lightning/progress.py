@@ -30,16 +30,22 @@ class JobProgress:
     """
 
     def __init__(self, trainer: Any, local: LocalSteps, loader: SharedLoader | None, patches: Patches) -> None:
+        """Tell the job at which steps Lightning saves or validates, and patch the Trainer for shared data.
+
+        The Trainer's step and epoch are not changed yet. `loader` is None without shared data.
+        """
         self._trainer = trainer
         self._local = local
         self._loader = loader
         self._batch_steps = batch_steps(trainer)
         self._is_in_charge = False
+        """Whether the job's count overwrites Lightning's. `take_over` sets it for the rest of the run."""
         self._last_step = local.steps
         self._first_step = 0
         """The step at which the job's count was 0. A second `fit` of one Trainer continues Lightning's count."""
         self._accumulation: int = trainer.accumulate_grad_batches
         self._positions: dict[Any, Callable[[], int]] = {}
+        """For each scheduler that the job sets, a function that returns the steps it should have taken."""
 
         # Keep stragglers from skipping the steps at which Lightning saves or validates.
         if loader is not None and loader.divides_accumulation:
@@ -122,6 +128,7 @@ class JobProgress:
         self._follow_last_step()
         self._set_schedulers()  # Loggers and checkpoints read the rate before the next optimizer step.
 
+        # The job has entered a later epoch. End Lightning's current one, which then adds 1 to its count.
         if self._epoch() > trainer.current_epoch:
             internals.set_epoch(trainer, self._epoch() - 1, is_in_epoch=True)
             internals.end_epoch(trainer)
@@ -185,6 +192,7 @@ class JobProgress:
             epoch = self._trainer.current_epoch if length is None else self._step // length
             return epoch if max_epochs < 0 else min(epoch, max_epochs)
 
+        # With shared data, the last epoch ends only with the job's last step.
         if max_epochs < 0:
             return math.floor(self._loader.epoch)
         if self._local.steps >= self._loader.total_steps:
@@ -198,6 +206,8 @@ class JobProgress:
         """
         trainer = self._trainer
         loader = self._loader
+
+        # A job that ends with its data has no fixed number of steps, so schedules are stretched to its progress.
         stretches = loader is not None and loader.ends_by_data
         if not is_schedule(config.scheduler):
             return None

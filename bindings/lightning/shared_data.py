@@ -29,6 +29,8 @@ class Fetcher:
     """Always False. Only a step shows whether an epoch has ended, since the job's plan may change in it."""
 
     def __init__(self, loader: SharedLoader, trainer: Any) -> None:
+        """Create the one iterator over the loader's batches that all epochs share."""
+        # `fetched` counts this epoch's batches, and `_step_ends_at` is the count at which the current step ends.
         self.fetched = self._step_ends_at = 0
         self._loader = loader
         self._trainer = trainer
@@ -123,6 +125,8 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
 
     patches.callback(internals.set_accumulation, trainer, accumulation)  # The fetcher may change it.
     internals.replace_fetcher(patches, trainer, Fetcher(shared, trainer))
+
+    # A float interval can only be 1.0 here, which means after each epoch's last batch.
     if isinstance(trainer.val_check_interval, float):
         internals.validate_every(trainer, math.inf)
     return shared

@@ -14,7 +14,8 @@ _OF_JOB = ("optimizer_states", "lr_schedulers", "loops")
 """The entries of Lightning's checkpoint that the job saves itself."""
 _OF_SCRIPT = ("hyper_parameters", "hparams_type", "datamodule_hyper_parameters", "datamodule_hparams_type")
 """The entries of Lightning's checkpoint that come from the script's arguments, and so are not saved."""
-_CALLBACK, _WEIGHTS = "callback ", "weights "
+_CALLBACK = "callback "
+_WEIGHTS = "weights "
 """Prefixes of the parts that hold one callback's state, or the names of the model's own tensors in an entry."""
 
 
@@ -31,7 +32,9 @@ def save_state(trainer: Any) -> dict[str, Any]:
     for name, entry in checkpoint.items():
         if name in (*_OF_JOB, *_OF_SCRIPT):
             continue
-        # A hook may move the weights to another entry, as `WeightAveraging` does.
+
+        # Of the model's own tensors, keep only the names. A hook may move the weights to another entry than
+        # "state_dict", as `WeightAveraging` does.
         if isinstance(entry, dict) and (own := {key for key in entry if _is_same(entry[key], weights.get(key))}):
             parts[_WEIGHTS + name] = own
             entry = {key: value for key, value in entry.items() if key not in own}
@@ -62,6 +65,7 @@ def load_state(trainer: Any, parts: Mapping[str, Any]) -> None:
         elif not name.startswith(_WEIGHTS):
             checkpoint[name] = part
 
+    # Call the hooks of the module, of its submodules' extra state, of the data module, and of the callbacks.
     module.on_load_checkpoint(checkpoint)
     for path, inner in module.named_modules():
         key = f"{path}._extra_state".removeprefix(".")

@@ -44,7 +44,9 @@ PAUSE_BUDGET = 60.0
 """The total seconds for which the writer of one file may pause, so that it does not slow down the training."""
 
 _PART = re.compile(r"round-([0-9]{1,18})\.([0-9a-f]{8})\.server-([0-9]{1,4})-of-([0-9]{1,4})")
+"""The name of a server's file. Its groups are the round, the job's hash, the part's number and the number of parts."""
 _OWN = re.compile(r"round-([0-9]{1,18})\.([0-9a-f]{8})\.worker-([0-9]{1,7})")
+"""The name of a worker's file. Its groups are the round, the job's hash and the rank."""
 _REGISTERED = re.compile(r"([0-9]+/)?kept state .+")  # In this layout, registered state is stored as keys.
 
 # The names of the entries in a part's `extra`.
@@ -64,6 +66,7 @@ class WorkerFile(NamedTuple):
 
     @property
     def path(self) -> Path:
+        """The file's path, such as FOLDER/round-400.3f2a9c1e.worker-0. It need not exist."""
         return self.folder / f"round-{self.round}.{self.job}.worker-{self.rank}"
 
     def read(self) -> Checkpoint:
@@ -90,6 +93,7 @@ class PeriodicCheckpoint(NamedTuple):
         return self.folder / f"round-{self.round}.{self.job}.server-{number}-of-{self.parts}"
 
     def worker_file(self, rank: int) -> Path:
+        """Return the path of the file that worker `rank` writes for this checkpoint. It need not exist."""
         return WorkerFile(self.folder, self.round, self.job, rank).path
 
     def ranks(self) -> set[int]:
@@ -196,6 +200,7 @@ def write_part(
     )
     write_checkpoint(periodic.part(part), content, PAUSE_BUDGET)
 
+    # Find this job's complete checkpoints. Those in `needed` are spared for a background upload.
     try:
         present = parts_in(periodic.folder)
         needed = _needed_in_bucket(periodic, present, earlier_jobs, upload_rate) if upload_rate else set()
@@ -205,6 +210,7 @@ def write_part(
         # Remove old incomplete checkpoints too. While one server cannot write, the others' files would fill the disk.
         failed = sorted({other.round for other in found}.difference(rounds))[:-KEPT_CHECKPOINTS]
 
+        # In both kinds of file name, `name[1]` is the round and `name[2]` is the job's hash.
         for path in periodic.folder.iterdir():
             if not (name := _PART.fullmatch(path.name) or _OWN.fullmatch(path.name)):
                 continue
@@ -230,6 +236,7 @@ def _needed_in_bucket(
 
     Ages are measured against the files of `latest`. `found` is the result of `parts_in`, and `rate` is in MB/s.
     """
+    # Find the time at which each checkpoint was last written, and the size of the largest.
     written = {}
     size = 0
     for one, parts in found.items():
@@ -300,6 +307,7 @@ def resume_text(periodic: PeriodicCheckpoint) -> str:
     run = run_of(periodic)
     user_state = extra.get(USER_STATE)
 
+    # Earlier jobs of this run may have left checkpoints that this one's header does not list.
     jobs = set(extra.get(_JOBS, ()))
     for other, parts in parts_in(periodic.folder).items():
         with suppress(CheckpointError):  # A damaged file is not known to belong to this run.
@@ -348,6 +356,7 @@ def latest_whole(folder: Path) -> PeriodicCheckpoint:
     except OSError as error:
         raise CheckpointError(f"{folder} cannot be read: {error}", path=str(folder)) from error
 
+    # The generator verifies the checkpoints lazily, the latest first.
     usable = (periodic for periodic in sorted(found, reverse=True) if _is_whole(periodic, len(found[periodic])))
     if (latest := next(usable, None)) is None:
         advice = "pass the --checkpoint-dir of an earlier job, or a file written by kv.save"
@@ -360,6 +369,7 @@ def latest_whole(folder: Path) -> PeriodicCheckpoint:
     if before is None or not (more := _undamaged_ranks(before)) > ranks:
         return latest
 
+    # Ranks that were out of the job justify going back by one round only.
     missing = more - ranks
     if latest.round > before.round + 1:
         missing -= set(read_header(latest.part(0)).extra.get(_ABSENT, ()))
@@ -442,6 +452,7 @@ def _joined_rows(
 
     `parts` has each part's arrays by part number. Raises `CheckpointError` if they do not add up to `shape`.
     """
+    # Part `p` holds the rows p, p + count, and so on.
     fits = bool(shape) and width_of(shape) > 0 and parts.keys() == set(range(count))
     for part, arrays in parts.items() if fits else ():
         fits &= all(array.size == len(range(part, shape[0], count)) * width_of(shape) for array in arrays.values())

@@ -116,6 +116,7 @@ class Registry:
 
         `source` describes the checkpoint in error messages.
         """
+        # Each entry's current state is saved first. The stack restores it, unless `pop_all` is reached.
         with contextlib.ExitStack() as undo:
             for name, entry in list(self._entries.items()):
                 if entry.restore is not None and name in checkpoint.registered:

@@ -17,6 +17,7 @@ from kvstore.errors import CheckpointError
 
 
 def shard_file(path: str | os.PathLike[str], shard: int) -> Path:
+    """Return the path PATH.shardN of the file for this `shard`."""
     return Path(f"{os.fspath(path)}.shard{shard}")
 
 
@@ -38,6 +39,7 @@ def keep_previous(path: str | os.PathLike[str]) -> None:
     if not files or previous.is_dir():
         return
 
+    # Fill the directory under a temporary name, so that it appears complete or not at all.
     try:
         staged(previous).mkdir()
         for file in files:
@@ -55,6 +57,8 @@ def drop_previous(path: str | os.PathLike[str]) -> None:
     Raises `CheckpointError`.
     """
     previous = _previous(path)
+
+    # Rename it first, so that an interrupted removal leaves no partial checkpoint.
     if previous.is_dir():
         rename(previous, staged(previous))
         shutil.rmtree(staged(previous), ignore_errors=True)

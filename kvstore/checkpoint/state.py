@@ -88,6 +88,7 @@ def load_state(
     checkpoint = source.read()
     _warn_of_rounds(path, checkpoint)
 
+    # Decide which keys are restored. A store that creates keys also takes those that only the file has.
     if create:
         tables = {key: None for key in checkpoint.tables if key not in keys} | dict(tables)
     if values:
@@ -102,6 +103,7 @@ def load_state(
                 f"{path} contains no optimizer state: no optimizer was set when it was saved", path=path
             )
 
+    # A row-sparse key of the file that is dense in this store is converted.
     optimizer = _optimizer_in(path, checkpoint) or installed
     for key in checkpoint.tables.keys() - tables.keys():
         make_dense(path, checkpoint, key)
@@ -209,6 +211,7 @@ def note_rounds(checkpoint: Checkpoint, rounds: Mapping[Key, set[int]]) -> None:
 
     `rounds` has the set of the rounds of each key's chunks, with 0 for never pushed.
     """
+    # Group the keys by their round, or by their range of rounds if their chunks differ.
     keys: defaultdict[str, list[Key]] = defaultdict(list)
     for key, found in sorted(rounds.items(), key=lambda item: (min(item[1]), max(item[1]))):
         if max(found):
@@ -266,6 +269,7 @@ def _keys_to_restore(source: Source, checkpoint: Checkpoint, keys: Mapping[Key, 
     For a file of `save`, these are all keys except scratch keys that it lacks. For a periodic checkpoint, they are the
     keys that it has. Its keys that hold sums get a value of zeros, and raise `CheckpointError` if the store lacks them.
     """
+    # A *scratch* key has served only a broadcast or per-step flags, so its value is not needed.
     for key in [key for key in checkpoint.arrays if key not in keys and is_scratch(checkpoint, key)]:
         del checkpoint.arrays[key]
         checkpoint.steps.pop(key, None)
@@ -335,6 +339,7 @@ def check_states(
             path=path,
         )
 
+    # A key may lack state only if it is just summed, has never been updated, or the optimizer can resume without it.
     for key in {**checkpoint.steps, **states}:
         summed = key in keys and not is_float(keys[key][1])  # Optimizers skip integer and bool keys.
         summed |= key not in keys and is_scratch(checkpoint, key)  # A job of one worker has no flags.
@@ -345,6 +350,7 @@ def check_states(
             text = f"{path} contains optimizer state for key {key!r}, which is not initialized: call init for it first"
             raise CheckpointError(text, path=path, key=key)
 
+        # An empty state gives the names and dtypes of the optimizer's arrays, which are stored flat.
         shape, dtype = keys[key]
         found = {name: (array.shape, array.dtype) for name, array in states.get(key, {}).items()}
         fresh = optimizer.create_state(0, accumulator(dtype))

@@ -62,6 +62,7 @@ class LegacyCodecAdapter(Codec):
             self.largest_norm = self.wrapped.largest_norm()
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
+        """Return the wrapped codec's bound on the payload size of `n` elements, in bytes."""
         return int(self.wrapped.max_bytes(n, dtype))
 
     def key_bytes(self, shape: tuple[int, ...], dtype: np.dtype[Any]) -> int:
@@ -74,6 +75,7 @@ class LegacyCodecAdapter(Codec):
         return not hasattr(self.wrapped, "encoded_bytes") or self.wrapped.encoded_bytes(shape) is not None
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
+        """Encode a chunk with the wrapped codec, and return its payload and its new state."""
         payload, state = self.wrapped.encode(x, state, ctx)
         return payload, state
 
@@ -107,6 +109,7 @@ class FusedAdapter(LegacyCodecAdapter, FusedFeedback):
     """A `LegacyCodecAdapter` for a codec of the first interface that also has `encode_feedback`."""
 
     def encode_feedback(self, x: Array, residual: Array, state: State, ctx: Context) -> tuple[Payload, State]:
+        """Call the wrapped codec's `encode_feedback`, and return its payload and its new state."""
         payload, state = self.wrapped.encode_feedback(x, residual, state, ctx)
         return payload, state
 
@@ -117,6 +120,7 @@ def adapt_codec(old: type[Any]) -> type[Codec]:
 
     Raises ConfigError if `old` lacks a member of that interface. The message names what the current interface needs.
     """
+    # A member that is only inherited from `Codec` does not count.
     inherited = vars(Codec)
     if any(getattr(old, name, None) in (None, inherited.get(name)) for name in _REQUIRED):
         missing = [name for name in ("params_type", "max_bytes", "encode", "open", "add") if not _has(old, name)]
@@ -130,6 +134,7 @@ def adapt_codec(old: type[Any]) -> type[Codec]:
     if wrapped is not old:
         wrapped.__abstractmethods__ = frozenset()
 
+    # The adapter takes over the class attributes, the name and the docstring of the old codec.
     members = {name: getattr(old, name) for name in _CLASS_ATTRIBUTES if hasattr(old, name)}
     members |= {"wrapped_type": wrapped, "masks_momentum": callable(getattr(old, "largest_norm", None))}
     members |= {"__doc__": old.__doc__, "__module__": old.__module__}

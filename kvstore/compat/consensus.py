@@ -29,6 +29,8 @@ def run_on_all_ranks(action: Callable[[], Any], *exchanges: Exchange) -> list[An
     except Exception as error:
         failure = error
 
+    # A process that has failed still takes part in every exchange, because they are collectives.
+    # %exchange@50 own message
     results = [result]
     for exchange in exchanges:
         try:

@@ -38,6 +38,7 @@ def demo(gossip: bool, threshold: str, **options: Any) -> int:
     sys.path.insert(0, str(_root()))
     program = importlib.import_module("scripts.training.demo")
 
+    # Let the program's own command parse the options, which gives them its defaults and checks.
     arguments = [f"--{name}={value}" for name, value in options.items() if value is not None]
     arguments += ["--gossip"] if gossip else [f"--codec=2bit,threshold={threshold}"]
     parsed = program.main.make_context("kvstore-server demo", arguments).params

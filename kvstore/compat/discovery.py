@@ -63,6 +63,7 @@ class AllOptimizerHooks:
     """
 
     def __init__(self, hooks: StepHooks) -> None:
+        """Activate `hooks` for all optimizers, and install PyTorch's global step hooks if this is the first use."""
         self._hooks = hooks
         with _REGISTERING:
             _register_global_hooks()

@@ -55,12 +55,15 @@ def _scaling(
 
     The exponents are the powers of `parts` that divide the learning rate, and that lengthen a steady outer step.
     """
+    # `diversity` measures how much the machines' updates differ. Machines that agree count as fewer.
     independent = machines if diversity is None else _independent_machines(machines, diversity)
     factor = max(min(independent, machines / parts), 1.0) ** 0.25
 
+    # The momentum fades in rounds of more than 6 steps per part.
     momentum = 1 - 1 / (factor * parts**momentum_exponent)
     faded_momentum = momentum ** max(sync_every / parts / 6, 1)
 
+    # With a measured diversity, the exponent of beta1 is limited to the nearest power of two.
     beta1_power = round(machines)
     if diversity is not None:
         beta1_power = min(beta1_power, 1 << round(math.log2(max(independent, parts))))
@@ -76,6 +79,8 @@ def _independent_machines(machines: float, diversity: float) -> float:
 
 def moving_slices(sizes: Mapping[Key, int], step: int) -> Iterator[tuple[Key, slice]]:
     """Yield slices that sample the concatenated arrays at one odd stride, from an offset that moves with `step`."""
+    # The stride is the total size over `COORDINATES`, rounded up and made odd. `first` carries the position of the next
+    # sample over from one array to the next.
     distance = -(-sum(sizes.values()) // COORDINATES) | 1
     first = step % distance
     for key, size in sizes.items():

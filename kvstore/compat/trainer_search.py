@@ -37,6 +37,7 @@ def _trainer_frames(state: Any) -> Iterator[dict[str, Any]]:
     """Yield the local variables of the running methods of the Trainer that has this state, innermost first."""
     frame = inspect.currentframe()
     while frame is not None:
+        # Look only into the frames of methods. A Trainer is recognized by `add_callback`, and by holding this state.
         if "self" in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars):
             owner = frame.f_locals.get("self")
             if hasattr(type(owner), "add_callback") and getattr(owner, "__dict__", {}).get("state") is state:
