@@ -48,8 +48,8 @@ def broadcast(kv: KVStore, tree: Any, name: str = "") -> Any:
         ConfigError: The store is asynchronous, or this is a replacement worker.
         KVStoreError: `KVStore.broadcast` fails, for example because a worker was lost.
     """
-    keys, leaves, form = _flatten(kv, tree, f"broadcast/{name}")
-    return form.unflatten(kv.sync_initial_values(keys, leaves, in_place=False) if keys else [])
+    keys, leaves, structure = _flatten(kv, tree, f"broadcast/{name}")
+    return structure.unflatten(kv.sync_initial_values(keys, leaves, in_place=False) if keys else [])
 
 
 def average(kv: KVStore, tree: Any, name: str = "") -> Any:
@@ -86,19 +86,21 @@ def average(kv: KVStore, tree: Any, name: str = "") -> Any:
             grads = average(kv, gradient(params))
             params = jax.tree.map(lambda value, grad: value - 0.1 * grad, params, grads)
     """
-    keys, leaves, form = _flatten(kv, tree, f"average/{name}")
+    keys, leaves, structure = _flatten(kv, tree, f"average/{name}")
 
     # Create the keys of leaves that this store has not averaged before.
-    known = _KEYS.setdefault(kv, set())
-    if new := {key: jnp.zeros_like(leaf) for key, leaf in zip(keys, leaves, strict=True) if key not in known}:
-        kv.mark_averaged(*new)  # If workers are lost, the servers scale these sums up to `num_workers`.
-        kv.sync_initial_values(list(new), list(new.values()), in_place=False)
-        known.update(new)
+    known_keys = _KEYS.setdefault(kv, set())
+    if new_values := {
+        key: jnp.zeros_like(leaf) for key, leaf in zip(keys, leaves, strict=True) if key not in known_keys
+    }:
+        kv.mark_averaged(*new_values)  # If workers are lost, the servers scale these sums up to `num_workers`.
+        kv.sync_initial_values(list(new_values), list(new_values.values()), in_place=False)
+        known_keys.update(new_values)
 
     # Unless the store averages, the servers only sum the pushes.
     sums = kv.pushpull(keys, leaves) if keys else []
     divisor = 1 if kv.average else kv.num_workers
-    return form.unflatten([total / divisor for total in sums])
+    return structure.unflatten([total / divisor for total in sums])
 
 
 def average_gradients(kv: KVStore, name: str = "") -> Any:
@@ -162,11 +164,12 @@ def _flatten(kv: KVStore, tree: Any, prefix: str) -> tuple[list[str], list[Any],
             "kvstore.LocalSteps, or launch without --max-restarts"
         )
 
-    paths, form = jax.tree_util.tree_flatten_with_path(tree)
-    if any(isinstance(leaf, jax.core.Tracer) for _, leaf in paths):
+    leaves_with_paths, structure = jax.tree_util.tree_flatten_with_path(tree)
+    if any(isinstance(leaf, jax.core.Tracer) for _, leaf in leaves_with_paths):
         raise NotSupportedError(
             "jax.jit cannot compile communication with other processes: compile the gradient and the optimizer's "
             "update separately, and call average, broadcast or the optax.chain with average_gradients between them"
         )
 
-    return [prefix + jax.tree_util.keystr(path) for path, _ in paths], [jnp.asarray(leaf) for _, leaf in paths], form
+    keys = [prefix + jax.tree_util.keystr(path) for path, _ in leaves_with_paths]
+    return keys, [jnp.asarray(leaf) for _, leaf in leaves_with_paths], structure

@@ -74,9 +74,9 @@ class NDArray(np.ndarray[Any, Any]):
 
     def __getitem__(self, index: Any) -> Any:
         """Index as NumPy does, but return a single element as a view of shape (1,), as MXNet does."""
-        found = super().__getitem__(index)
-        if isinstance(found, np.ndarray):
-            return found
+        result = super().__getitem__(index)
+        if isinstance(result, np.ndarray):
+            return result
 
         # With `...` at the end of the index, NumPy returns a view instead of a scalar.
         element = super().__getitem__((*index, ...) if isinstance(index, tuple) else (index, ...))
@@ -96,8 +96,8 @@ class NDArray(np.ndarray[Any, Any]):
         results = result if isinstance(result, tuple) else (result,)
 
         # A result that was written into an `out` array is returned as that array.
-        given = outs or (None,) * len(results)
-        wrapped = [_as_ndarray(value) if out is None else out for value, out in zip(results, given, strict=True)]
+        targets = outs or (None,) * len(results)
+        wrapped = [_as_ndarray(value) if out is None else out for value, out in zip(results, targets, strict=True)]
         return tuple(wrapped) if isinstance(result, tuple) else wrapped[0]
 
     def __float__(self) -> float:
@@ -179,7 +179,8 @@ class NDArray(np.ndarray[Any, Any]):
         if not _is_sparse(stype):
             return self.copy()
         values = self.asnumpy()
-        ids = np.flatnonzero(values.any(axis=tuple(range(1, values.ndim))))
+        row_axes = tuple(range(1, values.ndim))
+        ids = np.flatnonzero(values.any(axis=row_axes))
         return RowSparseNDArray(ids, values[ids], self.shape)
 
 
@@ -370,9 +371,10 @@ class KVStore:
             return
 
         # Start all pulls before waiting for the first. A single array of ids is repeated for all targets.
+        ids_per_target = ids * (len(targets) // len(ids))
         handles = [
-            self._store.row_sparse_pull_async(name, row_ids=_integer_ids(own), priority=priority)
-            for (name, _), own in zip(targets, ids * (len(targets) // len(ids)), strict=True)
+            self._store.row_sparse_pull_async(name, row_ids=_integer_ids(target_ids), priority=priority)
+            for (name, _), target_ids in zip(targets, ids_per_target, strict=True)
         ]
         for (name, target), handle in zip(targets, handles, strict=True):
             target._assign(handle.wait(), name)
@@ -481,35 +483,35 @@ def _scheduled(name: str, scheduler: Scheduler, params: dict[str, Any]) -> Optim
 
     spec = make_spec(name, **params)
     schedule = scheduler.schedule
-    own_rate = spec.params["learning_rate"]
-    is_given = "learning_rate" in own_names(name, params)
+    optimizer_rate = spec.params["learning_rate"]
+    has_given_rate = "learning_rate" in own_names(name, params)
     base_rate = float(scheduler.base_lr)
     is_smooth = isinstance(schedule, Cosine | Poly)
     has_warmup = schedule.warmup_steps > 0 and schedule.warmup_mode == "linear" and schedule.warmup_final_lr is UNSET
 
-    if own_rate == base_rate:
+    if optimizer_rate == base_rate:
         return make_spec(spec, schedule=schedule)
 
     # Only the optimizer was given a rate.
-    if is_given and not scheduler.has_base_lr:
+    if has_given_rate and not scheduler.has_base_lr:
         if is_smooth or has_warmup:
             text = "the schedule uses learning_rate=%g, where MXNet would use its default base_lr=%g: pass base_lr too"
-            log.warning(text, own_rate, base_rate)
+            log.warning(text, optimizer_rate, base_rate)
         return make_spec(spec, schedule=schedule)
 
     # The schedule's rate wins.
-    if is_smooth or (not is_given and spec.name in _WITHOUT_DEFAULT_RATE):
-        if is_given:
+    if is_smooth or (not has_given_rate and spec.name in _WITHOUT_DEFAULT_RATE):
+        if has_given_rate:
             text = "as in MXNet, the schedule's base_lr=%g replaces the optimizer's learning_rate=%g: make them equal"
-            log.warning(text, base_rate, own_rate)
+            log.warning(text, base_rate, optimizer_rate)
         return make_spec(spec, schedule=schedule, learning_rate=base_rate)
 
     # The optimizer's rate wins, except during the warm-up.
     if has_warmup or scheduler.has_base_lr:
         log.warning(
             "as in MXNet, the optimizer's %slearning_rate=%g replaces the schedule's base_lr=%g%s: make them equal",
-            "" if is_given else "default ",
-            own_rate,
+            "" if has_given_rate else "default ",
+            optimizer_rate,
             base_rate,
             " after the warm-up" if has_warmup else "",
         )
@@ -738,7 +740,8 @@ def _integer_ids(given: Any) -> np.ndarray[Any, Any]:
 
     # Below this limit, which the mantissa's bits give, the dtype represents every whole number exactly.
     limit = 2 ** (np.finfo(ids.dtype).nmant + 1)
-    if (wrong := ids[~((ids == np.floor(ids)) & (np.abs(ids) < limit))]).size:
+    is_exact = (ids == np.floor(ids)) & (np.abs(ids) < limit)
+    if (wrong := ids[~is_exact]).size:
         raise ArrayError(
             f"row id {wrong[0]} of dtype {ids.dtype} is not a whole number below {limit}, so it may have been rounded: "
             f"create the ids with dtype='int64'"
@@ -771,7 +774,7 @@ def _plain(array: Any) -> Any:
     The store needs fewer checks for plain arrays.
     """
     if type(array) is list:
-        return [one.view(np.ndarray) if isinstance(one, NDArray) else one for one in array]
+        return [item.view(np.ndarray) if isinstance(item, NDArray) else item for item in array]
     return array.view(np.ndarray) if isinstance(array, NDArray) else array
 
 
@@ -783,7 +786,9 @@ def _is_float32_arithmetic(ufunc: np.ufunc, operands: Sequence[Any]) -> bool:
     accuracy into 0.
     """
     arrays = [value for value in operands if not isinstance(value, int | float | np.integer | np.floating)]
-    if ufunc not in _ARITHMETIC or not all(isinstance(a, NDArray) and a.dtype in (np.float32, bool) for a in arrays):
+    if ufunc not in _ARITHMETIC or not all(
+        isinstance(operand, NDArray) and operand.dtype in (np.float32, bool) for operand in arrays
+    ):
         return False
 
     # NumPy refuses to subtract or negate bool arrays.

@@ -64,8 +64,8 @@ class Job:
 
     def __init__(self, workers: int, servers: int = 1) -> None:
         """Start the actor that runs the scheduler and the servers on this node, without waiting for it."""
-        here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
-        actor = ray.remote(RayJobServices).options(num_cpus=0, scheduling_strategy=here)
+        on_this_node = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
+        actor = ray.remote(RayJobServices).options(num_cpus=0, scheduling_strategy=on_this_node)
         self._services = actor.remote(workers, servers, ray.util.get_node_ip_address())
         self.workers = workers
 

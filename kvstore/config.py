@@ -276,8 +276,8 @@ REQUIRED_FOR_GOSSIP = REQUIRED[:3]
 
 def environment_of(**settings: object) -> dict[str, str]:
     """Return the environment variables that pass these settings to another process. None values are omitted."""
-    chosen = {_field_of(name): value for name, value in settings.items() if value is not None}
-    return {ENVIRONMENT[name]: _as_text(_tidied(name, value)) for name, value in chosen.items()}
+    fields = {_field_of(name): value for name, value in settings.items() if value is not None}
+    return {ENVIRONMENT[name]: _as_text(_tidied(name, value)) for name, value in fields.items()}
 
 
 def _as_text(value: object) -> str:
@@ -355,8 +355,8 @@ def read_config(
 
     # Errors name a setting by its documented keyword.
     values = {name: _tidied(name, value) for name, value in values.items()}
-    renamed = {field: keyword for keyword, field in KEYWORDS.items()}
-    config = convert_parameters(Config, values, "a distributed store", ENVIRONMENT, renamed)
+    keyword_of = {field: keyword for keyword, field in KEYWORDS.items()}
+    config = convert_parameters(Config, values, "a distributed store", ENVIRONMENT, keyword_of)
     _check(config, gossip=required == REQUIRED_FOR_GOSSIP)
     return config
 
@@ -472,10 +472,10 @@ class Throttle:
             self._left_out += 1
             return
 
-        more = f" ({self._left_out} similar messages suppressed)" if self._left_out else ""
+        suffix = f" ({self._left_out} similar messages suppressed)" if self._left_out else ""
         self._next = now + self._seconds
         self._left_out = 0
-        log.log(level, text + more, *arguments, exc_info=traceback)
+        log.log(level, text + suffix, *arguments, exc_info=traceback)
 
 
 def checked_level(name: str) -> str:

@@ -432,8 +432,8 @@ def nearest_first(name: str, known: Iterable[str]) -> list[str]:
     def unlike(candidate: str) -> float:
         """Return a sort key from -1 to 0, which is lowest if `candidate` equals `name` or has it as initials."""
         initials = "".join(word[:1] for word in candidate.lower().split("_"))
-        alike = difflib.SequenceMatcher(None, name.lower(), candidate.lower()).ratio()
-        return -1.0 if name.lower() == initials else -alike
+        similarity = difflib.SequenceMatcher(None, name.lower(), candidate.lower()).ratio()
+        return -1.0 if name.lower() == initials else -similarity
 
     return sorted(known, key=lambda candidate: (unlike(candidate), candidate))
 

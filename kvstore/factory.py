@@ -162,9 +162,11 @@ def create(name: str = "local", *, average: bool = False, **settings: Any) -> Ba
             )
 
         # Settings that are not fields of `Config` are gossip's own.
-        chosen = read_gossip_settings(**{name: settings.pop(name) for name in settings.keys() - ENVIRONMENT.keys()})
+        gossip_settings = read_gossip_settings(
+            **{name: settings.pop(name) for name in settings.keys() - ENVIRONMENT.keys()}
+        )
         with _job_config(settings, REQUIRED_FOR_GOSSIP) as config:
-            gossip = _with_local_rank(GossipStore(config, chosen), config)
+            gossip = _with_local_rank(GossipStore(config, gossip_settings), config)
         _MEMBERSHIPS.append(_Membership.of(gossip, config))
         return gossip
 
@@ -201,9 +203,13 @@ class _Membership:
         That is so if this store is open and holds the requested slot or belongs to a job with fixed workers. It is also
         so if the store is closed, and a launcher started the job with fixed workers.
         """
-        own = self.config
+        own_config = self.config
         store = self.store()
-        if (config.root_uri, config.root_port, config.job) != (own.root_uri, own.root_port, own.job):
+        if (config.root_uri, config.root_port, config.job) != (
+            own_config.root_uri,
+            own_config.root_port,
+            own_config.job,
+        ):
             return
 
         if store is None or store._closed:
@@ -220,7 +226,7 @@ class _Membership:
         # A store that was inherited through fork, or that has failed, does not hold a slot.
         is_member = store._process == os.getpid() and store._thread.state_machine.member.error is None
         # Threads of one process may be different workers, of which one joins while the job runs.
-        is_same_worker = config.worker_id is not None and config.worker_id == own.worker_id
+        is_same_worker = config.worker_id is not None and config.worker_id == own_config.worker_id
         if is_member and (self.is_fixed or is_same_worker):
             text = f"already has a {store.type!r} store, as worker {self.rank}, and a worker has one store per job"
             remedy = "use that store"
@@ -240,19 +246,19 @@ def _with_local_rank(store: _Store, config: Config) -> _Store:
 
     # The sources are in order of precedence.
     on_one_machine = is_loopback(config.root_uri) or store.num_workers == 1
-    known = config.local_rank, foreign_local_rank(os.environ), store.rank if on_one_machine else None
-    store._local_rank = next((number for number in known if number is not None), None)
+    candidates = config.local_rank, foreign_local_rank(os.environ), store.rank if on_one_machine else None
+    store._local_rank = next((number for number in candidates if number is not None), None)
     return store
 
 
 def store_name(name: str) -> str:
     """Return the name in `STORES` for `name`, resolving aliases and ignoring case. Raises UnknownNameError."""
-    found = name.strip().lower() if isinstance(name, str) else ""
-    found = ALIASES.get(found, found)
-    if found not in STORES:
+    resolved = name.strip().lower() if isinstance(name, str) else ""
+    resolved = ALIASES.get(resolved, resolved)
+    if resolved not in STORES:
         known = ", ".join(nearest_first(str(name), STORES))
         raise UnknownNameError(f"unknown store {name!r}; available, closest match first: {known}", name=str(name))
-    return found
+    return resolved
 
 
 @contextlib.contextmanager

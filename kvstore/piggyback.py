@@ -113,9 +113,9 @@ def define_all(kv: KVStore, piggybacks: Sequence[Piggyback]) -> None:
     Each broadcast takes three round trips, so this is faster than calling `define` on each.
     """
     if piggybacks:
-        keys = [one.key for one in piggybacks]
-        tables = [one.initial_table(kv) for one in piggybacks]
-        kv.broadcast(keys, tables, out=[one.table for one in piggybacks])
+        keys = [piggyback.key for piggyback in piggybacks]
+        tables = [piggyback.initial_table(kv) for piggyback in piggybacks]
+        kv.broadcast(keys, tables, out=[piggyback.table for piggyback in piggybacks])
 
 
 def is_piggyback_key(key: Key) -> bool:

@@ -177,27 +177,27 @@ class QSVRG:
             worker's `bits_sent`. The attribute `y` is then the epoch's result.
         """
         for p in range(1, count + 1):
-            before = self._bits()
+            bits_before = self._bits()
             objective = None if self._objective is None else self._sum(self._share * self._objective(self.y))
             self._epoch()
-            yield Epoch(p, objective, self._bits() - before)
+            yield Epoch(p, objective, self._bits() - bits_before)
 
     def _epoch(self) -> None:
         """Run `epoch_len` variance-reduced steps from the snapshot `y`, and replace `y` by the next snapshot."""
         h = self._full_gradient()
         x = {name: value.copy() for name, value in self.y.items()}
-        total = {name: np.zeros_like(value) for name, value in x.items()}
+        iterate_sum = {name: np.zeros_like(value) for name, value in x.items()}
 
         # Each inner step sends the change in one sample's gradient since the snapshot, plus the full gradient `h`.
         for _ in range(self.epoch_len):
             for name, value in x.items():
-                total[name] += value
+                iterate_sum[name] += value
             at_x, at_y = self._sample_grad(x, self.y, int(self._random.integers(self._drawn)))
             sums = self._reduce("inner", {name: self._weight * (at_x[name] - at_y[name]) + h[name] for name in x})
             x = {name: value - self.lr / self.kv.num_workers * sums[name] for name, value in x.items()}
 
-        last = self.average == "last"
-        self.y = x if last else {name: value / self.epoch_len for name, value in total.items()}
+        keeps_last = self.average == "last"
+        self.y = x if keeps_last else {name: value / self.epoch_len for name, value in iterate_sum.items()}
 
     def _full_gradient(self) -> Values:
         """Return H, the gradient at `y` over all workers' samples, exchanged as the setting `snapshot` says.
@@ -205,12 +205,12 @@ class QSVRG:
         With 'diff', this also updates the workers' memories.
         """
         gradient = self._full_grad(self.y)
-        here = {name: self._share * np.asarray(gradient[name]) for name in self._names}
+        own_part = {name: self._share * np.asarray(gradient[name]) for name in self._names}
         if self.snapshot != "diff":
-            return self._reduce("snapshot", here)
+            return self._reduce("snapshot", own_part)
 
         # Send only the difference from this worker's memory.
-        change = {name: self._fit(name, value - self._memory[name]) for name, value in here.items()}
+        change = {name: self._fit(name, value - self._memory[name]) for name, value in own_part.items()}
         self._round += 1
         sent = {name: self._sent(name, value) for name, value in change.items()}
         total = self._reduce("snapshot", change)
@@ -301,10 +301,10 @@ class QSVRG:
         self._scale = workers / ones  # This factor turns a pulled value into a sum.
 
         # With local sampling, a worker draws from its own samples, and its gradients are weighted by w_i.
-        total = round(self._sum(float(samples)))
-        self._share = samples / total
-        local = self.sampling == "local"
-        self._drawn, self._weight = (samples, workers * self._share) if local else (total, 1.0)
+        total_samples = round(self._sum(float(samples)))
+        self._share = samples / total_samples
+        is_local = self.sampling == "local"
+        self._drawn, self._weight = (samples, workers * self._share) if is_local else (total_samples, 1.0)
 
     def _bits(self) -> int:
         """Return the number of bits that this worker has sent since its store was created."""

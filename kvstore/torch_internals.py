@@ -84,7 +84,9 @@ def timeout_of(group: Any) -> timedelta | None:
     Some third-party backends do not.
     """
     options = [getattr(group._get_backend(device), "options", None) for device in group._device_types]
-    timeouts: list[timedelta] = [each._timeout for each in options if each is not None and hasattr(each, "_timeout")]
+    timeouts: list[timedelta] = [
+        option._timeout for option in options if option is not None and hasattr(option, "_timeout")
+    ]
     return max(timeouts, default=None)
 
 

@@ -78,9 +78,9 @@ def _split(text: str, allowed: str) -> tuple[Decimal, str]:
 
     Raises `ValueError(allowed)` if the text has another form. An AmbiguousError from the number passes through.
     """
-    found = re.fullmatch(rf"({_NUMBER})\s*(\D*)", text.strip())
+    match = re.fullmatch(rf"({_NUMBER})\s*(\D*)", text.strip())
     try:
-        return read_number(found[1] if found else ""), "".join(found[2].split()) if found else ""
+        return read_number(match[1] if match else ""), "".join(match[2].split()) if match else ""
     except AmbiguousError:
         raise
     except ValueError:
@@ -103,14 +103,14 @@ def read_size(text: str) -> Decimal:
     """
     allowed = "a size such as 4096, 12MB or 4MiB"
     number, unit = _split(text, allowed)
-    found = re.fullmatch(r"([kmgt]i?|)(b|bytes?|)", unit.lower())
-    if found is None:
+    match = re.fullmatch(r"([kmgt]i?|)(b|bytes?|)", unit.lower())
+    if match is None:
         raise ValueError(allowed)
 
     # A decimal prefix without a "B" could mean a power of 1000 or of 1024.
-    if len(found[1]) == 1 and not found[2]:
+    if len(match[1]) == 1 and not match[2]:
         raise AmbiguousError(f"{number:f}{unit.upper()}B", f"{number:f}{unit.upper()}iB")
-    return number * _PREFIXES[found[1]]
+    return number * _PREFIXES[match[1]]
 
 
 def read_rate(text: str) -> Decimal:
@@ -120,11 +120,11 @@ def read_rate(text: str) -> Decimal:
     """
     allowed = "a rate such as 100Mbit/s, 1gbit, 12.5MB/s or 10MiB/s"
     number, unit = _split(text, allowed)
-    found = re.fullmatch(r"([kmgt]i?|)(bits?|bytes?|b|)(/s|/sec|/second|ps|)", unit, re.IGNORECASE)
-    if found is None:
+    match = re.fullmatch(r"([kmgt]i?|)(bits?|bytes?|b|)(/s|/sec|/second|ps|)", unit, re.IGNORECASE)
+    if match is None:
         raise ValueError(allowed)
 
-    prefix, base, per = found.groups()
+    prefix, base, per = match.groups()
     # Where the whole unit is in one case, as in MBPS and mib/s, the case of the b says nothing.
     if not base or (base, per) == ("B", "PS") or (base == "b" and len(prefix) == 2):
         shown = prefix.capitalize() or "M"

@@ -70,8 +70,8 @@ def convert_parameters(
     for given, value in parameters.items():
         name = canonical(given, fields)
         if name not in fields:
-            near = nearest_first(str(name), (renamed.get(known, known) for known in {**fields, **variables}))
-            hint = f"{did_you_mean(str(name), near) or '.'} It takes {', '.join(near) or 'none'}"
+            suggestions = nearest_first(str(name), (renamed.get(known, known) for known in {**fields, **variables}))
+            hint = f"{did_you_mean(str(name), suggestions) or '.'} It takes {', '.join(suggestions) or 'none'}"
             raise ParameterError(f"{owner} has no parameter {name!r}{hint}", parameter=str(name), given=str(name))
         if given_as.setdefault(name, given) != given:
             raise given_twice(owner, given_as[name], given)
@@ -207,15 +207,19 @@ def did_you_mean(name: str, known: Collection[str], prefix: str = "") -> str:
 
     def similarity(candidate: str) -> float:
         """Return how closely `candidate` resembles `name`: from 0, as for other digits, to 1, as for an anagram."""
-        one, other = (_folded(text.removeprefix(prefix)) for text in (name, candidate))
-        if re.findall(r"\d", one) != re.findall(r"\d", other):
+        folded_name, folded_other = (_folded(text.removeprefix(prefix)) for text in (name, candidate))
+        if re.findall(r"\d", folded_name) != re.findall(r"\d", folded_other):
             return 0.0
-        return 1.0 if sorted(one) == sorted(other) else difflib.SequenceMatcher(None, one, other).ratio()
+        return (
+            1.0
+            if sorted(folded_name) == sorted(folded_other)
+            else difflib.SequenceMatcher(None, folded_name, folded_other).ratio()
+        )
 
     # All candidates that tie for the best similarity are suggested, if it reaches `_MISSPELT`.
     best = max([_MISSPELT, *map(similarity, known)])
-    near = [repr(candidate) for candidate in known if similarity(candidate) == best]
-    return f"; did you mean {' or '.join(near)}?" if near else ""
+    suggestions = [repr(candidate) for candidate in known if similarity(candidate) == best]
+    return f"; did you mean {' or '.join(suggestions)}?" if suggestions else ""
 
 
 def given_twice(owner: str, first: str, second: str) -> ParameterError:

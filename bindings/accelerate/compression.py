@@ -77,12 +77,12 @@ class _DdpStandIn:
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
         """Within this context, forward passes do not lead to an average, as with DDP's `no_sync`."""
-        before = self._is_accumulating
+        was_accumulating = self._is_accumulating
         self._is_accumulating = True
         try:
             yield
         finally:
-            self._is_accumulating = before
+            self._is_accumulating = was_accumulating
 
     def _watch(self, output: Any) -> None:
         """Hook each tensor in the model's `output`, so that a backward pass through it ends with an average.

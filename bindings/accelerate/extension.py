@@ -65,7 +65,7 @@ class AcceleratorExtension:
 
     def own_tensors(self, module: nn.Module) -> set[int]:
         """Return the `id` of each tensor of `module` that any life cycle keeps out of broadcasts."""
-        return {tensor for cycle in self.cycles.values() for tensor in cycle.own_tensors(module)}
+        return {tensor_id for cycle in self.cycles.values() for tensor_id in cycle.own_tensors(module)}
 
     def count(self, kind: type[LifeCycle]) -> int:
         """Return the number of life cycles of the class `kind`."""
@@ -136,9 +136,9 @@ class AcceleratorExtension:
             return False
 
         # All machines run one command, but each has its own disk.
-        is_missing = input_dir is not None and directory is None
+        is_missing_here = input_dir is not None and directory is None
         has_own_disk = cycle.local.replica > 0 and not cycle.local.group_spans_replicas
-        if has_own_disk and cycle.handle.replica_group.leader_value(is_missing or flaw is not None):
+        if has_own_disk and cycle.handle.replica_group.leader_value(is_missing_here or flaw is not None):
             self._restore_from_first_machine(cycle)
             return False
         return True
@@ -168,15 +168,15 @@ class AcceleratorExtension:
         ranks = range(self._accelerator.num_processes)
         cycles = self.cycles.values()
         config = read_config(os.environ, ())
-        main = self._accelerator.is_main_process
-        timeout = max(start_timeout(config), 0 if main else config.peer_timeout or 0)  # Rank 0 may be evaluating.
+        is_main = self._accelerator.is_main_process
+        timeout = max(start_timeout(config), 0 if is_main else config.peer_timeout or 0)  # Rank 0 may be evaluating.
 
         # Creating a `StoreExchange` announces this rank. Only `values` and `missing` wait for the others.
         if any(isinstance(cycle, LocalTraining) and cycle.local.replica_size > 1 for cycle in cycles):
             StoreExchange("accelerator.save_state", None, timeout).values(ranks, timeout)
         elif len(ranks) > 1 and (compressors := [cycle for cycle in cycles if isinstance(cycle, Compressor)]):
             rendezvous = StoreExchange(f"accelerator.save_state to {directory.name}", None, timeout)
-            if main and not self._warned and any(compressor.has_error_feedback() for compressor in compressors):
+            if is_main and not self._warned and any(compressor.has_error_feedback() for compressor in compressors):
                 self._warned = bool(rendezvous.missing([str(rank) for rank in ranks], _SAVE_TIMEOUT))
                 if self._warned:
                     log.warning(
@@ -200,7 +200,11 @@ class AcceleratorExtension:
         if not isinstance(cycle, LocalTraining) or cycle.loader is None:
             return 0
 
-        states = (state for one in internals.prepared(self._accelerator).optimizers for state in one.state.values())
+        states = (
+            state
+            for optimizer in internals.prepared(self._accelerator).optimizers
+            for state in optimizer.state.values()
+        )
         counts = [int(state["step"]) for state in states if "step" in state] or cycle.handle.schedules.positions()
         steps = max(counts, default=0)
         return steps if cycle.loader.ends_after(steps) else 0

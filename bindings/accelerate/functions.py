@@ -396,25 +396,25 @@ class LocalStepsHandle(FixedSettings):
 
         # A number that differs from the accelerator's is allowed only if the accelerator does not accumulate, and the
         # job does not set its accumulation.
-        of_accelerator = accelerator.gradient_accumulation_steps
+        configured_steps = accelerator.gradient_accumulation_steps
         if accumulation_steps is None:
-            accumulation_steps = of_accelerator
+            accumulation_steps = configured_steps
         divides = UNSET if divide_accumulation is None else divide_accumulation
         settings = DataSettings.checked(epochs, steps, accumulation_steps, seed, divides)
-        if settings.accumulation_steps != of_accelerator and (of_accelerator > 1 or settings.divides):
+        if settings.accumulation_steps != configured_steps and (configured_steps > 1 or settings.divides):
             reason = "with divide_accumulation" if settings.divides else "unless that is 1"
-            allowed = f"the accelerator's gradient_accumulation_steps, {of_accelerator}, {reason}"
+            allowed = f"the accelerator's gradient_accumulation_steps, {configured_steps}, {reason}"
             raise refused("accumulation_steps", accumulation_steps, allowed)
 
         # A single process has no job to share with, but its loader ends at the same step.
         if cycle is None:
-            alone = SingleProcessLoader(accelerator, loader, settings, lambda: self.steps)
-            internals.replace_skipping(patches, accelerator, alone, alone.skipping)
-            return alone
+            single_loader = SingleProcessLoader(accelerator, loader, settings, lambda: self.steps)
+            internals.replace_skipping(patches, accelerator, single_loader, single_loader.skipping)
+            return single_loader
 
         # The job divides the whole dataset, so undo the sharding of `prepare`.
         check_shared_data(accelerator)
-        given = loader
+        original_loader = loader
         loader = unprepared(accelerator, loader)
         shared = cycle.share_data(
             loader,
@@ -427,7 +427,7 @@ class LocalStepsHandle(FixedSettings):
         )
 
         # The script may end its loop at the step count that it derives from its own loader.
-        passes_of(shared).limits.add(settings.steps_of(given))
+        passes_of(shared).limits.add(settings.steps_of(original_loader))
 
         # Set the prepared schedulers from the job's progress. They count one step for each process.
         for prepared in internals.prepared(accelerator).schedulers:
@@ -437,10 +437,12 @@ class LocalStepsHandle(FixedSettings):
                     position = partial(_accelerated_position, cycle.local, accelerator.num_processes)
                 cycle.handle.schedules.drive(prepared.scheduler, position)
 
-        self._loader = of_job = JobLoader(accelerator, shared, self._extension.before_training, cycle)
-        internals.replace_skipping(patches, accelerator, of_job, lambda _: of_job)  # The job knows the position.
-        internals.before_backward(patches, accelerator, of_job.before_backward)
-        return of_job
+        self._loader = job_loader = JobLoader(accelerator, shared, self._extension.before_training, cycle)
+        internals.replace_skipping(
+            patches, accelerator, job_loader, lambda _: job_loader
+        )  # The job knows the position.
+        internals.before_backward(patches, accelerator, job_loader.before_backward)
+        return job_loader
 
     def register_average(self, average: Any) -> None:
         """Include a moving average of the weights in checkpoints, and have `finish` make it equal in all processes.
@@ -588,8 +590,12 @@ def _warn_of_setup(prepared: internals.Prepared, module: nn.Module, local: Local
     if local.group_spans_replicas:
         checks.warn_of_dispatching(prepared.loaders, _WITHOUT_DISPATCHING)
 
-    own = set(module.parameters())
-    if any(p.requires_grad and p not in own for model in prepared.models for p in model.parameters()):
+    synchronized = set(module.parameters())
+    if any(
+        weight.requires_grad and weight not in synchronized
+        for model in prepared.models
+        for weight in model.parameters()
+    ):
         log.warning(
             "another prepared model has trainable parameters, which local steps do not synchronize, and which DDP "
             "all-reduces in every step: prepare one module that contains all models"

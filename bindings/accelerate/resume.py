@@ -21,8 +21,8 @@ def directory_to_load(accelerator: Any, input_dir: Any) -> Path | None:
 
     if not accelerator.project_configuration.automatic_checkpoint_naming:
         return None
-    saved = Path(accelerator.project_dir, "checkpoints").glob("*")
-    return max(saved, key=lambda path: number_in(path) or 0, default=None)
+    checkpoints = Path(accelerator.project_dir, "checkpoints").glob("*")
+    return max(checkpoints, key=lambda path: number_in(path) or 0, default=None)
 
 
 def number_in(directory: Path) -> int | None:
@@ -43,9 +43,9 @@ def find_flaw(accelerator: Any, directory: Path) -> str | None:
         if not internals.has_load_hooks_of_script(accelerator):
             for name in _numbered("model", ".safetensors", len(prepared.models)):
                 # Without safetensors, accelerate writes "pytorch_model.bin" instead.
-                unsafe = "pytorch_" + name.replace(".safetensors", ".bin")
-                is_unsafe = (directory / unsafe).exists() and not (directory / name).exists()
-                needed.append(unsafe if is_unsafe else name)
+                pickle_name = "pytorch_" + name.replace(".safetensors", ".bin")
+                is_pickled = (directory / pickle_name).exists() and not (directory / name).exists()
+                needed.append(pickle_name if is_pickled else name)
         needed += _numbered("optimizer", ".bin", len(prepared.optimizers))
 
     needed += _numbered("scheduler", ".bin", len(prepared.schedulers))

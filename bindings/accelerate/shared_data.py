@@ -126,9 +126,12 @@ class JobLoader:
         # The script may yet update buffers in this step, so the end of the pass finishes again. That needs all machines
         # to get there or none. It is certain if they have counted the same steps, or none is at a limit, a step at
         # which its script may end the loop. `finish` gives each machine's note on these two facts to all.
-        cycle.finish(note=[shared.steps_taken == steps, steps < min(self._passes.limits)])
+        has_counted_all = shared.steps_taken == steps
+        is_below_limits = steps < min(self._passes.limits)
+        cycle.finish(note=[has_counted_all, is_below_limits])
         notes = [note or [False, False] for note in cycle.notes.values()]  # A machine that stopped early has no note.
-        self._has_finished = not (all(same for same, _ in notes) or all(below for _, below in notes))
+        finishes_again = all(same for same, _ in notes) or all(below for _, below in notes)
+        self._has_finished = not finishes_again
 
     def _check_schedule(self, group: dict[str, Any]) -> None:
         """Record the learning rate of `group`, and warn if it follows a schedule of steps that the job does not set.
@@ -139,9 +142,9 @@ class JobLoader:
 
         local = self._cycle.local
         passes = self._passes
-        is_right = passes.drives_schedule or passes.has_announced_true_length or not self._shared.ends_by_data
+        ends_with_job = passes.drives_schedule or passes.has_announced_true_length or not self._shared.ends_by_data
         has_other_machines = local.num_replicas > 1 and not local.group_spans_replicas
-        if len(set(self._rates)) > _RATE_CHANGES and has_other_machines and not is_right:
+        if len(set(self._rates)) > _RATE_CHANGES and has_other_machines and not ends_with_job:
             log.warning(
                 "the job does not set this learning-rate schedule, which may therefore not end with the data: create "
                 "the scheduler before share_data, and pass it to accelerator.prepare or as share_data(scheduler=...)"
@@ -180,9 +183,9 @@ class SingleProcessLoader:
 
         Without a job, only the script knows its position.
         """
-        rest = copy.copy(self)
-        rest._to_skip = batches
-        return rest
+        skipping_loader = copy.copy(self)
+        skipping_loader._to_skip = batches
+        return skipping_loader
 
     @property
     def total_steps(self) -> int:
@@ -218,18 +221,18 @@ class SingleProcessLoader:
         With `epochs`, a pass reads the loader once. With `steps`, it repeats the loader, unless the script neither
         steps nor skips batches.
         """
-        count = 0
+        batches_read = 0
         while not self.is_done:
             steps_before = self._steps()
-            count_before = count
+            read_before = batches_read
             for batch in self._loader:
-                count += 1
+                batches_read += 1
                 yield batch
                 if self.is_done:
                     return
 
             # A resumed script may skip whole epochs.
-            is_skipping = count_before < count < len(self)
+            is_skipping = read_before < batches_read < len(self)
             if self._settings.epochs is not None or (self._steps() == steps_before and not is_skipping):
                 return
 

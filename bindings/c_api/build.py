@@ -94,13 +94,13 @@ def build(folder: Path) -> Path:
     builder.cdef('int free_stores_at_exit(void); extern "Python" void free_stores(void);')
 
     # Link against this Python's library, and have cffi start Python through the function in `SOURCE`.
-    libraries = [str(sysconfig.get_config_var("LIBDIR"))]
+    library_dirs = [str(sysconfig.get_config_var("LIBDIR"))]
     builder.set_source(
         "_kvstore_c",
         SOURCE,
         include_dirs=[str(folder)],
-        library_dirs=libraries,
-        runtime_library_dirs=libraries,
+        library_dirs=library_dirs,
+        runtime_library_dirs=library_dirs,
         define_macros=[("Py_InitializeEx", "kvstore_start_python"), ("PROGRAM", json.dumps(sys.executable))],
     )
     builder.embedding_init_code(START.format(functions=functions(header)))

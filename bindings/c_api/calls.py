@@ -60,18 +60,18 @@ def _set_updater(store: int, updater: Any, str_updater: Any, updater_handle: Any
     def update(key: Key, gradient: NDArray, value: NDArray) -> None:
         """Call the C callback for this kind of key, with temporary handles of `gradient` and `value`."""
         if isinstance(key, str):
-            function = str_updater
+            callback = str_updater
             name = "str_updater"
             c_key = ffi.new("char[]", key.encode())
         else:
-            function = updater
+            callback = updater
             name = "updater"
             c_key = key
 
         handles = handle_of(np.ascontiguousarray(gradient)), handle_of(value)
         try:
             # `address` raises if the callback is NULL. Its message continues this name with "is NULL".
-            address(function, f"key {key!r} needs {name}, which")(c_key, *handles, updater_handle)
+            address(callback, f"key {key!r} needs {name}, which")(c_key, *handles, updater_handle)
         finally:
             for handle in handles:
                 forget(handle)

@@ -86,17 +86,17 @@ class Compressor(LifeCycle):
         if not self.attach(training.model, training.remedy):
             return False
 
-        everyone = self.job_channel()
-        if everyone is not None:
+        job_channel = self.job_channel()
+        if job_channel is not None:
             configuration = describe_configuration(training.model)
             hyperparameters = Hyperparameters()
             configuration.accepts = accepts_mismatch()
-            compare_in(everyone, Subject.CONFIGURATION, configuration)
+            compare_in(job_channel, Subject.CONFIGURATION, configuration)
             if training.optimizers is not None:
                 hyperparameters.add([*training.optimizers(), *training.schedulers])
 
             # All processes take the same steps.
-            compare_in(everyone, Subject.OPTIMIZER, hyperparameters.describe(size="any"))
+            compare_in(job_channel, Subject.OPTIMIZER, hyperparameters.describe(size="any"))
 
         return True
 
@@ -139,9 +139,9 @@ class Compressor(LifeCycle):
             self._has_ddp = False
         else:
             sharding = sharding_of(model)
-            found = f"managed by {sharding}" if sharding else f"a {type(model).__name__}"
+            given = f"managed by {sharding}" if sharding else f"a {type(model).__name__}"
             raise NotSupportedError(
-                f"gradient compression needs a model under DistributedDataParallel or FSDP2, but this one is {found}: "
+                f"gradient compression needs a model under DistributedDataParallel or FSDP2, but this one is {given}: "
                 f"{remedy}"
             )
 
@@ -205,9 +205,9 @@ class Compressor(LifeCycle):
         may_overlap = not shares_data and len({len(ranks) for ranks in job.layout.machines}) > 1
         runs = everyone.all_gather(f"{last_step} steps of {accumulation_steps} batch(es)", "the length of the run", str)
         if len(set(runs.values())) > 1:
-            found = "; ".join(f"rank {rank}: {run}" for rank, run in runs.items())
+            plans = "; ".join(f"rank {rank}: {run}" for rank, run in runs.items())
             remedy = "" if shares_data else f". {SHARD_THE_DATA}"
-            raise MismatchError(f"all machines must take the same steps, but these are planned: {found}{remedy}")
+            raise MismatchError(f"all machines must take the same steps, but these are planned: {plans}{remedy}")
         if may_overlap and job.is_leader:
             log.warning("the machines train on the same samples, unless the script shards them. %s", SHARD_THE_DATA)
 
@@ -236,13 +236,13 @@ class Compressor(LifeCycle):
         scratch.
         """
         rank = self._place.rank
-        savers = HookFiles(directory, self._number).by_rank()
-        if not savers:
+        files_by_rank = HookFiles(directory, self._number).by_rank()
+        if not files_by_rank:
             log.warning("%s has no state of gradient compression, which starts from scratch", directory)
             return
 
-        saved_by = rank if rank in savers else min(savers)
-        path = savers[saved_by]
+        saved_by = rank if rank in files_by_rank else min(files_by_rank)
+        path = files_by_rank[saved_by]
         state, shards = read_hook_file(path)
         if shards != self._shards:
             text = "%s has the model in %d shards, not %d, so gradient compression starts from scratch"
@@ -261,14 +261,14 @@ class Compressor(LifeCycle):
 
         One state suffices without error feedback. Unless `collective`, only this rank's state is returned.
         """
-        own = self._hook.state_dict()
+        own_state = self._hook.state_dict()
         rank, size = rank_and_size() or (0, 1)
 
         # The hook's "memory" is its error feedback.
-        if own["memory"] and not collective and rank == 0 and size > 1:
+        if own_state["memory"] and not collective and rank == 0 and size > 1:
             log.warning("the ranks do not save this checkpoint at the same step, so it lacks their error feedback")
 
-        states = gather_states(own, self._device) if collective else [own]
+        states = gather_states(own_state, self._device) if collective else [own_state]
         return states if any(state["memory"] for state in states) else states[:1]
 
     def restore_dict(self, state: list[dict[str, Any]] | None) -> None:
@@ -284,11 +284,11 @@ class Compressor(LifeCycle):
         # its length is not compared.
         first = state[0]
         codec = self._hook.state_dict()["codec"]
-        own = [saved for saved in state if (saved["rank"], saved["world_size"]) == self._place]
+        own_states = [saved for saved in state if (saved["rank"], saved["world_size"]) == self._place]
         if first["codec"] != codec:
             problem = f"was written with the codec {first['codec']!r}, not {codec!r}"
-        elif own and (self._spans_groups or len(state) == self._place.world_size):
-            self._hook.load_state_dict(own[0])
+        elif own_states and (self._spans_groups or len(state) == self._place.world_size):
+            self._hook.load_state_dict(own_states[0])
             return
         else:
             self._hook.load_state_dict(first | {"memory": {}})

@@ -81,7 +81,7 @@ class FrameworkState:
 
         A part that cannot be collected or serialized is left out, with one warning.
         """
-        random = self._replica.all_gather_bytes(serialize(global_state()))
+        random_states = self._replica.all_gather_bytes(serialize(global_state()))
 
         parts: Mapping[str, Any] = {}
         try:
@@ -98,7 +98,7 @@ class FrameworkState:
                 serialized[name] = torch.from_numpy(serialize([part]))
             except CheckpointError as error:
                 self._warn_once(repr(name), error)
-        return serialize({"version": VERSION, "parts": serialized, "random": random})
+        return serialize({"version": VERSION, "parts": serialized, "random": random_states})
 
     def _warn_once(self, what: str, error: Exception) -> None:
         """Log that periodic checkpoints lack the part `what` because of `error`, once for each `what`."""

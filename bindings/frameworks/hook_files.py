@@ -61,14 +61,16 @@ class HookFiles:
         # List the previous versions before reading the labels (each file's step and number of ranks), since other ranks
         # may be saving. Without a complete checkpoint, only one previous version of this rank's file is kept.
         previous = previous_in(self._directory, f"{self._prefix}.*")
-        if (whole := _latest_complete_label(self._labelled())) is None:
+        if (complete_label := _latest_complete_label(self._labelled())) is None:
             discard(previous_versions(file)[1:])
             return
 
         # Keep a previous version only if the latest complete checkpoint needs it.
         for version in previous:
-            is_repeated = _label_of(current_name(version)) == whole  # A resumed job may save the same step again.
-            if is_repeated or _label_of(version) != whole:
+            is_repeated = (
+                _label_of(current_name(version)) == complete_label
+            )  # A resumed job may save the same step again.
+            if is_repeated or _label_of(version) != complete_label:
                 discard([version])
 
     def by_rank(self) -> dict[int, Path]:
@@ -78,8 +80,8 @@ class HookFiles:
         files |= {rank: versions(file)[0] for rank, file in self._numbered("safetensors").items() if versions(file)}
 
         labelled = self._labelled()
-        if (whole := _latest_complete_label(labelled)) is not None:
-            files |= {rank: by_label[whole] for rank, by_label in labelled.items() if whole in by_label}
+        if (latest := _latest_complete_label(labelled)) is not None:
+            files |= {rank: by_label[latest] for rank, by_label in labelled.items() if latest in by_label}
         return files
 
     def _file(self, rank: int) -> Path:
@@ -144,7 +146,8 @@ def _label_of(path: Path) -> _Label | None:
     try:
         with path.open("rb") as file:
             header = file.read(min(int.from_bytes(file.read(8), "little"), MAX_HEADER))
-        saved = json.loads(json.loads(header)["__metadata__"]["plain"])["state"]
+        metadata = json.loads(header)["__metadata__"]
+        saved = json.loads(metadata["plain"])["state"]
         return _Label(saved.get("step"), int(saved["hook"]["world_size"] * saved.get("shards", 1)))
     except (OSError, ValueError, LookupError, TypeError, AttributeError):
         return None

@@ -106,8 +106,10 @@ class LocalTraining(LifeCycle):
 
         # Copy mappings, and materialize an iterator such as `head.parameters()`, which is read more than once.
         arguments = {
-            name: (DefaultCodec(one) if is_default_codec(one) else dict(one)) if isinstance(one, Mapping) else one
-            for name, one in arguments.items()
+            name: (DefaultCodec(value) if is_default_codec(value) else dict(value))
+            if isinstance(value, Mapping)
+            else value
+            for name, value in arguments.items()
         }
         if isinstance(arguments.get("exclude"), Iterator):
             arguments["exclude"] = list(arguments["exclude"])
@@ -281,8 +283,8 @@ class LocalTraining(LifeCycle):
             return False
 
         is_first = self.local.replica == 0 and self.handle.replica_group.position == 0
-        own = saved_steps(Path(checkpoint)) if checkpoint is not None and is_first else 0
-        return (self.handle.first_replica_value(own, "the checkpoint's step") or 0) > self.local.steps
+        saved_step = saved_steps(Path(checkpoint)) if checkpoint is not None and is_first else 0
+        return (self.handle.first_replica_value(saved_step, "the checkpoint's step") or 0) > self.local.steps
 
     def check_last_step(self, last_step: int) -> None:
         """Raise ConfigError if the job has resumed at least one round beyond the framework's `last_step`.
@@ -434,26 +436,32 @@ class LocalTraining(LifeCycle):
 
         # Find out whether any process of this group has files. A machine that lacks them has to take part too.
         has_files = directory is not None and LocalSteps.has_checkpoint(directory)
-        found = torch.tensor([int(has_files)], device=self._training.device)
+        processes_with_files = torch.tensor([int(has_files)], device=self._training.device)
         if dist.is_initialized():
-            dist.all_reduce(found)
+            dist.all_reduce(processes_with_files)
 
         # The first replica's checkpoint decides for all.
         name = "" if directory is None else directory.name
-        own = first = _ResumedCheckpoint(name, bool(found), steps, epoch, self.handle.schedules.positions())
+        own_checkpoint = first_checkpoint = _ResumedCheckpoint(
+            name, bool(processes_with_files), steps, epoch, self.handle.schedules.positions()
+        )
         if not self.local.group_spans_replicas:
-            first = _ResumedCheckpoint(*self.handle.first_replica_value(own, "the checkpoint") or own)
+            first_checkpoint = _ResumedCheckpoint(
+                *self.handle.first_replica_value(own_checkpoint, "the checkpoint") or own_checkpoint
+            )
             strict = False
 
-        if first.has_state:
-            directory = directory or Path(first.name)  # for the message about this replica's missing file
+        if first_checkpoint.has_state:
+            directory = directory or Path(first_checkpoint.name)  # for the message about this replica's missing file
             self.local.load_checkpoint(directory, *self._training.replica_state(), strict=strict)
         else:
-            self._restart(str(directory or f"worker 0's {first.name}"), first.steps, first.epoch)
+            self._restart(
+                str(directory or f"worker 0's {first_checkpoint.name}"), first_checkpoint.steps, first_checkpoint.epoch
+            )
 
         # This replica's framework has not loaded the schedulers of that step.
-        if own.name != first.name:
-            self.handle.adopt_schedules(first.scheduler_positions)
+        if own_checkpoint.name != first_checkpoint.name:
+            self.handle.adopt_schedules(first_checkpoint.scheduler_positions)
 
     def save_dict(self, collective: bool) -> dict[str, Any] | None:
         """Return the state of local steps for a checkpoint that is one file. It is complete only on rank 0.
@@ -468,8 +476,10 @@ class LocalTraining(LifeCycle):
             # Write this replica's files to a temporary folder, and gather their bytes from its processes.
             with tempfile.TemporaryDirectory(prefix="framework_checkpoint.") as folder:
                 self.save(Path(folder))
-                own = {path.name: torch.from_numpy(np.fromfile(path, np.uint8)) for path in Path(folder).glob(PATTERN)}
-            parts = gather_states(own, self._training.device)
+                files = {
+                    path.name: torch.from_numpy(np.fromfile(path, np.uint8)) for path in Path(folder).glob(PATTERN)
+                }
+            parts = gather_states(files, self._training.device)
             return {"version": VERSION, "files": {name: data for part in parts for name, data in part.items()}}
 
         if not dist.is_initialized() or dist.get_rank() == 0:

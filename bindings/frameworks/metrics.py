@@ -41,21 +41,23 @@ class IntervalMetrics:
         | `gradkv/waiting_fraction` | the part of the interval in which local steps waited for others; absent if 0 |
         """
         counts, now = self._count(now)
-        raw, sent, waited, for_stragglers = (new - old for new, old in zip(counts, self._counts, strict=True))
+        raw_bytes, sent_bytes, waited, for_stragglers = (
+            new - old for new, old in zip(counts, self._counts, strict=True)
+        )
         elapsed = now - self._time
         self._counts = counts
         self._time = now
-        self._total_sent += sent
+        self._total_sent += sent_bytes
 
         metrics = {
             "gradkv/total_sent_bytes": self._total_sent,
-            "gradkv/sent_bytes": sent,
+            "gradkv/sent_bytes": sent_bytes,
             "gradkv/communication_seconds": waited,
             "gradkv/communication_fraction": _fraction(waited - for_stragglers, elapsed),
         }
         if for_stragglers > 0:
             metrics["gradkv/waiting_fraction"] = _fraction(for_stragglers, elapsed)
-        return metrics | ({"gradkv/compression_ratio": raw / sent} if sent else {})
+        return metrics | ({"gradkv/compression_ratio": raw_bytes / sent_bytes} if sent_bytes else {})
 
     def _count(self, now: float) -> tuple[list[float], float]:
         """Return the source's `_COUNTERS` in order, and the time: the source's own 'seconds', or else `now`."""

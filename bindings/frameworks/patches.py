@@ -42,9 +42,9 @@ def fall_back_to_broadcast(package: str, missing: str, own_tensors: Collection[i
 
 def require_version(package: str, oldest: str, use: str) -> None:
     """Raise NotSupportedError if the imported `package` is older than `oldest`, which the feature `use` needs."""
-    if (found := TorchVersion(sys.modules[package].__version__)) < oldest:
+    if (installed := TorchVersion(sys.modules[package].__version__)) < oldest:
         raise NotSupportedError(
-            f"gradkv needs {package} {oldest} or later for {use}, but {found} is installed: upgrade {package} to a "
+            f"gradkv needs {package} {oldest} or later for {use}, but {installed} is installed: upgrade {package} to a "
             "version that your other packages allow"
         )
 

@@ -83,9 +83,10 @@ class OwnRandomness:
 
         # Seeding also changes `torch.initial_seed()`, so the script's value is put back.
         if self._replica:
-            of_script = torch.initial_seed()
-            self._seed_generators(_digest(f"{of_script} {self._replica} {step} {stage}".encode()))
-            set_initial_seed(of_script)
+            script_seed = torch.initial_seed()
+            step_seed = _digest(f"{script_seed} {self._replica} {step} {stage}".encode())
+            self._seed_generators(step_seed)
+            set_initial_seed(script_seed)
 
     def final_note(self) -> tuple[int, str] | None:
         """Return the first replica's seed and encoded generators, for `after_training`. Other replicas return None.
@@ -117,13 +118,13 @@ class OwnRandomness:
             # Generators that the script has seeded by rank keep their own state.
             python, numpy, gpus = self._offsets
             is_own = {"python": python, "numpy": numpy, "cuda": any(gpus), "gpus": any(gpus)}
-            own = {name: state for name, state in self._initial_state.items() if is_own.get(name)}
+            own_states = {name: state for name, state in self._initial_state.items() if is_own.get(name)}
             state = deserialize(zlib.decompress(base64.b64decode(self._final_state)), "the first machine's generators")
 
             # The states of another type of device cannot be loaded.
             if state["device"] != self._device.type:
                 state["gpus"] = []
-            self._set_state(state | own)
+            self._set_state(state | own_states)
 
     def _compare_generators(self) -> _Offsets:
         """Compare the generators of the replica's processes, and return this process's offsets. It is a collective.
@@ -131,14 +132,16 @@ class OwnRandomness:
         A generator's offset is the position of the first generator of its kind that is equal to it.
         """
         # There are three kinds of generator: Python's, NumPy's and the GPUs'. Each kind has a list of digests.
-        own = [[_digest(serialize([self._initial_state[name]]).tobytes())] for name in ("python", "numpy")]
-        own.append([_digest(str(gpu.initial_seed()).encode()) for gpu in gpu_generators(self._device)])
-        processes = [deserialize(data, "the seeds of another process") for data in self._all_gather(serialize(own))]
+        own_digests = [[_digest(serialize([self._initial_state[name]]).tobytes())] for name in ("python", "numpy")]
+        own_digests.append([_digest(str(gpu.initial_seed()).encode()) for gpu in gpu_generators(self._device)])
+        processes = [
+            deserialize(data, "the seeds of another process") for data in self._all_gather(serialize(own_digests))
+        ]
 
         offsets = []
-        for kind, digests in enumerate(own):
-            of_all = [digest for process in processes for digest in process[kind]]
-            offsets += [of_all.index(digest) for digest in digests]
+        for kind, digests in enumerate(own_digests):
+            all_digests = [digest for process in processes for digest in process[kind]]
+            offsets += [all_digests.index(digest) for digest in digests]
         return _Offsets(offsets[0], offsets[1], tuple(offsets[2:]))
 
     def _seed_generators(self, seed: int) -> None:

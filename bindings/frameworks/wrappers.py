@@ -34,7 +34,9 @@ def sharding_of(model: nn.Module) -> str | None:
 
     # FSDP is slow to import, and a script that uses it has already imported it.
     fsdp = sys.modules.get("torch.distributed.fsdp")
-    for name, kind in (("FSDP1", "FullyShardedDataParallel"), ("FSDP2", "FSDPModule")):
-        if hasattr(fsdp, kind) and any(isinstance(module, getattr(fsdp, kind)) for module in model.modules()):
+    for name, class_name in (("FSDP1", "FullyShardedDataParallel"), ("FSDP2", "FSDPModule")):
+        if hasattr(fsdp, class_name) and any(
+            isinstance(module, getattr(fsdp, class_name)) for module in model.modules()
+        ):
             return name
     return None

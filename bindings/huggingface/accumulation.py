@@ -68,7 +68,8 @@ def may_divide(trainer: Any, loader: Any, asked: bool | None) -> bool | None:
     Trainers that generate, as for distillation, load a whole step as one batch, and cut it up themselves. Raises
     ConfigError if the user has passed True for such a Trainer.
     """
-    size = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
+    batch_sampler = getattr(loader, "batch_sampler", None)
+    size = getattr(batch_sampler, "batch_size", None)
     if not isinstance(size, int) or size <= trainer.args.train_batch_size:
         return asked
     if asked:

@@ -94,14 +94,14 @@ class _LaunchedCallback(LocalStepsCallback):
     def _resume(self, run: TrainerRun | None, state: Any, optimizer: Any, scheduler: Any) -> None:
         """Lock the output directory, or move to a subdirectory if another worker has it, and then resume as usual."""
         if run is not None:
-            shared = Path(run.trainer.args.output_dir)
-            if own := _choose_output_dir(run.trainer, may_lock=True):
-                run.output_dir = own / os.path.relpath(run.output_dir, shared)
+            shared_dir = Path(run.trainer.args.output_dir)
+            if own_dir := _choose_output_dir(run.trainer, may_lock=True):
+                run.output_dir = own_dir / os.path.relpath(run.output_dir, shared_dir)
 
                 # Prefer this worker's own checkpoint, because the other worker's lacks this replica's state.
-                found = run.resumed_from
-                if found is not None and found.parent == shared and (own / found.name).is_dir():
-                    run.resumed_from = own / found.name
+                checkpoint = run.resumed_from
+                if checkpoint is not None and checkpoint.parent == shared_dir and (own_dir / checkpoint.name).is_dir():
+                    run.resumed_from = own_dir / checkpoint.name
         super()._resume(run, state, optimizer, scheduler)
 
 
@@ -111,17 +111,17 @@ def _choose_output_dir(trainer: Any, may_lock: bool) -> Path | None:
     The other worker would overwrite and delete this one's checkpoints. Returns the subdirectory, or None if the
     directory is free; with `may_lock`, it is then locked. All of the Trainer's processes call it.
     """
-    shared = Path(trainer.args.output_dir)
-    is_taken = trainer.is_world_process_zero() and not _is_free(shared, may_lock)
+    shared_dir = Path(trainer.args.output_dir)
+    is_taken = trainer.is_world_process_zero() and not _is_free(shared_dir, may_lock)
     if not internals.holds_in_any_process(trainer, is_taken):
         return None
 
-    own = shared / publishing.own_subdirectory()
-    own.mkdir(exist_ok=True)
-    trainer.args.output_dir = str(own)
+    own_dir = shared_dir / publishing.own_subdirectory()
+    own_dir.mkdir(exist_ok=True)
+    trainer.args.output_dir = str(own_dir)
     if trainer.is_world_process_zero():
-        write_line(f"gradkv: this worker saves to {own}, because another worker uses {shared}")
-    return own
+        write_line(f"gradkv: this worker saves to {own_dir}, because another worker uses {shared_dir}")
+    return own_dir
 
 
 def _is_free(directory: Path, may_lock: bool) -> bool:

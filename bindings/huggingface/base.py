@@ -69,8 +69,8 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
         """
         if not hasattr(type(trainer), "add_callback"):
             raise refused("trainer", type(trainer).__name__, "an instance of transformers.Trainer")
-        present = callbacks_of(trainer, type(self))
-        if any(callback is not self for callback in present):
+        same_class = callbacks_of(trainer, type(self))
+        if any(callback is not self for callback in same_class):
             raise ConfigError(f"this Trainer already has another {type(self).__name__}: keep only one")
 
         # Undo the patches of any Trainer that this callback has served before.
@@ -80,7 +80,7 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
 
         self._attached = AttachedTrainer(trainer)
         self._prepare(trainer)
-        if not present:
+        if not same_class:
             trainer.add_callback(self)
 
     def on_init_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:

@@ -142,9 +142,9 @@ class DeferredCollectives:
         Call it on all ranks where they wait for each other anyway: at a round, a log or a checkpoint.
         """
         if self._counts_tokens:
-            own = torch.tensor([self._tokens], device=self._trainer.args.device)
+            own_tokens = torch.tensor([self._tokens], device=self._trainer.args.device)
             self._tokens = 0
-            self._trainer.state.num_input_tokens_seen += int(self._trainer.accelerator.gather(own).sum())
+            self._trainer.state.num_input_tokens_seen += int(self._trainer.accelerator.gather(own_tokens).sum())
         if self._trl.present:
             self._merge_trl_metrics()
 
@@ -166,7 +166,7 @@ class DeferredCollectives:
         merged = {}
         for name in sorted(set().union(*pending)):
             series = [values.get(name, []) for values in pending]
-            merged[name] = [fmean(one[i] for one in series if i < len(one)) for i in range(max(map(len, series)))]
+            merged[name] = [fmean(row[i] for row in series if i < len(row)) for i in range(max(map(len, series)))]
         self._trl.replace(sum(counts), merged)
 
     def _gather_json(self, value: Any) -> list[Any]:

@@ -123,9 +123,9 @@ class CompressionCallback(CommunicationCallback[Compressor]):
                 self._cycle.restore(run.resumed_from, state.global_step, strict=True)
 
             # Only a job of `gradkv launch` has this channel.
-            everyone = self._cycle.job_channel()
-            if everyone is not None:
-                _count_tokens_of_job(run, everyone)
+            job_channel = self._cycle.job_channel()
+            if job_channel is not None:
+                _count_tokens_of_job(run, job_channel)
             self._extend(run)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:

@@ -106,10 +106,10 @@ def train(rank: int) -> dict[str, Any]:
         with torch.no_grad():
             return float(model(input_ids=batch, labels=batch).loss.nan_to_num(1e9, 1e9))
 
-    before = loss()
+    loss_before = loss()
     trainer.train()
     trainer.save_model()
-    return {"losses": [before, loss()], "milliseconds": timer.milliseconds}
+    return {"losses": [loss_before, loss()], "milliseconds": timer.milliseconds}
 
 
 def main() -> None:

@@ -72,8 +72,8 @@ def _search(run: Callable[..., Any], backend: str, trainer: Any, options: dict[s
             # In one process group of all machines, only process zero has a study, as without gradkv.
             store = _join(trainer, cycle) if _is_one_worker(trainer) else None
             if backend == "optuna":
-                shared = search.OptunaSearch(patches, trainer, store, options)
-                return shared.first_workers_best(run(**options))
+                shared_search = search.OptunaSearch(patches, trainer, store, options)
+                return shared_search.first_workers_best(run(**options))
             search.check_trials_of_sweep(patches, trainer, store)
 
         return run(**options)

@@ -92,11 +92,11 @@ class FinalReport:
         self._conclude()
 
         # A filled `added` means that an earlier call has corrected the summary.
-        others = [note for worker, note in self._notes.items() if worker != self._cycle.local.replica]
-        if not others or self.added:
+        other_notes = [note for worker, note in self._notes.items() if worker != self._cycle.local.replica]
+        if not other_notes or self.added:
             return
 
-        self.added = {name: sum(note.counters[name] for note in others) for name in others[0].counters}
+        self.added = {name: sum(note.counters[name] for note in other_notes) for name in other_notes[0].counters}
         state.total_flos += self.added["total_flos"]
         state.num_input_tokens_seen += self.added["num_input_tokens_seen"]
         logs["total_flos"] = state.total_flos
@@ -111,12 +111,12 @@ class FinalReport:
         Call this once this worker has the first worker's best model, which is in none of its own checkpoints. It does
         nothing on the first worker, or without `load_best_model_at_end`.
         """
-        first = next(iter(self._notes), self._cycle.local.replica)
-        if first == self._cycle.local.replica or not self._trainer.args.load_best_model_at_end:
+        first_worker = next(iter(self._notes), self._cycle.local.replica)
+        if first_worker == self._cycle.local.replica or not self._trainer.args.load_best_model_at_end:
             return
 
         state = self._trainer.state
-        best = self._notes[first].loaded_best
+        best = self._notes[first_worker].loaded_best
         if best is None:
             state.best_metric = state.best_global_step = state.best_model_checkpoint = None
             return

@@ -546,14 +546,14 @@ class TrainerRun(Patches):
 
         def track(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
             """Count the batch's tokens without gathering, pass them to the callback, and restore the total."""
-            before = self._state.num_input_tokens_seen
+            total_before = self._state.num_input_tokens_seen
 
             # With `gather` as the identity, the Trainer adds only this process's tokens to its total.
             with Patches() as patches:
                 patches.set(self.trainer.accelerator, "gather", lambda own: own)
                 method(*args, **kwargs)
-            callback(self._state.num_input_tokens_seen - before)
-            self._state.num_input_tokens_seen = before
+            callback(self._state.num_input_tokens_seen - total_before)
+            self._state.num_input_tokens_seen = total_before
 
         if possible := hasattr(self.trainer, "_track_num_input_tokens"):
             self._extend("_track_num_input_tokens", track)

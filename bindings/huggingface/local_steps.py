@@ -221,10 +221,10 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
         These are the excluded tensors, and with `sync_frozen=False` also the frozen parameters and the buffers.
         """
-        own = super()._own_tensors(module)
+        tensor_ids = super()._own_tensors(module)
         if self._cycle.settings.sync_frozen is False:
-            own |= {id(tensor) for _, tensor in named_tensors(module) if not tensor.requires_grad}
-        return own
+            tensor_ids |= {id(tensor) for _, tensor in named_tensors(module) if not tensor.requires_grad}
+        return tensor_ids
 
     def on_train_begin(self, args: Any, state: Any, control: Any, model: Any = None, **others: Any) -> None:
         """Join the job, load this replica's state if the Trainer resumes, and patch the Trainer for this run.
@@ -236,7 +236,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
         # Forget the previous run.
         self._close()
-        first = not self._started
+        is_first_run = not self._started
         self._started = False
         self._collectives = None
         self._before_finish = None
@@ -268,7 +268,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         self._run = run
         if args.world_size > 1:
             TRAINING_UNFINISHED.set()  # The Trainer has no event for an exception.
-        elif first:
+        elif is_first_run:
             warn_of_shared_gpus(args, local)
 
         # Either one Trainer spans all replicas, or each replica has a Trainer of its own.
@@ -342,13 +342,13 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
         # The state comes either from the Trainer's checkpoint or from the job's periodic checkpoint.
         if run is not None:
-            found = None if run.resumed_from is None else str(run.resumed_from)
-            saved = cycle.include_framework_state(partial(self._save_state, run.trainer))
-            if cycle.resumes_from_framework(found):
+            checkpoint = None if run.resumed_from is None else str(run.resumed_from)
+            saved_state = cycle.include_framework_state(partial(self._save_state, run.trainer))
+            if cycle.resumes_from_framework(checkpoint):
                 cycle.restore(run.resumed_from, state.global_step, strict=True, epoch=state.epoch)
             else:
                 cycle.check_last_step(state.max_steps)
-                load_state(run.trainer, saved)
+                load_state(run.trainer, saved_state)
 
             # Without shared data, the Trainer's own loader has to skip to the job's step too.
             if self._data is None and cycle.local.steps != state.global_step:

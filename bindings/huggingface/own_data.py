@@ -63,8 +63,8 @@ class _ResumedEpochRunner:
         loader = arguments["train_dataloader"]
 
         # Only the first call has steps to skip. A stream has no length, so its batches are skipped by reading them.
-        epochs, steps = divmod(self._steps_to_skip, arguments["num_update_steps_per_epoch"])
-        self._epoch += epochs
+        skipped_epochs, steps = divmod(self._steps_to_skip, arguments["num_update_steps_per_epoch"])
+        self._epoch += skipped_epochs
         self._steps_to_skip = 0
         if args.ignore_data_skip:
             steps = 0

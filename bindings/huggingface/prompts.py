@@ -51,8 +51,8 @@ def prompt_loader(loader: Any, args: Any) -> DataLoader[Any] | None:
             f"{sampler.repeat_count} and gradient_accumulation_steps is {accumulation}",
             "leave steps_per_generation, generation_batch_size and num_iterations at their defaults",
         )
-    prompts, rest = divmod(loader.batch_size, sampler.mini_repeat_count)
-    if rest:
+    prompts, remainder = divmod(loader.batch_size, sampler.mini_repeat_count)
+    if remainder:
         raise _refused(
             f"each process needs whole groups of num_generations={sampler.mini_repeat_count} completions, but it "
             f"generates {loader.batch_size} at a time",

@@ -47,8 +47,8 @@ def checkpoint_to_resume(trainer: Any, requested: Any, job_has_state: Callable[[
         job_has_state: Returns whether this worker can continue without any checkpoint of its own. It joins the job, so
             it is called only if the answer matters.
     """
-    saved = _checkpoints_in(Path(trainer.args.output_dir))
-    directory = next(iter(saved), None) if requested is True else Path(requested)
+    checkpoints = _checkpoints_in(Path(trainer.args.output_dir))
+    directory = next(iter(checkpoints), None) if requested is True else Path(requested)
 
     if directory is None or not directory.exists():
         # Only the first machine needs the checkpoint. If it has none, the Trainer's own error is the right one.
@@ -64,8 +64,8 @@ def checkpoint_to_resume(trainer: Any, requested: Any, job_has_state: Callable[[
         return requested
 
     # A script that asks for the latest checkpoint means the latest usable one. Any other is the user's own choice.
-    is_latest = bool(saved) and directory.samefile(saved[0])
-    for earlier in saved[1:] if is_latest else ():
+    is_latest = bool(checkpoints) and directory.samefile(checkpoints[0])
+    for earlier in checkpoints[1:] if is_latest else ():
         if _find_flaw(trainer, earlier) is None:
             log.warning("%s is incomplete (%s), so the Trainer loads %s", directory, flaw, earlier)
             return str(earlier)
@@ -91,8 +91,8 @@ def _checkpoints_in(output_dir: Path) -> list[Path]:
 def _find_flaw(trainer: Any, directory: Path) -> str | None:
     """Return why the checkpoint cannot be loaded, or None. Files that are not read on resuming do not count."""
     weights = [file for pattern in _WEIGHTS for file in directory.glob(pattern)]
-    others = [file for pattern in _OPTIONAL for file in directory.glob(pattern)]
-    for file in (directory / _STATE, *weights, *others):
+    optional_files = [file for pattern in _OPTIONAL for file in directory.glob(pattern)]
+    for file in (directory / _STATE, *weights, *optional_files):
         if not _is_intact(file):
             return f"{file.name} is missing or truncated"
     if not weights and loads_standard_weights(trainer):

@@ -48,8 +48,8 @@ def check_trials_of_sweep(patches: Patches, trainer: Any, store: KVStore | None)
 
     def train(method: Callable[..., Any], *args: Any, trial: Mapping[str, Any], **kwargs: Any) -> Any:
         """Run the trial and return its result. Raise ConfigError first if the workers' trial parameters differ."""
-        own = {name: value for name, value in trial.items() if not name.startswith("_")}
-        trials = {} if store is None else store.group.all_gather(own, "the next trial")
+        parameters = {name: value for name, value in trial.items() if not name.startswith("_")}
+        trials = {} if store is None else store.group.all_gather(parameters, "the next trial")
         if any(other != trials[min(trials)] for other in trials.values()):
             raise ConfigError(f"W&B has given the workers different trials, by rank {trials}. {_OTHER_WAYS}")
         return method(*args, trial=trial, **kwargs)
@@ -100,13 +100,13 @@ class OptunaSearch:
 
         # A `BestRun` begins with its id, objective and hyperparameters. Only these three fields are sent.
         runs = best if isinstance(best, list) else [best]
-        own = json.dumps([run[:3] for run in runs], default=lambda value: type(value).__name__)
-        first = self._from_first_worker(own, "the best trial")
-        if first == own:  # Keep the original, whose categories need not fit JSON.
+        own_json = json.dumps([run[:3] for run in runs], default=lambda value: type(value).__name__)
+        first_json = self._from_first_worker(own_json, "the best trial")
+        if first_json == own_json:  # Keep the original, whose categories need not fit JSON.
             return best
 
-        shared = [type(runs[0])(*fields) for fields in json.loads(first)]
-        return shared if isinstance(best, list) else shared[0]
+        first_runs = [type(runs[0])(*fields) for fields in json.loads(first_json)]
+        return first_runs if isinstance(best, list) else first_runs[0]
 
     def _from_first_worker(self, value: Any, topic: str) -> Any:
         """Return the first worker's `value`. All workers must call this, and never while one of them trains."""
@@ -134,8 +134,12 @@ class OptunaSearch:
         if not hasattr(trial, "study"):
             return output
 
-        own = [np.asarray(trainer.objective, float).tolist(), self._is_pruned, time.monotonic() >= self._deadline]
-        objective, is_pruned, is_overdue = self._from_first_worker(own, "the result of the trial")
+        own_result = [
+            np.asarray(trainer.objective, float).tolist(),
+            self._is_pruned,
+            time.monotonic() >= self._deadline,
+        ]
+        objective, is_pruned, is_overdue = self._from_first_worker(own_result, "the result of the trial")
         internals.set_objective(trainer, objective)
 
         if is_overdue:

@@ -99,11 +99,11 @@ class SharedData:
         """
         args = self._trainer.args
         state = self._trainer.state
-        longest = args.max_steps
+        temporary_max_steps = args.max_steps
         self.close()
 
         if self._epochs is not None:
-            internals.keep_epoch_length(self._of_run, self._trainer, longest)
+            internals.keep_epoch_length(self._of_run, self._trainer, temporary_max_steps)
         if self._epochs is not None and isinstance(getattr(self._original, "dataset", None), Sized):
             # Until the job is known, callbacks see the length of the run without other workers.
             per_epoch = math.ceil(len(self._original) / (args.world_size * self._batches_per_step))
@@ -200,8 +200,8 @@ class SharedData:
             batches = self._trainer.args.gradient_accumulation_steps
             if self._accumulation is not None and self._accumulation.steps:
                 batches = self._accumulation.total_batches / self._accumulation.steps
-            per_step = args.train_batch_size * batches * args.world_size
-            logs["train_samples_per_second"] = round(logs["train_steps_per_second"] * per_step, 3)
+            samples_per_step = args.train_batch_size * batches * args.world_size
+            logs["train_samples_per_second"] = round(logs["train_steps_per_second"] * samples_per_step, 3)
 
     def close(self) -> None:
         """Undo the patches of the constructor."""
@@ -232,10 +232,10 @@ class SharedData:
         if self._epochs is not None:
             # Without a length, the Trainer needs `max_steps`, and ends an epoch after that many steps. Choose a value
             # that no epoch reaches.
-            longest = 1
+            max_steps = 1
             if isinstance(getattr(self._original, "dataset", None), Sized):
-                longest = 2 * math.ceil(self._epochs) * len(self._original) + 1
-            internals.override_arguments(self._patches, trainer, max_steps=longest)
+                max_steps = 2 * math.ceil(self._epochs) * len(self._original) + 1
+            internals.override_arguments(self._patches, trainer, max_steps=max_steps)
         return self
 
 

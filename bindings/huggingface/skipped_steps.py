@@ -76,8 +76,10 @@ class SkippedSteps:
 
     def _callbacks(self) -> tuple[list[Any], list[Any]]:
         """Return the callbacks that get skipped steps, as two lists: those before gradkv's, and those after it."""
-        callbacks = [one for one in callbacks_of(self._run.trainer, object) if one is self._own or self._includes(one)]
-        place = next((place for place, one in enumerate(callbacks) if one is self._own), len(callbacks))
+        callbacks = [
+            other for other in callbacks_of(self._run.trainer, object) if other is self._own or self._includes(other)
+        ]
+        place = next((place for place, other in enumerate(callbacks) if other is self._own), len(callbacks))
         return callbacks[:place], callbacks[place + 1 :]
 
     def _includes(self, callback: Any) -> bool:

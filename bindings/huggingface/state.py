@@ -89,8 +89,8 @@ def _stateful_callbacks(trainer: Any) -> dict[str, Any]:
     """Return the Trainer's `ExportableState` callbacks, keyed by class name and index within that class."""
     named: dict[str, Any] = {}
     for callback in callbacks_of(trainer, sys.modules["transformers.trainer_callback"].ExportableState):
-        earlier = sum(type(other) is type(callback) for other in named.values())
-        named[f"{type(callback).__name__} {earlier}"] = callback
+        index = sum(type(other) is type(callback) for other in named.values())
+        named[f"{type(callback).__name__} {index}"] = callback
     return named
 
 

@@ -72,7 +72,7 @@ class StepFlow:
         state = self._run.trainer.state
 
         # A logging step may be among the steps that this worker has skipped.
-        before = self._own_step, state.max_steps
+        expected = self._own_step, state.max_steps
         skipped = range(self._own_step, self._local.steps)
         logs_by_steps = args.logging_strategy == "steps" and "logging_steps" not in self._counters
         if logs_by_steps and any(step % state.logging_steps == 0 for step in skipped):
@@ -90,7 +90,7 @@ class StepFlow:
         # Let the default flow decide again if an interval has ended, or if the step count or the last step has moved.
         due = {name: count() for name, count in self._counters.items() if count() > self._counts[name]}
         self._counts |= due
-        if due or (state.global_step, state.max_steps) != before:
+        if due or (state.global_step, state.max_steps) != expected:
             repeat_default_flow(args, self._state_with(due), control)
 
     def _state_before_round(self) -> Any:

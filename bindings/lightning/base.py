@@ -239,8 +239,8 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
 
 def _own_tensors(trainer: Any, module: Any) -> set[int]:
     """Return the `id` of each tensor of `module` that the Trainer's current callback keeps out of broadcasts."""
-    ours = [callback for callback in trainer.callbacks if isinstance(callback, CommunicationCallback)]
-    return {tensor for callback in ours for tensor in callback._cycle.own_tensors(module)}
+    callbacks = [callback for callback in trainer.callbacks if isinstance(callback, CommunicationCallback)]
+    return {tensor_id for callback in callbacks for tensor_id in callback._cycle.own_tensors(module)}
 
 
 def stateful_objects(trainer: Any, per_replica: bool = False) -> list[Any]:
@@ -249,6 +249,8 @@ def stateful_objects(trainer: Any, per_replica: bool = False) -> list[Any]:
     With `per_replica`, only the `ReduceLROnPlateau` schedulers are included, so that the result has just the objects
     that differ between replicas. Lightning saves only rank 0's.
     """
-    schedulers = [one.scheduler for one in trainer.lr_scheduler_configs if one.reduce_on_plateau or not per_replica]
+    schedulers = [
+        config.scheduler for config in trainer.lr_scheduler_configs if config.reduce_on_plateau or not per_replica
+    ]
     scaler = getattr(trainer.precision_plugin, "scaler", None)
     return [*trainer.optimizers, *schedulers, *([] if scaler is None else [scaler])]

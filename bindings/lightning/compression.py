@@ -128,4 +128,5 @@ def _loader_of_job(trainer: Any, prepare: Callable[..., Any], loader: Any, shuff
     if job is None or not is_wanted or mode != "train":
         return prepare(loader, shuffle=shuffle, mode=mode)
     # As under DDP, the training data is always shuffled, with the seed of `seed_everything`.
-    return shard_loader(job, loader, int(os.environ.get("PL_GLOBAL_SEED", "0")), shuffle=not trainer.overfit_batches)
+    seed = int(os.environ.get("PL_GLOBAL_SEED", "0"))
+    return shard_loader(job, loader, seed, shuffle=not trainer.overfit_batches)

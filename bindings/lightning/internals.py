@@ -409,8 +409,8 @@ def set_step(trainer: Any, step: int, batch_steps: int, accumulation: int, is_in
     """
     epoch_loop = trainer.fit_loop.epoch_loop
     epoch_loop._batches_that_stepped = step - int(is_in_batch)
-    batches = epoch_loop.batch_progress.total
-    batches.increment_by(step * accumulation - batches.ready)
+    batch_counter = epoch_loop.batch_progress.total
+    batch_counter.increment_by(step * accumulation - batch_counter.ready)
     set_global_step(trainer, step * batch_steps)
 
 

@@ -51,10 +51,10 @@ def align_intervals_with_data(patches: Patches, trainer: Any, local: LocalSteps,
 
     # Validation counts batches, so it is due only after a step's last batch.
     if isinstance(batches := trainer.val_check_interval, int):
-        of_step = remainder_of(math.ceil(batches / trainer.accumulate_grad_batches), is_common=True)
+        step_remainder = remainder_of(math.ceil(batches / trainer.accumulate_grad_batches), is_common=True)
         patches.callback(internals.validate_every, trainer, batches)
         internals.validate_every(
-            trainer, Interval(batches, lambda _: internals.is_accumulating(trainer) or of_step(local.steps))
+            trainer, Interval(batches, lambda _: internals.is_accumulating(trainer) or step_remainder(local.steps))
         )
 
 

@@ -265,7 +265,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             shared_data.share(cycle, trainer, self._patches, batch_steps(trainer), self._divides)
 
         # A periodic checkpoint has this callback's state already.
-        saved = cycle.include_framework_state(partial(internals.without_callback, self, save_state, trainer))
+        saved_state = cycle.include_framework_state(partial(internals.without_callback, self, save_state, trainer))
         checkpoint = None if loaded is None else str(trainer.ckpt_path)
         flaw = None
         if self._truncated is not None:
@@ -293,7 +293,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             if not self._shares_data and (last_step := last_step_of(trainer)) is not None:
                 cycle.check_last_step(last_step)
             is_at_jobs_step = loaded is None and local.steps == 0
-            internals.without_callback(self, load_state, trainer, saved)
+            internals.without_callback(self, load_state, trainer, saved_state)
 
         # The job's count drives Lightning, unless both agree and the data is not shared.
         self._progress = JobProgress(trainer, local, cycle.loader, self._patches)
@@ -381,8 +381,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         if trainer.world_size > 1:
             equalize(pl_module, trainer.strategy.root_device, local.excluded.values())
 
-        averages = any(is_instance(callback, *_AVERAGING_CALLBACKS) for callback in trainer.callbacks)
-        if averages and self._has_separate_replicas:
+        has_averaging = any(is_instance(callback, *_AVERAGING_CALLBACKS) for callback in trainer.callbacks)
+        if has_averaging and self._has_separate_replicas:
             device = pl_module.device
             pl_module.to(trainer.strategy.root_device)  # Lightning has moved it to the CPU.
             local.set_weights()
@@ -399,9 +399,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
     def _finish_if_stopping(self, trainer: Any) -> None:
         """Merge the replicas if `trainer.should_stop` is set, and `min_epochs` and `min_steps` allow the stop."""
-        may_stop = trainer.current_epoch >= (trainer.min_epochs or 0) and trainer.global_step >= (
-            trainer.min_steps or 0
-        )
+        has_min_epochs = trainer.current_epoch >= (trainer.min_epochs or 0)
+        may_stop = has_min_epochs and trainer.global_step >= (trainer.min_steps or 0)
         if trainer.should_stop and may_stop:
             self._finish()
 

@@ -83,12 +83,12 @@ class JobProgress:
         self._follow_last_step()
         internals.set_epoch(self._trainer, self._epoch(), is_in_epoch=False)
 
-        if self._loader is None and (trained := self._step % (steps_per_epoch(self._trainer) or math.inf)):
+        if self._loader is None and (steps_into_epoch := self._step % (steps_per_epoch(self._trainer) or math.inf)):
             log.warning(
                 "the job continues %d steps into an epoch, but Lightning starts the train loader from its beginning, "
                 "so this epoch repeats some samples and misses others. With share_data=True, the job keeps its "
                 "position in the data",
-                trained,
+                steps_into_epoch,
             )
 
     def take_over(self) -> None:

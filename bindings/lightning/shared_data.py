@@ -116,11 +116,11 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
             remedy = "use a scheduler of torch.optim.lr_scheduler, which the job can set to its progress"
             raise _refused(type(config.scheduler).__name__, remedy)
 
-    end: dict[str, int] = {"epochs": trainer.max_epochs}
+    run_length: dict[str, int] = {"epochs": trainer.max_epochs}
     if trainer.max_steps >= 0:
-        end = {"steps": math.ceil(trainer.max_steps / batch_steps)}
+        run_length = {"steps": math.ceil(trainer.max_steps / batch_steps)}
     accumulation = trainer.accumulate_grad_batches
-    shared = cycle.share_data(loader, accumulation_steps=accumulation, divide_accumulation=divides, **end)
+    shared = cycle.share_data(loader, accumulation_steps=accumulation, divide_accumulation=divides, **run_length)
     explain_step_limit(cycle, trainer.max_steps)
 
     patches.callback(internals.set_accumulation, trainer, accumulation)  # The fetcher may change it.

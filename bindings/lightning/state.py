@@ -35,9 +35,11 @@ def save_state(trainer: Any) -> dict[str, Any]:
 
         # Of the model's own tensors, keep only the names. A hook may move the weights to another entry than
         # "state_dict", as `WeightAveraging` does.
-        if isinstance(entry, dict) and (own := {key for key in entry if _is_same(entry[key], weights.get(key))}):
-            parts[_WEIGHTS + name] = own
-            entry = {key: value for key, value in entry.items() if key not in own}
+        if isinstance(entry, dict) and (
+            weight_keys := {key for key in entry if _is_same(entry[key], weights.get(key))}
+        ):
+            parts[_WEIGHTS + name] = weight_keys
+            entry = {key: value for key, value in entry.items() if key not in weight_keys}
         parts[name] = entry
 
     return parts

@@ -204,25 +204,25 @@ def write_part(
     try:
         present = parts_in(periodic.folder)
         needed = _needed_in_bucket(periodic, present, earlier_jobs, upload_rate) if upload_rate else set()
-        found = {other: parts for other, parts in present.items() if other.job == periodic.job}
-        rounds = [earlier.round for earlier in complete(found)]
+        of_this_job = {other: parts for other, parts in present.items() if other.job == periodic.job}
+        complete_rounds = [earlier.round for earlier in complete(of_this_job)]
 
         # Remove old incomplete checkpoints too. While one server cannot write, the others' files would fill the disk.
-        failed = sorted({other.round for other in found}.difference(rounds))[:-KEPT_CHECKPOINTS]
+        failed_rounds = sorted({other.round for other in of_this_job}.difference(complete_rounds))[:-KEPT_CHECKPOINTS]
 
         # In both kinds of file name, `name[1]` is the round and `name[2]` is the job's hash.
         for path in periodic.folder.iterdir():
             if not (name := _PART.fullmatch(path.name) or _OWN.fullmatch(path.name)):
                 continue
-            number = int(name[1])
+            round_number = int(name[1])
             is_own = name[2] == periodic.job
-            is_old = len(rounds) >= KEPT_CHECKPOINTS and (
-                name[2] in earlier_jobs or (is_own and number < rounds[-KEPT_CHECKPOINTS])
+            is_old = len(complete_rounds) >= KEPT_CHECKPOINTS and (
+                name[2] in earlier_jobs or (is_own and round_number < complete_rounds[-KEPT_CHECKPOINTS])
             )
 
             # With background uploads, a job may not live long enough to write two checkpoints.
             is_old |= bool(upload_rate) and name[2] in earlier_jobs
-            if (is_old or (is_own and number in failed)) and (number, name[2]) not in needed:
+            if (is_old or (is_own and round_number in failed_rounds)) and (round_number, name[2]) not in needed:
                 path.unlink(missing_ok=True)  # Another server may have been faster.
     except OSError as error:
         folder = str(periodic.folder)
@@ -237,25 +237,29 @@ def _needed_in_bucket(
     Ages are measured against the files of `latest`. `found` is the result of `parts_in`, and `rate` is in MB/s.
     """
     # Find the time at which each checkpoint was last written, and the size of the largest.
-    written = {}
+    written_at = {}
     size = 0
-    for one, parts in found.items():
+    for checkpoint, parts in found.items():
         with suppress(FileNotFoundError):  # Another server has removed it.
-            files = [path.stat() for path in (*map(one.part, parts), *map(one.worker_file, one.ranks()))]
-            written[one] = max(file.st_mtime for file in files)
+            files = [
+                path.stat() for path in (*map(checkpoint.part, parts), *map(checkpoint.worker_file, checkpoint.ranks()))
+            ]
+            written_at[checkpoint] = max(file.st_mtime for file in files)
             size = max(size, sum(file.st_size for file in files))
 
-    whole = complete({one: found[one] for one in written})
-    own = sorted(one for one in written if one.job == latest.job)
-    own_whole = [one for one in own if one in whole]
-    earlier = [one for one in whole if one.job in earlier_jobs]
+    whole = complete({checkpoint: found[checkpoint] for checkpoint in written_at})
+    own = sorted(checkpoint for checkpoint in written_at if checkpoint.job == latest.job)
+    own_whole = [checkpoint for checkpoint in own if checkpoint in whole]
+    earlier = [checkpoint for checkpoint in whole if checkpoint.job in earlier_jobs]
 
     # The upload may be far slower than assumed. So keep the checkpoints that the job has resumed from, or else its
     # first one.
     needed = set(earlier[-KEPT_CHECKPOINTS:] or own_whole[:1] or own[:1])
     for group in (earlier, own_whole, own):  # The parts of other machines may show up late.
-        needed |= spared({one: written.get(latest, 0.0) - written[one] for one in group}, size, rate)
-    return {(one.round, one.job) for one in needed}
+        needed |= spared(
+            {checkpoint: written_at.get(latest, 0.0) - written_at[checkpoint] for checkpoint in group}, size, rate
+        )
+    return {(checkpoint.round, checkpoint.job) for checkpoint in needed}
 
 
 def parts_in(folder: Path) -> dict[PeriodicCheckpoint, set[int]]:
@@ -365,20 +369,20 @@ def latest_whole(folder: Path) -> PeriodicCheckpoint:
     # Look at the previous checkpoint only if some checkpoint has the files of more workers.
     ranks = _undamaged_ranks(latest)
     # Ranks are sets, so `>` means a strict superset.
-    before = next(usable, None) if any(periodic.ranks() > ranks for periodic in found) else None
-    if before is None or not (more := _undamaged_ranks(before)) > ranks:
+    previous = next(usable, None) if any(periodic.ranks() > ranks for periodic in found) else None
+    if previous is None or not (previous_ranks := _undamaged_ranks(previous)) > ranks:
         return latest
 
     # Ranks that were out of the job justify going back by one round only.
-    missing = more - ranks
-    if latest.round > before.round + 1:
+    missing = previous_ranks - ranks
+    if latest.round > previous.round + 1:
         missing -= set(read_header(latest.part(0)).extra.get(_ABSENT, ()))
     if not missing:
         return latest
 
     file = latest.worker_file(min(missing))
     log.warning("skipping the checkpoint of round %d: %s is missing or corrupt", latest.round, file)
-    return before
+    return previous
 
 
 def _is_whole(periodic: PeriodicCheckpoint, parts: int) -> bool:
@@ -434,12 +438,12 @@ def read_parts(periodic: PeriodicCheckpoint) -> Checkpoint:
                 checkpoint.tables[key] = part.tables[number]
 
     # Join the chunks of each key.
-    for key, found in pieces.items():
+    for key, key_pieces in pieces.items():
         if table := checkpoint.tables.get(key):
-            checkpoint.arrays[key] = _joined_rows(periodic, key, shapes[key], dict(found), table.parts)
+            checkpoint.arrays[key] = _joined_rows(periodic, key, shapes[key], dict(key_pieces), table.parts)
             checkpoint.tables[key] = msgspec.structs.replace(table, parts=1)
         else:
-            checkpoint.arrays[key] = joined(shapes[key], found)
+            checkpoint.arrays[key] = joined(shapes[key], key_pieces)
 
     checkpoint.rounds = dict.fromkeys(checkpoint.arrays, periodic.round)
     return _with_registered(checkpoint)

@@ -109,10 +109,10 @@ def load_state(
         make_dense(path, checkpoint, key)
 
     # Check the state of each key that has its own optimizer separately, and that of all other keys together.
-    in_force = {key: rule for key, rule in tables.items() if rule is not None} | own_optimizers(path, checkpoint)
-    apart = [key for key in checkpoint.steps if key in in_force or checkpoint.has_own_optimizer(key)]
-    groups = [(share_of(checkpoint, [key], own=True), in_force.get(key)) for key in apart]
-    others = [key for key in {**checkpoint.arrays, **checkpoint.steps} if key not in apart]
+    key_optimizers = {key: rule for key, rule in tables.items() if rule is not None} | own_optimizers(path, checkpoint)
+    separate_keys = [key for key in checkpoint.steps if key in key_optimizers or checkpoint.has_own_optimizer(key)]
+    groups = [(share_of(checkpoint, [key], own=True), key_optimizers.get(key)) for key in separate_keys]
+    others = [key for key in {**checkpoint.arrays, **checkpoint.steps} if key not in separate_keys]
     for share, rule in [*groups, (share_of(checkpoint, others), optimizer)]:
         check_states(path, share, keys, rule)
         for key in share.steps if share.optimizer_name is None and rule is not None else ():
@@ -131,8 +131,8 @@ def convert_global_weights(checkpoint: Checkpoint, keys: Mapping[Key, Extent]) -
 
     for key, (_, dtype) in keys.items():
         arrays = checkpoint.arrays.get(key, {})
-        saved = arrays[VALUE].dtype if VALUE in arrays else dtype
-        if saved != dtype and is_float(saved) and is_float(dtype) and key not in checkpoint.tables:
+        saved_dtype = arrays[VALUE].dtype if VALUE in arrays else dtype
+        if saved_dtype != dtype and is_float(saved_dtype) and is_float(dtype) and key not in checkpoint.tables:
             arrays.pop(MASTER, None)  # The workers' progress is measured from the value.
             for name, array in arrays.items():
                 arrays[name] = rounded(np.asarray(array), dtype if name == VALUE else accumulator(dtype))
@@ -163,8 +163,8 @@ def saved_table(spec: OptimizerSpec | None, dump_optimizer: bool = True) -> Save
 
 def own_optimizers(path: str, checkpoint: Checkpoint) -> dict[Key, Optimizer[Any]]:
     """Create the optimizers that the file specifies for individual row-sparse keys. Raises `CheckpointError`."""
-    found = {key: _optimizer_in(path, table) for key, table in checkpoint.tables.items()}
-    return {key: rule for key, rule in found.items() if rule is not None}
+    optimizers = {key: _optimizer_in(path, table) for key, table in checkpoint.tables.items()}
+    return {key: rule for key, rule in optimizers.items() if rule is not None}
 
 
 def make_dense(path: str, checkpoint: Checkpoint, key: Key) -> None:
@@ -213,10 +213,12 @@ def note_rounds(checkpoint: Checkpoint, rounds: Mapping[Key, set[int]]) -> None:
     """
     # Group the keys by their round, or by their range of rounds if their chunks differ.
     keys: defaultdict[str, list[Key]] = defaultdict(list)
-    for key, found in sorted(rounds.items(), key=lambda item: (min(item[1]), max(item[1]))):
-        if max(found):
-            keys[str(max(found)) if len(found) == 1 else f"{min(found)} to {max(found)}"].append(key)
-    if len(keys) > 1 or any(len(found) > 1 for found in rounds.values()):
+    for key, key_rounds in sorted(rounds.items(), key=lambda item: (min(item[1]), max(item[1]))):
+        if max(key_rounds):
+            keys[str(max(key_rounds)) if len(key_rounds) == 1 else f"{min(key_rounds)} to {max(key_rounds)}"].append(
+                key
+            )
+    if len(keys) > 1 or any(len(key_rounds) > 1 for key_rounds in rounds.values()):
         checkpoint.extra[UNEVEN] = dict(keys)
 
 
@@ -341,9 +343,9 @@ def check_states(
 
     # A key may lack state only if it is just summed, has never been updated, or the optimizer can resume without it.
     for key in {**checkpoint.steps, **states}:
-        summed = key in keys and not is_float(keys[key][1])  # Optimizers skip integer and bool keys.
-        summed |= key not in keys and is_scratch(checkpoint, key)  # A job of one worker has no flags.
-        if not states.get(key) and (summed or optimizer.resumes_without_state or not checkpoint.steps.get(key)):
+        is_summed = key in keys and not is_float(keys[key][1])  # Optimizers skip integer and bool keys.
+        is_summed |= key not in keys and is_scratch(checkpoint, key)  # A job of one worker has no flags.
+        if not states.get(key) and (is_summed or optimizer.resumes_without_state or not checkpoint.steps.get(key)):
             continue
 
         if key not in keys:

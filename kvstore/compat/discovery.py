@@ -76,8 +76,8 @@ class AllOptimizerHooks:
 
 def _active_hooks() -> list[StepHooks]:
     """Return the registered `StepHooks` that have not been freed."""
-    found = [reference() for reference in _ACTIVE_HOOKS.copy()]
-    return [hooks for hooks in found if hooks is not None]
+    referents = [reference() for reference in _ACTIVE_HOOKS.copy()]
+    return [hooks for hooks in referents if hooks is not None]
 
 
 @cache
@@ -124,15 +124,15 @@ def _all_ddp_wrappers() -> weakref.WeakSet[Any]:
 
     The first call searches the heap, and installs a global hook that adds later wrappers to the set.
     """
-    found = weakref.WeakSet(instances_of(nn.parallel.DistributedDataParallel))
+    wrappers = weakref.WeakSet(instances_of(nn.parallel.DistributedDataParallel))
 
     def note(module: nn.Module, name: str, submodule: nn.Module) -> None:
         """Add `module` to the set if it is a DDP wrapper. PyTorch calls this whenever a submodule is registered."""
         if isinstance(module, nn.parallel.DistributedDataParallel):
-            found.add(module)
+            wrappers.add(module)
 
     nn.modules.module.register_module_module_registration_hook(note)
-    return found
+    return wrappers
 
 
 def find_renormalized_tables(matrices: Mapping[str, Tensor]) -> list[str]:

@@ -15,9 +15,9 @@ def saved_shapes(state: Mapping[str, Any], current: list[list[int]]) -> list[lis
     A parameter gets the shape of its first non-scalar state tensor that differs from its `current` shape. If there is
     none, it gets its current shape.
     """
-    places = [place for group in state["param_groups"] for place in group["params"]]
+    indices = [index for group in state["param_groups"] for index in group["params"]]
     shapes = []
-    for place, shape in zip(places, current, strict=True):
-        found = (list(getattr(value, "shape", ())) for value in state["state"].get(place, {}).values())
-        shapes.append(next((other for other in found if other not in ([], shape)), shape))
+    for index, shape in zip(indices, current, strict=True):
+        state_shapes = (list(getattr(value, "shape", ())) for value in state["state"].get(index, {}).values())
+        shapes.append(next((other for other in state_shapes if other not in ([], shape)), shape))
     return shapes

@@ -81,9 +81,9 @@ def moving_slices(sizes: Mapping[Key, int], step: int) -> Iterator[tuple[Key, sl
     """Yield slices that sample the concatenated arrays at one odd stride, from an offset that moves with `step`."""
     # The stride is the total size over `COORDINATES`, rounded up and made odd. `first` carries the position of the next
     # sample over from one array to the next.
-    distance = -(-sum(sizes.values()) // COORDINATES) | 1
-    first = step % distance
+    stride = -(-sum(sizes.values()) // COORDINATES) | 1
+    first = step % stride
     for key, size in sizes.items():
         if first < size:
-            yield key, slice(first, None, distance)
-        first = (first - size) % distance
+            yield key, slice(first, None, stride)
+        first = (first - size) % stride
