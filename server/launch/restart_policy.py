@@ -443,9 +443,10 @@ class RestartPolicy:
         """
         is_requested = exit.process.role is Role.SCHEDULER and exit.code == MUST_RESTART
         # One failure costs one restart, so refund those that were spent on the workers that it made fail.
-        for replaced_at in self._workers_replaced_at:
-            if is_requested or now - replaced_at <= SAME_FAILURE_SECONDS:
-                self.restarts_left += 1
+        # Each is refunded only once, since the job may continue without a restart and come here again.
+        spent = self._workers_replaced_at
+        self._workers_replaced_at = [at for at in spent if not is_requested and now - at > SAME_FAILURE_SECONDS]
+        self.restarts_left += len(spent) - len(self._workers_replaced_at)
 
         can_restart = self._plan.share is None and (is_requested or bool(self._plan.checkpoint_dir))
         if not can_restart or not self.restarts_left:

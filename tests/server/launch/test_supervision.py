@@ -259,6 +259,16 @@ def test_a_process_that_stood_still_is_to_blame_not_who_lost_it() -> None:
     assert supervision.verdict == "worker 1 was killed by SIGKILL", "which it did not do by itself"
 
 
+def test_a_replacement_is_refunded_only_once() -> None:
+    """Without checkpoints the job cannot restart, so failures beside a suspended server lead to replacements."""
+    supervision = running(restarts=2)
+    supervision.exited(Exit(W0, 1), 40.0)
+    for worker, now in ((W1, 40.5), (W0, 41.0), (W1, 41.5)):
+        supervision.started(W0 if worker is W1 else W1, now)
+        supervision.exited(Exit(worker, 1), now, suspended=[S0])
+        assert supervision.policy.restarts_left == 1
+
+
 def starting(restarts: int = 0, **settings: Any) -> Supervision:
     supervision = not_started(running(restarts, **settings).plan)
     supervision.started(SCHED, 100.0)
