@@ -12,8 +12,8 @@ REPEATS_ANOTHER = re.compile(r"except OperationTimeoutError as error:\s+raise Op
 TIME_LIMIT = re.compile(r"(within|after) \{[^}]*\} s|timed out|\bin time\b")
 COMPLETED_BY_WAITER = tuple(f"server/shard/{name}.py" for name in ("shard", "push_pull", "assignments", "declarations"))
 """Their errors pass through `PendingRequest.timed_out`; tests/server/clusters/test_busy_workers.py reads the result."""
-CHOSEN_BY_STATE = "server/launch/remote/join.py:_waits_for_launcher"
-"""It names the setting that `launcher_timeout` returns; tests/server/command/test_join.py checks each."""
+CHOSEN_BY_STATE = "{setting} allows more time"
+"""The one error of `join` whose setting depends on the job's state; tests/server/command/test_join.py checks each."""
 
 
 def timeout_errors():
@@ -32,9 +32,7 @@ def timeout_errors():
 
 def test_every_timeout_error_names_its_setting():
     found = {place: code for place, code in timeout_errors() if not place.startswith(COMPLETED_BY_WAITER)}
-    assert "{setting} allows more time" in found.pop(CHOSEN_BY_STATE)
-    assert {
-        "server/scheduler/collective.py:_timeout_error",
-        "kvstore/launchers/attempt.py:attempt_name",
-    } <= found.keys()
-    assert [place for place, code in found.items() if not (SETTING.search(code) or REPEATS_ANOTHER.search(code))] == []
+    assert len(found) > 10, "the search no longer finds the errors"
+
+    unnamed = [code for code in found.values() if not (SETTING.search(code) or REPEATS_ANOTHER.search(code))]
+    assert len(unnamed) == 1 and CHOSEN_BY_STATE in unnamed[0], "\n\n".join(unnamed)

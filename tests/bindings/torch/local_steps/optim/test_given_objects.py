@@ -1,13 +1,13 @@
-"""`LocalSteps` with its optimizers given: what it hooks, and which code a step runs. machines.py covers DDP."""
+"""`LocalSteps` with its optimizers given: what it hooks, and what a step does. machines.py covers DDP."""
 
 import gc
 import weakref
+from unittest.mock import patch
 
 import pytest
 
 import kvstore
 from kvstore.errors import MismatchError, ParameterError
-from tests.bindings.torch.local_steps.optim.calls import recorded_calls
 from tests.kvstore.conftest import NO_WAITS
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -15,6 +15,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 from torch import nn  # noqa: E402
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
+from tests.bindings.torch.local_steps.optim.observed import TensorOperations, recorded_searches  # noqa: E402
 from tests.bindings.torch.saving.edited import RATE, Run, assert_same, load, model, warnings_in  # noqa: E402
 
 pytestmark = pytest.mark.slow
@@ -33,44 +34,64 @@ def start(store, how="argument", **settings):
 @pytest.mark.costly
 def test_given_optimizers_give_the_bits_of_the_search_without_it(make_job, tmp_path):
     def train(store, how):
-        with recorded_calls() as calls:
-            run = start(store, how, outer_momentum=0.9).train(5, own_data=True)
-            load(run)
-            run.train(6, own_data=True).local.save_checkpoint(tmp_path)
-            run.local.finish()
-            run.local.close()
-        assert bool(calls.searches()) == (how == "search")
+        run = start(store, how, outer_momentum=0.9).train(5, own_data=True)
+        load(run)
+        run.train(6, own_data=True).local.save_checkpoint(tmp_path)
+        run.local.finish()
+        run.local.close()
         return run.weights()
 
-    searched = make_job(2, 1).parallel(lambda store: train(store, "search"))
+    def job(how):
+        with recorded_searches() as searches:
+            weights = make_job(2, 1).parallel(lambda store: train(store, how))
+        assert bool(searches) == (how == "search")
+        return weights
+
+    searched = job("search")
     for how in ("argument", "sequence", "later"):
-        assert_same(make_job(2, 1).parallel(lambda store, how=how: train(store, how)), searched)
+        assert_same(job(how), searched)
 
 
 def test_an_embedding_with_max_norm_is_found_in_the_module():
     table = nn.Embedding.from_pretrained(torch.full((2, 1), 5.0), freeze=False, max_norm=1.0)
     optimizer, store = torch.optim.SGD(table.parameters(), 0.01), kvstore.create("device")
-    with recorded_calls() as calls:
+    with recorded_searches() as searches, patch.object(store, "set_value", wraps=store.set_value) as set_value:
         local = LocalSteps(table, 1, store, None, optimizer=optimizer)
         table(torch.tensor([0])).sum().backward()
         optimizer.step()
         local.step()
-    assert calls.include("pushpull_async") and not calls.include("set_value")
-    assert not calls.searches()
+    assert store.round == 1 and not set_value.called
+    assert not searches
 
 
-def test_a_step_between_rounds_runs_no_checkpoint_code(make_job, tmp_path):
+class Counted:
+    """State that counts how often it is copied."""
+
+    copies = 0
+
+    def state_dict(self):
+        self.copies += 1
+        return {}
+
+    def load_state_dict(self, state):
+        pass
+
+
+def test_a_step_between_rounds_neither_pushes_nor_copies_registered_state(make_job, tmp_path):
     def train(store):
         run = start(store)
-        run.local.register_state(run.optimizer, torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.9))
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.9)
+        counted = Counted()
+        run.local.register_state(run.optimizer, scheduler, counted)
+
         for _ in range(2):
             run.train(1)  # the step after a checkpoint's own starts to write it
-            with recorded_calls() as between_rounds:
-                run.train(2)
-            with recorded_calls() as in_round:
-                run.local.step()
-            assert between_rounds.within("worker/worker.py") and not between_rounds.within("/checkpoint/")
-            assert in_round.include("pushpull_async") and in_round.within("/checkpoint/")
+            rounds, copies = store.round, counted.copies
+            run.train(2)
+            assert (store.round, counted.copies) == (rounds, copies)
+
+            run.local.step()
+            assert store.round == rounds + 1 and counted.copies > copies
 
     make_job(2, 1, checkpoint_dir=str(tmp_path), checkpoint_every=1).parallel(train)
 
@@ -102,13 +123,17 @@ def test_loaded_weights_are_noticed_through_a_wrapper_and_a_compiled_step(kind):
 
 @pytest.mark.parametrize("how", ["argument", "search"])
 def test_after_close_an_optimizer_step_runs_no_observer(how):
+    def operations_of_a_step(run):
+        with TensorOperations() as operations:
+            run.optimizer.step()
+        return operations.names
+
+    plain = operations_of_a_step(Run().train(1))
     run = start(kvstore.create("device"), how).train(1)
-    with recorded_calls() as before:
-        run.optimizer.step()
+    assert len(operations_of_a_step(run)) > len(plain)
+
     run.local.close()
-    with recorded_calls() as after:
-        run.optimizer.step()
-    assert before.within("torch/edits/") and not after.within("torch/edits/")
+    assert operations_of_a_step(run) == plain
 
 
 def test_a_replaced_optimizer_is_freed():

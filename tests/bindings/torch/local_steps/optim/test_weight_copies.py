@@ -10,7 +10,6 @@ import pytest
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import CheckpointError, ConfigError, ParameterError
-from tests.bindings.torch.local_steps.optim.calls import recorded_calls
 from tests.kvstore.conftest import wait_for_snapshot
 from tests.kvstore.local_steps.resume.test_catch_up import replace, together
 
@@ -23,6 +22,7 @@ from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, Trainer  # 
 from kvstore.bindings.torch.model.parameters import Parameters  # noqa: E402
 from kvstore.bindings.torch.weight_copies.copies import WeightCopies  # noqa: E402
 from tests.bindings.torch.local_steps.optim.copying_optimizers import Beside, MasterSGD  # noqa: E402
+from tests.bindings.torch.local_steps.optim.observed import TensorOperations  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
@@ -463,9 +463,14 @@ def test_ordinary_training_is_never_stopped(make_job):
 def test_a_step_between_later_rounds_reads_no_weights(make_job):
     def train(store):
         run = Run(store, "inside", detect_edits=False).train(20)
-        with recorded_calls() as calls:
-            run.train(23)
-        assert set(calls.within("weight_copies/")) == {"count_step", "check_entries", "optimizers"}
+        reads = []
+        for _ in range(4):
+            run.update()
+            with TensorOperations() as operations:
+                run.local.step()
+            reads.append(operations.on_values())
+        assert reads[:3] == [[], [], []]
+        assert reads[3], "the fourth step has a round"
 
     make_job(2).parallel(train)
 
