@@ -70,15 +70,19 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
     Args:
         role: the role of this process: `worker`, `server` or `scheduler`.
-        root_uri, root_port: the scheduler's host and port.
-        num_workers, num_servers: the number of workers and of servers in the job.
+        root_uri: the scheduler's host.
+        root_port: the scheduler's port.
+        num_workers: the number of workers.
+        num_servers: the number of servers.
         min_workers: training continues without failed workers while at least this many remain, and replacements may
             join. 0: a failed worker ends the job. Only the scheduler's setting matters.
         max_workers: for `gradkv launch`: workers may join and leave the running job, up to this many at a time. Its
             processes get this number as `num_workers`. 0: the job is not elastic.
         initial_workers: how many workers an elastic job starts with; `gradkv launch` sets it from -n.
-        interface, node_host: the network interface, or the address, at which other processes reach this one.
-        bind_host, port: the address that a server listens on, and its port or port range, such as 9100-9110.
+        interface: the network interface on which other processes reach this one.
+        node_host: the address at which they reach it.
+        bind_host: the address that a server listens on.
+        port: a server's port or port range, such as 9100-9110.
         gateway_port: the port or port range at which a server, or a rank's DDP hook, accepts parallel connections from
             distant machines.
         gateway: `root_uri` and `root_port` are those of a launcher's gateway, which leads to all processes of the job.
@@ -117,9 +121,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
             (`scale`).
         smoothness: the Lipschitz constant L of the loss's gradient, used to check the learning rate.
         rate_limit: a bandwidth limit per worker, in MB/s in each direction.
-        snapshot_dir, snapshot_every: the checkpoint directory, '' for none, and the rounds between checkpoints; 0 for
-            one every 2 s to 15 min, depending on the size of the model. A job resumes from this directory if it holds a
-            checkpoint.
+        snapshot_dir: the checkpoint directory, '' for none. A job resumes from it if it holds a checkpoint.
+        snapshot_every: the rounds between checkpoints; 0 for one every 2 s to 15 min, depending on the model's size.
         checkpoint_upload_rate: the MB/s at which the checkpoint directory uploads files in the background, or 0 if it
             has stored a file once that is closed. Default: 5 on a FUSE mount that may have a write cache, else 0.
         resume: a checkpoint directory or saved file to resume from. The supervisor replaces it by the checkpoint it
