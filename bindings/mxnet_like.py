@@ -601,7 +601,7 @@ def array(source: Any = None, ctx: str | None = None, dtype: Any = None, *, sour
         TypeError: Both or neither of `source` and `source_array` are given.
     """
     if (source is None) == (source_array is None):
-        raise TypeError("array needs its values once: as the first argument, or as source_array")
+        raise TypeError("array needs its values exactly once: as the first argument, or as source_array")
     source = source_array if source is None else source
     source_dtype = source.dtype if isinstance(source, NDArray) else np.float32
     return np.array(source, dtype or source_dtype).view(NDArray)

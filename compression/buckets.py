@@ -47,7 +47,7 @@ def _allows_cut_buckets(codec: Codec) -> bool:
         return False
 
     log.warning(
-        "compression: chunk_elements is no multiple of %d, the default %s of %s, so each chunk ends with a shorter "
+        "compression: chunk_elements is not a multiple of %d, the default %s of %s, so each chunk ends with a shorter "
         "one. Set KVSTORE_CHUNK_ELEMENTS to a multiple of it",
         codec.bucket_elements,
         _parameter(codec),

@@ -162,7 +162,9 @@ def _read(method: Callable[[Payload, Context], Any], seed: int, payload: Payload
                 raise ValueError(description)
             data = data.view(match[1]).reshape(json.loads(match[2]))
         except (TypeError, ValueError):
-            raise payload_error(ctx, f"the payload's {data.nbytes} bytes are no array of {description!r:.60}") from None
+            raise payload_error(
+                ctx, f"the payload's {data.nbytes} bytes do not form an array of {description!r:.60}"
+            ) from None
     elif type(data) is np.ndarray and data.dtype == np.uint8:
         data = data.view(ByteArray)
 

@@ -236,7 +236,10 @@ def judge_cupy(job: DoctorJobResult, report: CupyReport, visible_gpus: int) -> t
 
     for store, keys in report.differing.items():
         if keys:
-            text = f"{store!r} gives other results with CuPy than with NumPy, for {', '.join(keys)}. Please report this"
+            text = (
+                f"{store!r} gives different results with CuPy than with NumPy, for {', '.join(keys)}. "
+                "Please report this"
+            )
             return Verdict.FAILED, text
     if report.on_host:
         return Verdict.INCOMPLETE, f"CuPy's results are right, but 'dist_sync' compressed on the host: {report.on_host}"
@@ -281,7 +284,7 @@ def _failure(job: DoctorJobResult) -> str:
 
     for owner, adapter in zip(("worker 1", "the checkpoint directory"), job.adapters[1:], strict=True):
         if _difference(adapter, job.adapters[0]):
-            return f"{owner} has another adapter than worker 0"
+            return f"{owner} has a different adapter than worker 0"
     return ""
 
 

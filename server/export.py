@@ -53,7 +53,7 @@ def export(directory: Path, output: Path, strict: bool = False) -> str:
     checkpoint = final.read()
     is_version_1 = final.folder.name != FOLDER
     if is_version_1 and final_weights.DESCRIPTION not in checkpoint.registered:
-        raise CheckpointError(f"{final} is a periodic one: the job has no final weights", path=str(directory))
+        raise CheckpointError(f"{final} is a periodic checkpoint: the job has no final weights", path=str(directory))
     values = {str(key): np.asarray(arrays[VALUE]) for key, arrays in checkpoint.arrays.items()}
 
     output.mkdir(parents=True, exist_ok=True)
@@ -67,14 +67,14 @@ def export(directory: Path, output: Path, strict: bool = False) -> str:
     text = _describe_files(manifest, final.round, output)
     problem = manifest.problem or (_NOT_SENT if manifest.is_floor else "")
     if (latest := latest_round(directory)) > final.round:
-        problem = f"the job has since trained on to round {latest} without finishing"
+        problem = f"the job has since continued to round {latest} without finishing"
     if not problem:
         return text
 
     text += (
         f". WARNING: this export is NOT the model that your script saves, because {problem}. Take the script's own "
         f"copy if it has saved one. Otherwise keep {directory}, remove the cause and run the job's `launch` command "
-        "again, which trains on from its last checkpoint"
+        "again, which resumes training from its last checkpoint"
     )
 
     # A manifest without files means that only the bare tensors were written, which is an error even without `strict`.
@@ -95,7 +95,7 @@ def describe_final(directory: Path, job: str) -> str:
     _, manifest = found
     command = f"`gradkv export {shlex.quote(str(directory))} NEW_DIR`"
     if not manifest.files:
-        return f"Keep your script's own copy of the model: `gradkv export` cannot give it, because {manifest.problem}"
+        return f"Keep your script's own copy of the model: `gradkv export` cannot write it, because {manifest.problem}"
     if manifest.is_floor or manifest.problem:
         stored = "the weights of the last round" if manifest.is_floor else "the model at the end of training"
         return (

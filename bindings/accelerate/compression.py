@@ -92,7 +92,7 @@ class _DdpStandIn:
         tensors = tensors_in(output)
         if not tensors:
             raise NotSupportedError(
-                f"on a machine of one process, gradient compression follows the tensors that the model returns, but "
+                "on a machine of one process, gradient compression needs the model to return tensors, but "
                 f"{self._name} has returned a {type(output).__name__}: return tensors, or a tuple, dict or dataclass"
             )
 

@@ -128,7 +128,7 @@ class AcceleratorExtension:
                 # An interrupted save does not record its step, so it may be ahead of the job.
                 log.warning(
                     "a script that counts its steps from the name of %s may end before the job does: in that case "
-                    "move it out of its folder, and start the job again",
+                    "move that checkpoint out of its folder, and start the job again",
                     directory,
                 )
             return False

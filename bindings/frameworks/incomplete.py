@@ -75,6 +75,6 @@ def first_checkpoint_loads(cycle: LocalTraining, flaw: str | None, script_counts
         log.warning("the first worker's checkpoint is not used, so the job continues at its step %d", local.steps)
         return False
     raise _IncompleteError(
-        f"on the first machine, {first_flaw}. {reason}: move it out of its folder, and start the job again from an "
-        "earlier checkpoint or without one"
+        f"on the first machine, {first_flaw}. {reason}: move that checkpoint out of its folder, and start the job "
+        "again from an earlier checkpoint or without one"
     )

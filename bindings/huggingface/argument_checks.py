@@ -32,7 +32,7 @@ def check_common_steps(args: Any, state: Any, settings: Settings) -> None:
         allowed = f"a number of steps with balance=True, since one Trainer has to log and save at rounds; {remedy}"
         raise refused("sync_every", sync_every, allowed)
 
-    problem = f"with balance=True, replicas have only the multiples of sync_every, {sync_every}, in common"
+    problem = f"with balance=True, replicas are at the same step only at multiples of sync_every, {sync_every}"
     if args.max_steps <= 0 or args.max_steps % sync_every:
         raise ConfigError(f"{problem}: set max_steps to such a multiple, {remedy}")
     for kind in ("logging", "eval", "save"):

@@ -95,8 +95,8 @@ class SkippedSteps:
         if event is not None and type(callback) not in self._reported:
             self._reported.add(type(callback))
             log.warning(
-                "this machine is slower and skips steps. %s gets no events for those, because its %s needs a step "
-                "that is trained. If it has to see every value of global_step, set %s",
+                "this machine is slower and skips steps. %s gets no events for skipped steps, because its %s needs a "
+                "real training step. If it has to see every value of global_step, set %s",
                 type(callback).__name__,
                 event,
                 setting("balance", False),

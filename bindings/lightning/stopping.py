@@ -27,6 +27,7 @@ def check_same_end(trainer: Any, cycle: LocalTraining) -> None:
         cycle.check_settings({"last step": last_step})
     except MismatchError as error:
         raise ConfigError(
-            f"this machine's Trainer would stop at step {last_step}, and another's at another step. Epochs differ in "
-            f"length on machines of different sizes: pass share_data=True, or set the same max_steps on all ({error})"
+            f"this machine's Trainer would stop at step {last_step}, but another machine's at a different step. Epochs "
+            "differ in length on machines of different sizes: pass share_data=True, or set the same max_steps on all "
+            f"({error})"
         ) from error

@@ -73,7 +73,7 @@ class Natural(Codec):
         data = payload_bytes(payload, ctx.n + blocks_of(ctx.n, 8), ctx)
         scale = payload_number(payload, "scale", ctx)
         if not 0 < scale <= 1:
-            raise payload_error(ctx, f"the payload's scale is {scale}, expected 0 to 1")
+            raise payload_error(ctx, f"the payload's scale is {scale}, expected above 0 and at most 1")
         if ctx.n and int(data[: ctx.n].max()) == 255:  # 255 is the exponent of infinity and NaN.
             raise payload_error(ctx, "the payload contains infinity or NaN")
         return data[: ctx.n], data[ctx.n :], scale

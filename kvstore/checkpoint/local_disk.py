@@ -142,9 +142,9 @@ class LocalDisk:
             recorded = continuations.read(folder)
             if continuations.are_rivals(jobs, recorded):
                 raise ConfigError(
-                    f"this machine has trained in run {recorded[0]}, and this job is run {jobs[0]}. Both continue one "
-                    "training, since a machine has taken it over, and they must not mix. Use the `launch` or `join` "
-                    f"command of run {recorded[0]}, or give that run up on this machine: delete {folder}"
+                    f"this machine has trained in run {recorded[0]}, and this job is run {jobs[0]}. Since a takeover, "
+                    "both runs continue the same training separately, and they must not mix. Use the `launch` or "
+                    f"`join` command of run {recorded[0]}, or give that run up on this machine: delete {folder}"
                 )
 
             # The machine switches if it last trained in a run from which this one descends.

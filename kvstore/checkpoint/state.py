@@ -174,7 +174,7 @@ def make_dense(path: str, checkpoint: Checkpoint, key: Key) -> None:
     file.
     """
     if checkpoint.has_own_optimizer(key):
-        text = f"key {key!r} has its own optimizer there: initialize it as a row-sparse key first"
+        text = f"key {key!r} has its own optimizer in this checkpoint: initialize it as a row-sparse key first"
         raise CheckpointError(f"{path}: {text}", path=path, key=key)
 
     del checkpoint.tables[key]

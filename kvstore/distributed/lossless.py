@@ -448,7 +448,9 @@ class LosslessReceiver(Receiver):
         # An accumulating codec sends increments, so the round's gradient is their running sum.
         if accumulates:
             if increments is None:
-                raise invalid_answer_error(value, "it has increments, but this worker lacks their sum")
+                raise invalid_answer_error(
+                    value, "it contains increments, but this worker lacks the running sum to add them to"
+                )
             increments = np.add(increments, total)
             total[:] = increments
 
@@ -457,11 +459,11 @@ class LosslessReceiver(Receiver):
         if entry.update is None:
             state = {}
         elif copy is None or not value.base:
-            raise invalid_answer_error(value, "it is an update of no version")
+            raise invalid_answer_error(value, "it is an optimizer update without a base version to apply it to")
         else:
             weights, state = repeat_update(value, entry.update, copy.weights, weights, state)
         if checksum(weights) != entry.checksum:
-            raise invalid_answer_error(value, "this worker has computed another result than the server")
+            raise invalid_answer_error(value, "this worker's result differs from the server's")
 
         # Only a verified result becomes the new copy. Once a copy has paid for its transfer, the pause between fetches
         # returns to its initial length.

@@ -261,7 +261,7 @@ def _with_differences(held: NDArray, value: ValueEntry, frame: Frame, context: C
     # The latest difference takes the bytes that the missed ones leave.
     if (latest_size := data.size - sum(missed.size for missed in value.missed)) < 0:
         raise invalid_answer_error(
-            value, f"its {data.size} bytes are fewer than its {len(value.missed)} missed updates have"
+            value, f"it has {data.size} bytes, too few for its {len(value.missed)} missed updates"
         )
 
     for codec, meta, size in [*map(structs.astuple, value.missed), (value.codec, value.meta, latest_size)]:

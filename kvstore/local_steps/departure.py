@@ -101,8 +101,8 @@ class Departure:
             if new_round_began:
                 raise ConfigError(
                     f"worker {self._kv.rank} has given up its training at step {schedule.steps} to begin another, but "
-                    "the other workers train on, so it has to leave the job. If it ran out of memory, as under "
-                    "auto_find_batch_size, start it again with a smaller batch size"
+                    "the other workers are still training, so it has to leave the job. If it ran out of memory, as "
+                    "under auto_find_batch_size, start it again with a smaller batch size"
                 )
 
         self.forget_finish()

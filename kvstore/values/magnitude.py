@@ -40,7 +40,7 @@ class LeftOut(Entry, frozen=True):
 
     def describe(self, rank: int) -> str:
         """Return a sentence that says of which rounds worker `rank` was left out, and why."""
-        rounds = f"round {self.round}" if self.times == 1 else f"{self.times} rounds, last of round {self.round}"
+        rounds = f"round {self.round}" if self.times == 1 else f"{self.times} rounds, most recently round {self.round}"
         return f"worker {rank} was left out of {rounds}: {reason_for(self.norm)}"
 
 

@@ -263,7 +263,7 @@ def _check_elastic_options(options: Mapping[str, Any], config: Config) -> None:
         (options["gossip"], "is for jobs with servers: any number of workers can join a gossip job without it"),
         (initial < 1, f"needs -n 1 or more, not {initial}. To run no worker here, add as many --remote-workers"),
         (max_workers < initial, f"is less than -n {initial}, the number of workers that the job starts with"),
-        (remote > initial, f"does not lift the limit of --remote-workers {remote}, which is -n {initial}"),
+        (remote > initial, f"does not allow --remote-workers {remote} to exceed -n {initial}"),
         (
             max_workers == initial - remote,
             f"leaves no slot for a joiner beside the -n {initial} local workers: raise it",

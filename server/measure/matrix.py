@@ -268,7 +268,7 @@ def _check_order(block: Matrix, data: list[_Row], row_names: list[str], column_n
     for row, name, column_name in zip(data, row_names, column_names, strict=True):
         if name and name != column_name and name in column_names:
             raise ValueError(
-                f"line {row.line} is named {name!r}, but the column of the same number {column_name!r}; "
+                f"line {row.line} is named {name!r}, but the column at the same position is named {column_name!r}; "
                 "give rows and columns the same names, each once"
             )
 

@@ -62,5 +62,5 @@ def describe_speedup(machines: int, length: int, parts: float) -> str:
             "range (--accumulation)."
         )
     if low < max(1, (1 - SPREAD) * POOR_EFFICIENCY * machines):
-        text += " More machines may not pay here: consider one larger GPU."
+        text += " More machines may not pay off here: consider one larger GPU."
     return text

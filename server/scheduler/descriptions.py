@@ -52,7 +52,7 @@ class Descriptions:
 
         subject = SUBJECTS[request.topic]
         text = report(subject, f"worker {request.rank}", worker_part, "the job", parts[-1])
-        verdict = "It trains with its own" if worker_part.accepts or subject is Subject.OPTIMIZER else "It is refused"
+        verdict = "It is admitted anyway" if worker_part.accepts or subject is Subject.OPTIMIZER else "It is refused"
 
         # The text comes from a worker, so limit its length and drop control characters.
         log.warning("%s. %s", "".join(filter(str.isprintable, text[:_MAX_REPORT_CHARS])), verdict)

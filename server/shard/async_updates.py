@@ -53,7 +53,9 @@ class AsyncUpdates(KeyUpdater):
                 rank=rank,
             )
         if entry.workers != 1:
-            raise ProtocolError(f"rank {rank} pushed a machine's sum to {entry.key!r}, no dense synchronous key")
+            raise ProtocolError(
+                f"rank {rank} pushed a machine's sum to {entry.key!r}, which is not a dense synchronous key"
+            )
 
     def _is_complete(self, chunk: StoredChunk, owner: int) -> bool:
         """Return whether the next push of the worker `owner` has arrived or has been refused."""

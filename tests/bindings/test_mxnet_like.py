@@ -163,7 +163,7 @@ def test_random_programs_give_mxnets_recorded_results():
         (lambda: mx.lr_scheduler.CosineScheduler(9, 1, 0, 2, 0, "linear", 1), TypeError, "takes 6 positional"),
         (lambda: mx.nd.sparse.row_sparse_array(mx.nd.ones((2, 2)), (3, 2)), ArrayError, r"gives \(2, 2\)"),
         (lambda: mx.nd.full((2,), 1, out=mx.nd.ones((3, 2))), ArrayError, r"out has the shape \(3, 2\)"),
-        (lambda: mx.nd.array([1], source_array=[2]), TypeError, "needs its values once"),
+        (lambda: mx.nd.array([1], source_array=[2]), TypeError, "needs its values exactly once"),
     ],
 )
 def test_no_argument_is_dropped(call, error, text):

@@ -79,7 +79,7 @@ def test_a_default_size_gives_way_to_chunks_with_one_warning(caplog):
         encoder = KeyEncoder(key, 1000, F4, chunk_elements=320, shape=(20, 50))
         assert len([*encoder.encode(encoder.prepare(np.ones(1000, np.float32), parse_params(setting)))]) == 4
     (record,) = caplog.records
-    assert "no multiple of 512, the default bucket_size of qsgd" in record.getMessage()
+    assert "not a multiple of 512, the default bucket_size of qsgd" in record.getMessage()
 
 
 @pytest.mark.slow

@@ -268,7 +268,7 @@ def test_a_payload_above_max_bytes_is_reported_once_and_decoded(register, store,
 @pytest.mark.parametrize("form", ["float32 [3]", "object [1]", "float32", 7])
 def test_a_wrong_array_form_is_a_payload_error(register, form):
     register()
-    with pytest.raises(PayloadError, match="8 bytes are no array of"):
+    with pytest.raises(PayloadError, match="8 bytes do not form an array of"):
         registry.codec_named("grid").open(Payload(bytes(8), {"gradkv.array": form}), Context("w", 8))
 
 

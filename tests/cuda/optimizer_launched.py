@@ -43,7 +43,7 @@ check("not on a GPU", ("cuda", "cpu"))
 with mock.patch.object(torch.cuda, "get_device_properties", return_value=mock.Mock(uuid="the same")):
     check("share a GPU")
 with mock.patch.object(kv._member, "min_workers", 1):
-    check("outlives a lost worker")
+    check("continues after a lost worker")
 check(None)
 kv.barrier()
 kv.close()

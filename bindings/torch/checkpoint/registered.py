@@ -262,7 +262,7 @@ class RegisteredState:
             return False  # A scheduler's state would bring back the old optimizer's settings.
         if optimizer is not None and (saved_kind := other_optimizer(stateful, data)):
             self._loaded_groups[optimizer] = None
-            text = "worker %d has the optimizer %s, which starts without state: %s has that of %s"
+            text = "worker %d has the optimizer %s, which starts without state: %s contains the state of %s"
             log.warning(text, self._store.rank, kind_of(optimizer), source, saved_kind)
             return False
 

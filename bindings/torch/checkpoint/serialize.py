@@ -231,7 +231,8 @@ def represented(stateful: Any) -> Any:
 def warn_of_other_replica(name: str) -> None:
     """Warn that the state of `name` is skipped, because a replica of another size has saved it."""
     log.warning(
-        "the state of %s is not loaded, because a machine with another number of processes or shards has saved it", name
+        "the state of %s is not loaded, because a machine with a different number of processes or shards has saved it",
+        name,
     )
 
 

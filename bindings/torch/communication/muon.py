@@ -27,7 +27,7 @@ def warn_if_muon(optimizer: torch.optim.Optimizer, compression: Compression | No
 
     log.warning(
         "%s amplifies the noise of two-bit gradients, which can raise the loss by a percent or more. Use the "
-        "compression {'type': 'auto', 'bits': 3}, or set 'bits': 2 to keep it without this warning",
+        "compression {'type': 'auto', 'bits': 3}, or set 'bits': 2 to keep two bits without this warning",
         type(optimizer).__name__,
     )
     return True

@@ -196,8 +196,8 @@ def _warn_if_different(group: Group, tensors: Mapping[str, Tensor]) -> None:
     ]
     if differing and group.rank == 0:
         log.warning(
-            "%r differs between the ranks (%d untrained tensors in all), and init_sync=False leaves it so. Unless that "
-            "is intended, remove init_sync: only tensors that differ are then sent",
+            "%r differs between the ranks (%d untrained tensors in all), and init_sync=False keeps the difference. "
+            "Unless that is intended, remove init_sync: only tensors that differ are then sent",
             differing[0],
             len(differing),
         )

@@ -12,10 +12,13 @@ from kvstore.group.mismatch import accepts_mismatch
 from kvstore.store import KVStore
 
 _NEW_TRAINING = ". For a new training, choose an empty checkpoint directory"
-_GROWN = ". The data has grown, so the checkpoint's model trains on. It may have seen samples of a new test split"
+_GROWN = (
+    ". The data has grown, so training continues from the checkpoint's model, which may have seen samples of a new "
+    "test split"
+)
 _STATE_WINS = (
-    ". What the optimizer and the scheduler have saved, such as the base learning rate, keeps its saved value on "
-    "all machines. A schedule that is a function, as the Trainer's is, follows this run"
+    ". Settings that the optimizer and the scheduler have saved, such as the base learning rate, keep their saved "
+    "values on all machines. A schedule that is a function, like the Trainer's, uses this run's settings"
 )
 _NEW_OPTIMIZER = ". The new optimizer starts without state, with this run's settings"
 

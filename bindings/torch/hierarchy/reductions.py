@@ -94,7 +94,7 @@ class TensorHierarchy(MachineReducer):
         ranks = self._peers.ranks
         obstacle: str | None
         if self._store.checkpoints.workers_replaceable:
-            obstacle = "this job outlives a lost worker, as with --min-workers or --max-restarts, which NCCL does not"
+            obstacle = "this job continues after a lost worker (--min-workers or --max-restarts), and NCCL cannot"
         else:
             try:
                 obstacle = find_obstacle(tensors, name, self._rank, ranks, self._all_gather)

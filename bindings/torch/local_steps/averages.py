@@ -35,7 +35,11 @@ class Average:
             allowed = "an object with state_dict and load_state_dict, or a list or dict, that holds tensors"
             raise refused("average", type(given).__name__, allowed)
         if any(map(is_sharded, tensors.values())):
-            raise refused("average", "sharded tensors", "whole ones: under FSDP2, make it a frozen part of the model")
+            raise refused(
+                "average",
+                "sharded tensors",
+                "unsharded tensors: under FSDP2, make the average a frozen part of the model",
+            )
 
     def state_dict(self) -> Any:
         """Return the wrapped object's `state_dict()`, or the wrapped list or dict itself."""
@@ -49,7 +53,7 @@ class Average:
         own_tensors = _tensors_in(self.state_dict())
         loaded = _tensors_in(state)
         if _shapes(own_tensors) != _shapes(loaded):
-            raise ValueError("the saved average has other tensors")
+            raise ValueError("the tensors of the saved average differ in names or shapes from the current ones")
 
         for path, tensor in own_tensors.items():
             tensor.copy_(loaded[path])

@@ -317,8 +317,8 @@ class Trainer:
             self._has_warned_of_sizes = True
             log.warning(
                 "the ranks passed different values of batch_size to Trainer.update (%g to %g), so all get rank 0's "
-                "weights and optimizer state in the next step, and differ after the last one. Pass the same size on "
-                "every rank, or call step, which takes their mean",
+                "weights and optimizer state in the next step, and the ranks differ after the final step. Pass the "
+                "same size on every rank, or call step, which takes their mean",
                 sizes[0],
                 sizes[-1],
             )

@@ -247,7 +247,12 @@ class Resumption:
 
         for name, table in self._tables.items():
             if not table.is_set:  # Without its optimizer, the first sum would overwrite the table.
-                log.warning("key %r keeps the optimizer %r that it has in %s", name, table.optimizer.name, self._name)
+                log.warning(
+                    "the script has set no optimizer for key %r, so the saved optimizer %r is restored from %s",
+                    name,
+                    table.optimizer.name,
+                    self._name,
+                )
                 self._settings.restore_optimizer(table.optimizer, name)
                 self._write_table(table, table.optimizer)
 

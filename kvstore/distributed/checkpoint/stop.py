@@ -104,7 +104,7 @@ class StopCheckpoint:
             if self._member.state is MemberState.ACTIVE:
                 problem = str(error)
         if not taken.join(timeout):
-            problem = "its own file is not written"
+            problem = "this worker's own file was not written in time"
 
         if problem:
             log.warning("%s got SIGTERM, but the checkpoint of round %d is incomplete: %s", name, taken.number, problem)

@@ -560,8 +560,8 @@ class Session:
         cause = f"no response yet from {names}{problems}"
         if not problems and (in_flight := sum(lane.bytes_in_flight for lane in silent)) >= LARGE_TRANSFER:
             cause = (
-                f"up to {in_flight / 1e6:.1f} MB are still on their way between this machine and {names}. Unless that "
-                "is overloaded, this machine's link is too slow: allow more time, or use a faster link"
+                f"up to {in_flight / 1e6:.1f} MB are still in flight between this machine and {names}. Unless the "
+                "other end is overloaded, this machine's link is too slow: allow more time, or use a faster link"
             )
 
         return OperationTimeoutError(

@@ -46,5 +46,5 @@ class DivisionHint:
         if auto_scale is None:  # Such a job has not looked at its optimizer.
             text += "This turns on auto_scale, which needs Adam or AdamW. "
         if not self._ends_by_data:
-            text += "`steps` then stands for the data that one machine reads in so many steps. "
+            text += "`steps` then stands for the data that one machine reads in that many steps. "
         return text + "Pass divide_accumulation=False to hide this message"

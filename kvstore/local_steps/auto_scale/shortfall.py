@@ -57,5 +57,5 @@ class Shortfall:
         mean_reach = 1 - self._lost_steps / self.steps
         return (
             "the model may be worse than one machine's on the same data: the job takes fewer optimizer steps, and "
-            f"could lengthen them to only {100 * mean_reach:.0f} % of what that needs. {remedy}"
+            f"could scale them up to only {100 * mean_reach:.0f} % of the size that would compensate. {remedy}"
         )

@@ -153,7 +153,7 @@ def _resumed_run(kv: KVStore, name: str) -> RunRecord:
     is_continued = saved.is_continued_by(name) or accepts_mismatch()
     votes = kv.group.all_gather(is_continued, "the checkpoint's training run", bool)
     if not any(votes.values()):
-        hint = "" if saved.has_unique_name else f", and set {ALLOW_MISMATCH}=1, since it has no name of its own"
+        hint = "" if saved.has_unique_name else f", and set {ALLOW_MISMATCH}=1, since that run has no unique name"
         raise MismatchError(
             f"the checkpoint belongs to a later training run of the script ({saved}), but the script has begun with "
             f"{RunRecord(name=name)}. To continue the checkpoint's run, have the script skip the earlier ones{hint}. "

@@ -60,7 +60,7 @@ class UpdateDetector:
             self._warned = True
             advice = remedy(
                 script="If weights were loaded or reinitialized, call LocalSteps.set_weights immediately afterwards",
-                command="If only this worker says so, check its machine. If all do and the loss has risen, "
+                command="If only this worker prints this warning, check its machine. If all do and the loss has risen, "
                 "lower the learning rate",
             )
             log.warning(

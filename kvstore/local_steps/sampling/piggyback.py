@@ -512,7 +512,8 @@ class LedgerPiggyback(Piggyback):
         saved = _decode(state or kv.checkpoints.library_state.ledger)
         if saved is not None and self._counted_samples(saved.ledger):
             log.warning(
-                "the checkpoint counts samples, and this job batches: its current epoch may repeat or omit some"
+                "the checkpoint counts samples, but this job counts batches: the current epoch may repeat or omit some "
+                "samples"
             )
             saved = _saved((saved.arrived or saved.ledger).resized(current.size))
         if saved is None or _data_of(saved.ledger) != _data_of(current):

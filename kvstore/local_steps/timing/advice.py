@@ -273,8 +273,8 @@ class Advisor:
                 f"more than its steps add. Take {machine} out of the job, or give it a faster link"
             )
         return (
-            f"worker {listed_ranks(ranks)} {harm}: its exchanges take much longer than its link needs at its best, so "
-            f"its CPU is probably overloaded. Stop other programs on {machine}, or lower OMP_NUM_THREADS there"
+            f"worker {listed_ranks(ranks)} {harm}: its exchanges take much longer than its link's peak speed explains, "
+            f"so its CPU is probably overloaded. Stop other programs on {machine}, or lower OMP_NUM_THREADS there"
         )
 
     def too_few_rounds(self, steps: int, workers: int) -> str | None:
@@ -292,7 +292,7 @@ class Advisor:
 
         self._has_reported_few_rounds = True
         return (
-            f"this run has too few rounds for more machines to pay: {workers} workers take {steps} steps each, and "
+            f"this run has too few rounds for more machines to pay off: {workers} workers take {steps} steps each, and "
             f"synchronize only every {length}. {remedy}"
         )
 

@@ -53,7 +53,7 @@ def fetch_token(environment: Mapping[str, str]) -> str:
             waited = time.monotonic() - began
             if link.is_rejected:
                 raise JoinError(
-                    f"cannot join {link.problem}. Use the KVSTORE_SECRET and the gradkv of the first machine"
+                    f"cannot join {link.problem}. Use the KVSTORE_SECRET and the gradkv version of the first machine"
                 )
 
             # An empty `JoinToken` is the request. It is repeated in each pass, until the answer arrives.

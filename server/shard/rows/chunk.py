@@ -162,7 +162,9 @@ class RowChunk(StoredChunk):
         A machine's sum or a pseudo-gradient raises `ProtocolError`, since row-sparse keys support neither.
         """
         if entry.workers != 1:
-            raise ProtocolError(f"rank {rank} pushed a machine's sum to {entry.key!r}, no dense synchronous key")
+            raise ProtocolError(
+                f"rank {rank} pushed a machine's sum to {entry.key!r}, which is not a dense synchronous key"
+            )
         if entry.magnitude is not None:
             raise ProtocolError(f"rank {rank} pushed a pseudo-gradient to {entry.key!r}, which is row-sparse")
 

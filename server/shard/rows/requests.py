@@ -65,7 +65,9 @@ def write_rows(message: WriteRows, frames: Sequence[Frame], chunk: StoredChunk) 
 
     # A message with a seed has no frame, and any other has exactly one.
     if len(frames) != (seed is None):
-        raise ProtocolError(f"rows of key {chunk.key!r} arrived with {len(frames)} frames", key=chunk.key)
+        raise ProtocolError(
+            f"rows of key {chunk.key!r} arrived with {len(frames)} frames, expected 1, or 0 with a seed", key=chunk.key
+        )
 
     if seed is not None:
         span = part.row_range(message.start, message.count, table.rows)

@@ -79,7 +79,9 @@ def test_the_periodic_checkpoint_replaces_a_truncated_one(fit, make_job, tmp_pat
 
 def test_without_other_state_all_machines_are_told_what_helps(fit, make_job, tmp_path):
     def refused(store):
-        with pytest.raises(CheckpointError, match=r"0/last\.ckpt is incomplete .*: move it out of its folder"):
+        with pytest.raises(
+            CheckpointError, match=r"0/last\.ckpt is incomplete .*: move that checkpoint out of its folder"
+        ):
             fit(store)
 
     in_threads(lambda store: fit(store, action=fail_at(5)), make_job(2).stores)

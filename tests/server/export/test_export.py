@@ -92,7 +92,7 @@ def test_a_job_replaces_the_folder_of_an_earlier_release(saved):
 @pytest.mark.parametrize("strict", [False, True])
 def test_a_model_that_training_has_outdated_is_written_with_a_warning(saved, strict):
     (saved / "round-7.0123abcd.server-0-of-1").touch()
-    assert "trained on to round 7" in export(saved, code=int(strict), strict=strict)
+    assert "continued to round 7" in export(saved, code=int(strict), strict=strict)
     assert (saved / "model/adapter_model.safetensors").exists()
 
 

@@ -99,7 +99,10 @@ def test_every_form_gives_the_clean_result(tmp_path, form):
         ("1,2,100\n2,3,10\n3,1,50\n", "lines 1 to 3 look like a list of links"),
         ("from,to,speed\n101,102,100\n101,103,10\n102,103,50\n", "lines 2 to 4 look like a list of links"),
         ("c,b,a\n30,50,0\n20,0,50\n0,20,30\n", "lines 2 to 4 each have one 0 or empty cell, but not on the diagonal"),
-        (",b,a,d\na,5,9,3\nb,9,5,2\nc,2,3,9\n", "line 2 is named 'a', but the column of the same number 'b'"),
+        (
+            ",b,a,d\na,5,9,3\nb,9,5,2\nc,2,3,9\n",
+            "line 2 is named 'a', but the column at the same position is named 'b'",
+        ),
         (",a,b,c\na,0,5,\nb,5,0,\nc,,,\n", "line 4 has no bandwidths"),
         ("0,5,n/a\n5,0,n/a\nn/a,n/a,n/a\n", "line 3 has no bandwidths"),
         ("0,5,~3\n5,0,~2\n~3,~2,-\n", "line 1, column 3 is '~3'"),

@@ -49,6 +49,6 @@ def test_a_chain_that_exceeds_its_frame_is_refused_and_changes_nothing():
     copy, asked = HeldCopy("w", 4, np.dtype(np.float32), 64), ChunkEntry("w", 0, 0, 1)
     target = np.empty(16, np.uint8)
     copy.fill(ValueEntry(asked, 1), np.ones(4, np.float32).tobytes(), target)
-    with pytest.raises(ProtocolError, match="fewer than its 1 missed updates"):
+    with pytest.raises(ProtocolError, match="too few for its 1 missed updates"):
         copy.fill(ValueEntry(asked, 3, "eden", base=1, missed=[MissedEntry("eden", {}, 9)]), bytes(8), target)
     assert copy.version(0) == 1 and copy.lend().tolist() == [1] * 4

@@ -211,8 +211,8 @@ class JobAverage:
         if self._job.is_leader:
             log.warning(
                 "after %d steps the weights of rank %d differ from those of rank 0, although their gradients are "
-                "equal, so the machines train different models. Give all the same optimizer, learning rate, schedule "
-                "and checkpoint; none of these may depend on the number of processes of one machine",
+                "equal, so the machines train different models. Give all machines the same optimizer, learning rate, "
+                "schedule and checkpoint; none of these may depend on the number of processes of one machine",
                 self._steps - 1,
                 drifted_ranks[0],
             )

@@ -57,7 +57,11 @@ def parse_policy(compression_params: Compression | None) -> CompressionPolicy:
     if policy.default is None:
         raise refused("compression_params", None, "a codec such as {'type': 'auto'}")
     if make_codec(policy.default).accumulates:
-        raise refused("compression_params", policy.default.type, "another codec, or comm_hook: servers keep its sums")
+        raise refused(
+            "compression_params",
+            policy.default.type,
+            "another codec, or comm_hook: this codec needs servers to keep its running sums",
+        )
     return policy
 
 

@@ -150,7 +150,9 @@ class PerProcess:
     def _check_served(self) -> None:
         """Raise `CheckpointError` unless the followers are waiting in a call, where they answer requests."""
         if not self._requests.are_served:
-            raise CheckpointError("the replica's other processes take no part: call local.kvstore.save or load in all")
+            raise CheckpointError(
+                "the replica's other processes are not in this call: call local.kvstore.save or load in every process"
+            )
 
     def _send_own(self) -> None:
         """Serialize this process's object, and gather all states into the leader's `_states`. Runs in every process."""

@@ -468,7 +468,7 @@ class CheckpointReader(_Participant):
         """
         received = store.group.broadcast_bytes(data, "a checkpoint")
         if received is None:
-            reason = f"{self._directory} was not loaded: that needs replica 0, and only workers that began the job"
+            reason = f"{self._directory} was not loaded: replica 0 is absent, or this worker joined after the job began"
             raise CheckpointError(reason, path=str(self._directory))
         return received
 

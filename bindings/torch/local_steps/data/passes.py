@@ -26,7 +26,9 @@ _READ_UNTIL_THE_END = (
     "Instead of calling next() a fixed number of times, read each step's batches with "
     "`while batches := list(itertools.islice(iterator, accumulation_steps)):`"
 )
-END_OF_PASS = f"this pass over the shared data has ended, which it may before len(loader). {_READ_UNTIL_THE_END}"
+END_OF_PASS = (
+    f"this pass over the shared data has ended, which can happen before len(loader) batches. {_READ_UNTIL_THE_END}"
+)
 """The message of the `StopIteration`, which only a loop with a bare `next` sees."""
 
 
@@ -238,8 +240,8 @@ class PassTracker:
         if 0 < size < self._loader.accumulation_steps:
             raise ConfigError(
                 f"the loop has taken an optimizer step after {size} of the {declared} batches that it accumulates. "
-                f"With shared data all steps are whole: change a test such as `index % {declared} == 0` to "
-                f"`(index + 1) % {declared} == 0`"
+                "With shared data every step must accumulate all of its batches: change a test such as "
+                f"`index % {declared} == 0` to `(index + 1) % {declared} == 0`"
             )
 
         self._first_sizes.append(size)

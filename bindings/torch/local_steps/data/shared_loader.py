@@ -293,9 +293,9 @@ class SharedLoader:
         """Stop dividing the accumulation, and warn that the loop took no step after `count` batches."""
         self._samples.keep_accumulation()
         log.warning(
-            "the training loop takes no optimizer step after the job's %d of its %d batches, so the machines do not "
-            "divide the accumulation, and gain less. Step after loader.accumulation_steps batches, or use "
-            "accelerator.accumulate",
+            "the training loop takes no optimizer step after %d of its %d accumulated batches, where the job expects "
+            "one, so the machines do not divide the accumulation, and gain less. Step after loader.accumulation_steps "
+            "batches, or use accelerator.accumulate",
             count,
             self._settings.accumulation_steps,
         )
@@ -354,7 +354,7 @@ def check_loader(
             allowed = "None for a stream, whose length is unknown: pass `steps`, or set the framework's `max_steps`"
             raise wrong_parameter(_OWNER, "epochs", settings.epochs, allowed)
         if settings.divides:
-            allowed = "False for a stream, whose job ends at a step and not after so much data"
+            allowed = "False for a stream, whose job ends at a step and not after a given amount of data"
             raise wrong_parameter(_OWNER, "divide_accumulation", True, allowed)
         return Stream(loader.dataset, settings.seed, keeps_uncounted=has_deadline), loader.batch_size
 

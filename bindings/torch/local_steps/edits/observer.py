@@ -260,8 +260,8 @@ class _FrozenObserver:
             peer = next(rank for rank in votes if votes[rank] != votes[store.rank])
             raise ConfigError(
                 f"worker {store.rank} changed the frozen parameter {edited_names[0]!r}, but worker {peer} did not "
-                "change the same ones: make the change on every worker, or exclude those that each has for itself, "
-                f"as with {setting('exclude', [edited_names[0]])}",
+                "change the same ones: make the change on every worker, or exclude the parameters that belong to one "
+                f"worker, as with {setting('exclude', [edited_names[0]])}",
                 key=edited_names[0],
                 rank=store.rank,
             )

@@ -131,7 +131,7 @@ class ProcessEdits:
         self._warns_of_unobserved = False
         advice = remedy(
             script="Call local.add_optimizer(optimizer) for a new optimizer. For a loop that has none, pass",
-            command="If the command loads none during its training, pass",
+            command="If the command loads no weights during training, pass",
         )
         log.warning(
             "no optimizer that LocalSteps was given has updated the model in the last %d steps, so loaded weights may "

@@ -110,7 +110,7 @@ class Replica(Group):
             warning.cancel()
 
         if any(other != call for other in calls):
-            raise ConfigError(f"the other processes of replica {list(self._ranks)} made another call: {remedy}")
+            raise ConfigError(f"the other processes of replica {list(self._ranks)} made a different call: {remedy}")
 
     def all_gather_bytes(self, data: NDArray) -> list[NDArray]:
         """Return the bytes of every process, by position. Their sizes may differ."""

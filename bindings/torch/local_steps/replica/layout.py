@@ -258,7 +258,10 @@ class Layout:
         # The script may have created `LocalSteps` in only some processes of a DDP. That wrapper is then left alone.
         spanning = [ddp for ddp in ddps if len(wrappers.ranks_of(ddp)) == size]
         if spanning and not _all_arrived(rendezvous, size):
-            log.warning("not all processes of this DDP model created LocalSteps, so the script must update the others")
+            log.warning(
+                "not all processes of this DDP model created LocalSteps, so the script must update the weights of the "
+                "other processes"
+            )
             self._seen_wrappers.update(ddps)
             self._join_as_worker(kvstore)
             return

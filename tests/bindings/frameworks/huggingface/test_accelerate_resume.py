@@ -95,7 +95,9 @@ def test_a_script_that_counts_from_the_name_is_told_what_helps(lose, tmp_path, i
 
     launch = lose()
     interrupt_save(tmp_path / "step_13")
-    with pytest.raises(CheckpointError, match=f"step_13 is incomplete .*{reason}.*: move it out of its folder"):
+    with pytest.raises(
+        CheckpointError, match=f"step_13 is incomplete .*{reason}.*: move that checkpoint out of its folder"
+    ):
         run()
     (tmp_path / "elsewhere").mkdir()
     shutil.move(tmp_path / "step_13", tmp_path / "elsewhere")
@@ -106,7 +108,7 @@ def test_a_directory_that_does_not_tell_its_step_is_ignored_with_advice(lose, tm
     script = lose()()
     interrupt_save(tmp_path / "step_13", written=0)
     script.accelerator.load_state(tmp_path / "step_13")
-    assert "step_13 may end before the job does: in that case move it" in caplog.text
+    assert "step_13 may end before the job does: in that case move that checkpoint" in caplog.text
     assert len(script.train(script.loader)) == STEPS - 8
 
 

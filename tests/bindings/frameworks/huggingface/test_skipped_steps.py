@@ -46,4 +46,4 @@ def test_a_callback_gets_all_its_events_of_a_step_or_none(make_job, tmp_path, ca
     assert 0 < trained < trainer.state.global_step
     assert [callback.events for callback in paired] == [["begin", "inner", "end"] * trained] * 3
     assert outer.events == ["begin", "end"] * trainer.state.global_step
-    assert caplog.text.count("Paired gets no events for those") == 3 and "Outer gets" not in caplog.text
+    assert caplog.text.count("Paired gets no events for skipped steps") == 3 and "Outer gets" not in caplog.text

@@ -113,7 +113,7 @@ def test_the_switch_accepts_a_difference(resumed, make_job, monkeypatch, caplog)
 
 def test_another_rate_is_a_warning_with_both_values(resumed, make_job, caplog):
     assert Run(resumed(), rate=0.5).train() == 12
-    assert re.search(r"its checkpoint: it has lr=0.5, not 0.1. .* keeps its saved value", caplog.text)
+    assert re.search(r"its checkpoint: it has lr=0.5, not 0.1. .* keep their saved values", caplog.text)
     caplog.clear()
     assert make_job(2).parallel(lambda store: Run(store, rate=1 + store.rank).train()) == [12, 12]
     told = [record.name for record in caplog.records if re.search(r"lr=(1, not 2|2, not 1)", record.message)]

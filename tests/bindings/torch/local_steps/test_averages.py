@@ -94,7 +94,7 @@ def test_a_loaded_average_keeps_its_dtype_and_must_have_the_same_shapes(make_job
     wider.local.load_checkpoint(tmp_path)
     assert (wider.average.updates, wider.average.tensors[0].dtype) == (6, torch.float64)
     other = Loop(make_job().stores[0], make=lambda _: Shadow(torch.nn.Linear(2, 3)))
-    with pytest.raises(CheckpointError, match="the saved average has other tensors"):
+    with pytest.raises(CheckpointError, match="the tensors of the saved average differ in names or shapes"):
         other.local.load_checkpoint(tmp_path)
 
 

@@ -141,7 +141,7 @@ def test_ctrl_c_in_the_wait_for_a_delayed_round_skips_its_checkpoint(start, tmp_
     assert latest_whole(tmp_path).round == 2
 
 
-@pytest.mark.parametrize(("has_state", "text"), [(False, "No space left"), (True, "its own file is not written")])
+@pytest.mark.parametrize(("has_state", "text"), [(False, "No space left"), (True, "own file was not written in time")])
 def test_a_full_disk_at_sigterm_is_reported(start, monkeypatch, caplog, has_state, text):
     (kv,) = start(every=100).stores
     if has_state:

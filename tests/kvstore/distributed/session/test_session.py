@@ -385,5 +385,5 @@ def test_a_large_transfer_that_times_out_is_blamed_on_the_link_first() -> None:
     harness.submit("pull of key 'a'", pull("a", 1, size=2_000_000), deadline=10.0)
     harness.tick(10.0)
     text = harness.error("pull of key 'a'").text
-    assert "up to 2.0 MB are still on their way between this machine and server-0" in text
+    assert "up to 2.0 MB are still in flight between this machine and server-0" in text
     assert "this machine's link is too slow" in text and "no response" not in text

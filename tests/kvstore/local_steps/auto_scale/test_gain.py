@@ -158,7 +158,7 @@ def warnings(job, rounds, agree=True, turns=False):
 def test_a_job_that_overshoots_warns_once_it_cannot_catch_up():
     rounds, closing = warnings(Job(8, 1), 30, turns=True)
     assert rounds == [7]
-    assert "only 8 % of what that needs" in closing and "more gradient accumulation" in closing
+    assert "only 8 % of the size that would compensate" in closing and "more gradient accumulation" in closing
 
 
 def test_a_short_run_warns():

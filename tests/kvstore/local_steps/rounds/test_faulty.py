@@ -148,7 +148,7 @@ def test_the_worker_reports_it(make_job):
     assert first is None
     assert (
         last.describe(2)
-        == "worker 2 was left out of 2 rounds, last of round 3: its pseudo-gradient was NaN or infinite"
+        == "worker 2 was left out of 2 rounds, most recently round 3: its pseudo-gradient was NaN or infinite"
     )
 
 

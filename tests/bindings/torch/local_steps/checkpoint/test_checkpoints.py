@@ -383,7 +383,7 @@ def test_loading_needs_replica_0(make_job, tmp_path):
     runs = job.parallel(lambda store: Run(store).train(4))
     job.parallel(lambda store: runs[store.rank].local.save_checkpoint(tmp_path, strict=False))
     job.stores[0]._leave(failed=True)
-    with pytest.raises(CheckpointError, match="that needs replica 0"):
+    with pytest.raises(CheckpointError, match="replica 0 is absent"):
         runs[1].local.load_checkpoint(tmp_path)
 
 

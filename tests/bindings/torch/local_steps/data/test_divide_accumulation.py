@@ -139,7 +139,7 @@ def test_steps_stand_for_one_machines_data(make_job):
 
 def test_a_loop_that_counts_its_own_batches_keeps_them(make_job, caplog):
     loops = make_job(2, 1).parallel(lambda store: Loop(store).train(own_count=4))
-    assert loops[0].batches == [4] and "takes no optimizer step after the job's 2 of its 4 batches" in caplog.text
+    assert loops[0].batches == [4] and "takes no optimizer step after 2 of its 4 accumulated batches" in caplog.text
     assert_one_epoch(loops)
 
 
