@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.registry import UNSENT_PROGRESS, KeepSettings, WithSettings
-from kvstore.runtime.termination import SIGTERM_GRACE_SECONDS
+from kvstore.runtime.data_loaders import SIGTERM_GRACE_SECONDS
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
 

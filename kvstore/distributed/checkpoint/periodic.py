@@ -50,9 +50,10 @@ from kvstore.distributed.settings import to_all_servers
 from kvstore.distributed.worker import WorkerStateMachine
 from kvstore.errors import ClosedError, ConfigError, KVStoreError
 from kvstore.network.messages import AnnounceSnapshot, TakeSnapshot, WriteSnapshot
+from kvstore.runtime.data_loaders import SIGTERM_GRACE_SECONDS
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.state_machine import server_address
-from kvstore.runtime.termination import SIGTERM_GRACE_SECONDS, is_ending
+from kvstore.runtime.termination import is_ending
 from kvstore.shared_types import Key
 from kvstore.terminal import inform
 from kvstore.values.progress import UserState

@@ -21,9 +21,10 @@ from kvstore.distributed.checkpoint.taken import CheckpointWriteTask
 from kvstore.distributed.settings import to_all_servers
 from kvstore.errors import KVStoreError
 from kvstore.network.messages import WriteSnapshot
+from kvstore.runtime.data_loaders import SIGTERM_GRACE_SECONDS
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.member import Member, MemberState
-from kvstore.runtime.termination import POLL, SIGTERM_GRACE_SECONDS, SigtermState
+from kvstore.runtime.termination import POLL, SigtermState
 from kvstore.terminal import inform
 
 log = logging.getLogger("kvstore")
