@@ -478,6 +478,7 @@ class Fragment:
             previous.handle = None
             previous.fallback = None
         round.fallback = previous
+        round.steps = self.local_steps
         self.pending = round
         self.local_steps = 0
 
@@ -510,8 +511,7 @@ class Fragment:
         """Restore the state from before the aborted `round`, so that the next round sends its progress."""
         self.pending = round.fallback
         self.external_updates = round.external_updates | self.external_updates
-        if round.contribution is not None:
-            self.local_steps += round.contribution.magnitude.steps
+        self.local_steps += round.steps
         for piggyback in self.piggybacks:
             piggyback.after_abort()
 

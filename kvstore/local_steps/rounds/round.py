@@ -38,6 +38,8 @@ class RoundInFlight:
     """The preceding round, if its result was never applied. It is pending again if this one is aborted."""
     contribution: Contribution | None = None
     """The data by which the servers judge this worker's push, if they may leave it out."""
+    steps: int = 0
+    """The local steps that the push contains. It is 0 for a round from a checkpoint."""
     has_read_tables: bool = False
     """Whether the piggybacks have had their `after_round`."""
     stopwatch: Stopwatch = field(default_factory=Stopwatch)

@@ -1,5 +1,8 @@
 """An exception while one rank encodes a round: all progress arrives, and none arrives twice."""
 
+from contextlib import suppress
+from unittest.mock import patch
+
 import numpy as np
 import pytest
 
@@ -79,6 +82,25 @@ def test_a_failure_before_the_first_chunk_keeps_the_ranks_in_the_same_round(make
     """That is where a GPU encodes."""
     fail_if(monkeypatch, KeyEncoder, "prepare", lambda encoder, _, params, round: (encoder.rank, round) == (0, 2))
     check_job(make_job, None, delay, failed_at=[4 + delay])
+
+
+@pytest.mark.parametrize("delay", [0, 1])
+def test_the_push_after_an_aborted_round_counts_the_steps_of_both(make_job, monkeypatch, delay):
+    """The servers weigh each push by its steps."""
+    fail_if(monkeypatch, KeyEncoder, "_encode_chunk", in_chunk("a", 0))
+
+    def counted_steps(store):
+        weights = {"a": np.zeros(512, "f4")}
+        local = kvstore.LocalSteps(store, weights, 2, delay=delay, auto_scale=True, compression_params=None)
+        with patch.object(store, "pushpull_async", wraps=store.pushpull_async) as pushpull:
+            for _ in range(8):
+                weights["a"] += UPDATE
+                with suppress(kvstore.KVStoreError):
+                    local.step(weights)
+        local.finish(weights)
+        return [call.args[1][0].work.steps for call in pushpull.call_args_list]
+
+    assert make_job(2).parallel(counted_steps) == [[2, 2, 4, 2]] * 2
 
 
 def test_increments_have_no_uncompressed_form(make_job, monkeypatch):
