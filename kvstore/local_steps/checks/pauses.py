@@ -62,9 +62,10 @@ class PauseTracker:
         shortest = min(pauses.values(), default=0.0)
         for rank, seconds in pauses.items():
             self._excess[rank] += seconds - shortest
-            if rank not in self._named and self._excess[rank] >= max(
-                MIN_EXCESS_SECONDS, MIN_EXCESS_SHARE * job_seconds
-            ):
+
+        threshold = max(MIN_EXCESS_SECONDS, MIN_EXCESS_SHARE * job_seconds)
+        for rank in pauses:
+            if rank not in self._named and self._excess[rank] >= threshold:
                 self._named.add(rank)
                 return Holdup(rank, self._excess[rank])
         return None

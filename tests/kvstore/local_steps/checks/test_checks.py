@@ -6,6 +6,7 @@ import random
 import pytest
 
 from kvstore.local_steps.checks.loss_curve import find_rise
+from kvstore.local_steps.checks.pauses import PauseTracker
 from kvstore.local_steps.checks.piggyback import JobChecks
 from kvstore.values.tally import Tally
 
@@ -136,3 +137,9 @@ def test_a_marked_excess_or_shortfall_warns(tally, warning):
     [worker] = run(1, strides=(1,))
     worker.after_finish(tally, samples_per_step=32)
     assert [warning in text for text in worker.take_warnings()] == [True] * bool(warning)
+
+
+def test_a_warning_about_one_worker_does_not_lose_the_pauses_of_another():
+    tracker = PauseTracker()
+    assert tracker.after_round({0: 0.0, 1: 6.0, 2: 7.0}, job_seconds=20.0) == (1, 6.0)
+    assert tracker.after_round({0: 0.0, 1: 0.0, 2: 0.0}, job_seconds=30.0) == (2, 7.0)
