@@ -3,6 +3,8 @@
 Slurm's time limit, systemd and a shutdown send SIGTERM to all processes of a job at once, but the workers need the
 scheduler and the servers in order to save. So after SIGTERM or SIGHUP, even a repeated one, a process serves until the
 job's workers have left or the grace period has passed. SIGINT ends it at once.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

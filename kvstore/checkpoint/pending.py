@@ -2,6 +2,8 @@
 
 A checkpoint holds the state of one step: the step in which the round of the first fragment begins. Every round has a
 checkpoint. Unless it is due on disk, writing only puts it in reserve, in case of SIGTERM.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
-"""The formulas of `auto_scale` for resumed jobs that gradkv 0.6, 0.7 or 0.8 began. Pure.
+"""The formulas of `auto_scale` for resumed jobs that gradkv 0.6, 0.7 or 0.8 began.
 
 These rules have no gain. They replace the number of machines by a smaller one where the machines' updates agree.
 `local_steps/auto_scale/versions.py` says which job uses which. The results must not change by a bit.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

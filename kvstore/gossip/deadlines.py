@@ -5,6 +5,8 @@ and from the speed of their link. While values are in flight, only a *stall* end
 arrived in either direction. So a link that is much slower than measured still gets through, and a dead link is noticed.
 
 Speeds are in bytes per second, and None for a link that has not been measured. `size` is the bytes of one direction.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
 """Tells the user about two workers that both reach the coordinator, but cannot reach each other.
 
-A worker reports a peer that answers nothing (`Peers.tick`). Only the coordinator can distinguish that from a peer that
-is dead or hangs. It forwards the report to all workers, since their calls may be waiting for those two.
+A worker reports a peer that answers nothing (`PeerConnections.tick`). Only the coordinator can distinguish that from a
+peer that is dead or hangs. It forwards the report to all workers, since their calls may be waiting for those two.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Manages a gossip worker's connections to other workers, and measures their speeds."""
+"""Manages a gossip worker's connections to other workers, and measures their speeds.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,8 @@ when one series is complete. So a slow link carries hardly any data if there is 
 
 At the start of a job, the candidates are the lower ranks. Only the lowest rank of a site finds none at its own site, so
 the model enters each site once.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A description has one `Part` for each `Subject`. Only names that both sides have are compared. So a side omits anything
 that it cannot know, such as quantized weights, or a setting that its version of a library lacks.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Accounts for how a worker's time divides into training and rounds. The caller supplies all clock readings."""
+"""Accounts for how a worker's time divides into training and rounds. The caller supplies all clock readings.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

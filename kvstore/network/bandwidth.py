@@ -2,6 +2,8 @@
 
 The method is that of the congestion control BBR: the round-trip time is the shortest one seen, and the bandwidth is the
 highest recent delivery rate.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ takes longer than copying them.
 
     frame 0     MARK, the number of payloads, the size of each, then the message's header
     frame 1     the payloads, one after the other
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

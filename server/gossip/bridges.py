@@ -2,6 +2,8 @@
 
 One failed exchange is harmless if its two workers soon exchange through others. So from the first failure on, workers
 that complete an exchange are merged into groups, and a failure is forgotten when both its workers are in one group.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

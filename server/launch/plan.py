@@ -1,4 +1,7 @@
-"""Describes the processes that a supervisor starts: the program of each role, and each process's environment."""
+"""Describes the processes that a supervisor starts: the program of each role, and each process's environment.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The restart policy: what follows when a process of a running job fails. Pure.
+"""The restart policy: what follows when a process of a running job fails.
 
     what fails      with a restart left                     without one
     a worker        it is replaced                          the job continues if it tolerates lost workers, or stops
@@ -19,6 +19,8 @@ Nobody would do that for a worker that was started through ssh, so `ssh/workers.
 
 If the workers belong to torchrun, Slurm or Ray (`LaunchPlan.share`), only the scheduler is replaced. The loss of a
 server fails the workers, and their launcher restarts the job.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Describes a codec's cost in bytes and time, and predicts which form a lossless pull of its sums takes.
 
 `gradkv plan` and `gradkv bench-codec` both predict pulls with `lossless_pull`.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
-"""Estimates how much sooner local steps reach a loss than one machine. Pure.
+"""Estimates how much sooner local steps reach a loss than one machine.
 
 docs/project/rules.md says where the constants come from. docs/measured/speedup.md compares the estimate with runs.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

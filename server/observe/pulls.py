@@ -1,4 +1,7 @@
-"""Suggests `"pull": "auto"` once, if a job waits for pulls that are much larger than its compressed pushes."""
+"""Suggests `"pull": "auto"` once, if a job waits for pulls that are much larger than its compressed pushes.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

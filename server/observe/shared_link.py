@@ -3,6 +3,8 @@
 Under `gradkv launch` that machine has all servers, so each remote worker gets only a share of its link. The sign is
 that workers transfer far more slowly than their own links have been seen to. One slow link lengthens all exchanges too,
 but that worker then reaches its own bandwidth, and so do the others' pushes.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

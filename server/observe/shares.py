@@ -7,6 +7,8 @@ waits for nobody, so the smallest difference is taken as the network's share for
     waits, less its own pushes     0 ████                 the last one: all of it is network
                                    1 ████▒▒▒▒▒▒▒▒▒▒▒      ▒ it waits for worker 0
                                    2 ████▒▒▒▒▒▒▒▒▒
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

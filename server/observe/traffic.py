@@ -1,4 +1,7 @@
-"""Reports how much data the machines of a launched job send, since clouds charge for that."""
+"""Reports how much data the machines of a launched job send, since clouds charge for that.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The summary of a job that the dashboard and the terminal display."""
+"""The summary of a job that the dashboard and the terminal display.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

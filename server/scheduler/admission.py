@@ -2,6 +2,8 @@
 
 The `check_` functions raise `MismatchError` if a process has other settings than the scheduler, and `JoinError` if the
 job has no place for it.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -14,6 +14,8 @@ different calls, these calls fail immediately.
 - A description of the job is answered immediately if it comes from a replacement, or if it describes the optimizer.
 
 The scheduler calls `set_participants` at every change of the roster.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

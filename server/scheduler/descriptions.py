@@ -1,4 +1,7 @@
-"""Keeps the job's description on the scheduler, so that workers that join later can be compared with it."""
+"""Keeps the job's description on the scheduler, so that workers that join later can be compared with it.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

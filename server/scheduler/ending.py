@@ -1,4 +1,7 @@
-"""Decides when a job is over, and how long it waits for more workers. It reads the roster, but never changes it."""
+"""Decides when a job is over, and how long it waits for more workers. It reads the roster, but never changes it.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

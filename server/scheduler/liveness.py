@@ -1,4 +1,7 @@
-"""Finds the dead members of a running job. `process.py` explains the test for a single process."""
+"""Finds the dead members of a running job. `process.py` explains the test for a single process.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 Before the start, a process holds no slot. One that requests no rank gets the lowest rank that no other process has
 requested, which is known only at the end. So nothing depends on a waiting process, and it is forgotten if it
 disappears.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

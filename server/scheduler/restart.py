@@ -3,6 +3,8 @@
 The scheduler keeps no file. Its successor knows no process, and says so to each one that sends a heartbeat. The process
 then registers again, with the job's id, its own slot and its copy of the roster. The first such registration shows that
 the job is running. A process that does not reconnect is lost, like any other silent process.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

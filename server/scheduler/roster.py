@@ -3,6 +3,8 @@
 A slot is a role and a rank. It exists whether or not a process holds it, and begins vacant. `TRANSITIONS` lists the
 events that can happen to it, and `SlotTable.apply` is the only code that changes its state. Other modules decide *when*
 an event happens. Every other process keeps a copy of the table (`kvstore/runtime/roster.py`).
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

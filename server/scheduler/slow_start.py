@@ -2,6 +2,8 @@
 
 A command may download and tokenize for an hour before it registers. `gradkv launch` says in its heartbeats which
 commands are at that point. If they are too few to end a wait, a machine is missing, and the timeout applies.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Such a scheduler may be started hours before the other processes, so no deadline runs until one of them has registered.
 Waiting processes have their own timeouts. Once all of them have gone, they get the same timeout to be started again.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

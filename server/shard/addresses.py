@@ -1,6 +1,8 @@
 """Tracks the address of the process that currently holds each worker rank.
 
 A worker that was declared lost may wake up again. Its reads and writes of values are then refused.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

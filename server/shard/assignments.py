@@ -1,6 +1,8 @@
 """Handles *assignments*, by which rank 0 sets a key's value in `init` and `broadcast`.
 
 A key's `epoch` counts its assignments.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Applies the pushes of an asynchronous key: each push immediately, and each worker's pushes in order.
 
 A refused push affects no other push. `staleness.py` decides how much a stale push counts.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -11,6 +11,8 @@ After its round, a hold is renewed for the next round, since workers usually sen
 
 A loop with one call per key also sends many small pushes in a message, but each worker cuts its messages at different
 keys. Each such push is held as a bucket of one key, and the holds that one message completes are summed together.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

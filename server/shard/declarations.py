@@ -2,6 +2,8 @@
 
 Rank 0 *defines* each key that it has assigned. The other ranks *declare* their view of the key, which must match. A
 declaration is also how a replacement or a late worker enters the rounds of a key, or withdraws from them.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The chunk of a dense key on a server: accepts pushes, applies updates and answers pulls."""
+"""The chunk of a dense key on a server: accepts pushes, applies updates and answers pulls.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 `cheapest` chooses among them. A form knows its size before it is encoded, so a server encodes only the forms that some
 worker will get.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

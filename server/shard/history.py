@@ -1,4 +1,7 @@
-"""Keeps a chunk's recent encoded differences, so that a worker that has missed compressed pulls can catch up."""
+"""Keeps a chunk's recent encoded differences, so that a worker that has missed compressed pulls can catch up.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

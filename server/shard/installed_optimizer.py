@@ -1,6 +1,8 @@
 """Tracks which optimizers are installed on a server.
 
 Rank 0's n-th call of `set_optimizer` installs an optimizer. The n-th call of every other rank is compared with it.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The table of the keys that one server holds."""
+"""The table of the keys that one server holds.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

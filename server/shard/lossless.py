@@ -10,6 +10,8 @@ short, exact form (`exact_forms.py`), and repeats the server's remaining steps (
 
 Each pull states the worker's *terms*: how many bytes its CPU time is worth, and how many arrays it can keep. Whenever a
 condition fails, or no form is cheaper under these terms, the value is sent uncompressed.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 The sender cuts a *parcel* into *pieces*, and spreads them over the servers (`StoreGroup.transfer`). Parcels are not
 keys: any rank may send one, and no checkpoint contains them.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

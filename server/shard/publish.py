@@ -15,6 +15,8 @@ An optimizer without `pull_feedback`, such as the outer optimizer of local steps
 steps start at `value`, so they correct its compression error, and the next pseudo-gradient contains that correction.
 Error feedback would apply it a second time. Outer momentum amplifies the excess, and the larger step has a larger
 compression error in turn.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Serves pushes and pulls: hands each push to its key's `KeyUpdater`, and answers each pull once its round is done."""
+"""Serves pushes and pulls: hands each push to its key's `KeyUpdater`, and answers each pull once its round is done.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

@@ -23,6 +23,8 @@ A complete round is then applied or aborted (`Attendance.verdict`):
 
 Servers need not agree on which workers were late: each chunk has one server, and all workers copy that server's result.
 They do agree on outliers, because every chunk of a round carries the same magnitudes.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

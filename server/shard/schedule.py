@@ -2,6 +2,8 @@
 
 Workers announce each *position* in the schedule before they push its rounds. A worker that is behind enters at one of
 these positions (`kvstore/distributed/startup/catch_up`).
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

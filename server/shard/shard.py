@@ -8,6 +8,8 @@
 
 A chunk belongs to one shard, and a shard to one thread, so there are no locks. A request that cannot be answered
 immediately is kept in `PendingRequests` until the chunk or the job changes, or its deadline passes.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

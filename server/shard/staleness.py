@@ -4,6 +4,8 @@ The *age* of a push is the number of updates made since its worker's last pull. 
 dropped, or scaled by T / age, as `on_stale` says. Under `block` (stale synchronous parallel: Ho et al. 2013), all
 pushes count fully, but a worker's pull waits while it is more than T pushes ahead of the slowest worker
 (`AsyncUpdates.lagging_ranks`).
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

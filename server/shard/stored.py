@@ -1,4 +1,7 @@
-"""The data that a server keeps for its keys and chunks: values, optimizer state and open rounds."""
+"""The data that a server keeps for its keys and chunks: values, optimizer state and open rounds.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Applies the rounds of a synchronous key. Each round sums one push from every worker that `quorum.py` awaits."""
+"""Applies the rounds of a synchronous key. Each round sums one push from every worker that `quorum.py` awaits.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

@@ -20,6 +20,8 @@ computes the new value. The chunk is now at round 7, and the waiting pulls are a
   Each worker gets the error when it pulls.
 - If a key is stored on one server, an optimizer updates all its chunks together, so their sums wait for each other.
 - Some codecs encode whole keys. Such a push counts as a push of every chunk.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

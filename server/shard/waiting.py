@@ -2,6 +2,8 @@
 
 A function that returns `OnTimeout | None` is one *attempt* to serve a request. None means that the request has been
 answered.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

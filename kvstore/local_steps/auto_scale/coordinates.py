@@ -1,4 +1,7 @@
-"""Chooses the sample of a model's weights from which the gradient diversity is measured. Pure."""
+"""Chooses the sample of a model's weights from which the gradient diversity is measured.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

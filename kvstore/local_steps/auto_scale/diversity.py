@@ -1,4 +1,4 @@
-"""Measures the *gradient diversity* G of a round (Yin et al., arXiv 1706.05699). Pure.
+"""Measures the *gradient diversity* G of a round (Yin et al., arXiv 1706.05699).
 
 G is the mean squared norm of the workers' pseudo-gradients, divided by the squared norm of their mean. It is 1 if they
 are equal, and the number of workers if they are orthogonal. Each worker sends the same few coordinates of its
@@ -9,6 +9,8 @@ output embeddings of rare tokens.
 
 The same coordinates give the cosine between the mean pseudo-gradients of successive rounds. Each worker sends the
 projection of its pseudo-gradient onto the last round's mean, so the cosine too follows from a single table.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

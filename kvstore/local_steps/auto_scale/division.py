@@ -1,9 +1,11 @@
-"""The rule by which a job divides the script's gradient accumulation among its machines. Pure.
+"""The rule by which a job divides the script's gradient accumulation among its machines.
 
 With a large batch the machines' updates agree, and progress needs more optimizer steps, not more samples. So each
 machine cuts the script's accumulation into *parts*, and takes an optimizer step for each. At first there is one part
 per machine, and a step of the job has the batch of one machine alone. The parts are halved while the machines' updates
 are nearly orthogonal, and doubled again while they agree. There are never more parts than machines or batches.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The *gain*: the factor of the inner learning rate that follows the rounds' updates. Pure.
+"""The *gain*: the factor of the inner learning rate that follows the rounds' updates.
 
 A round's mean update has three shares. Noise, on which the machines disagree, tolerates a longer step. So does a
 direction that *persists* into the next round. The rest is a direction in which each machine has already gone far
@@ -6,6 +6,8 @@ enough, so that a longer step overshoots. The gain therefore follows the sum of 
 
 Updates that mostly persist show a learning rate far below the best one, as tutorials often have. The gain then rises
 further, until the job moves the weights as far as one machine would on the same data.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""`DivisionHint`: tells the author of a training loop what `divide_accumulation=True` would gain. Pure."""
+"""`DivisionHint`: tells the author of a training loop what `divide_accumulation=True` would gain.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Counts a job's machines by their speed from round to round, and reports large changes of the scaling. Pure."""
+"""Counts a job's machines by their speed from round to round, and reports large changes of the scaling.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

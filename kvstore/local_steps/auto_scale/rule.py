@@ -1,4 +1,4 @@
-"""The factors by which `auto_scale` adapts a job's optimizers to its number of machines. Pure.
+"""The factors by which `auto_scale` adapts a job's optimizers to its number of machines.
 
 N machines take 1/N of the steps each, so a round has to move the weights up to N times as far as one machine would. The
 scaled merge gives up to sqrt(N). The inner learning rate and the outer momentum each add a factor of N^(1/4). Adam's
@@ -9,6 +9,8 @@ That holds for orthogonal updates. A job that measures the gradient `diversity` 
 accumulation into parts takes more and noisier steps, and needs only N / parts for its factors.
 
 N is the sum of the machines' speeds, with the fastest as 1. For N = 1 nothing changes.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

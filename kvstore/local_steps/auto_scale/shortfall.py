@@ -1,4 +1,7 @@
-"""`Shortfall`: detects that a job cannot compensate for taking fewer steps than one machine would. Pure."""
+"""`Shortfall`: detects that a job cannot compensate for taking fewer steps than one machine would.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

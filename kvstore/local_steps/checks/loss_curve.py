@@ -1,4 +1,7 @@
-"""Detects a training loss that ends well above its best value."""
+"""Detects a training loss that ends well above its best value.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 A learning rate depends on the step, and a straggler skips steps. So each worker sends the settings of its last step,
 and the others compare them with their own settings at that step, if they have taken it.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

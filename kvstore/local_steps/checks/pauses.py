@@ -2,6 +2,8 @@
 
 `balance` gives a slow worker fewer steps, but it evaluates as much as the others. Scripts evaluate at the common steps,
 which no worker skips. So a *pause* is the time by which the step after a common step exceeds the worker's usual step.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

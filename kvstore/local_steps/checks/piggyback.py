@@ -1,4 +1,7 @@
-"""`JobChecks`: sends each worker's measurements with the rounds, and turns the checks' findings into warnings."""
+"""`JobChecks`: sends each worker's measurements with the rounds, and turns the checks' findings into warnings.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

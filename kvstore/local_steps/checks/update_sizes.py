@@ -1,4 +1,7 @@
-"""Detects a worker whose pseudo-gradients are far larger than the others', although the servers merge them."""
+"""Detects a worker whose pseudo-gradients are far larger than the others', although the servers merge them.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

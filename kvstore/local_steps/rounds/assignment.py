@@ -3,6 +3,8 @@
 The fragment is a hash of the array's name, so arrays keep their fragments when others are added, and a joiner gets the
 same result. The largest fragment determines the round length, so the job chooses a seed for which the fragments are
 even.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Gives the default codec more bits in a run with few rounds, where later training cannot correct its noise.
 
 The rule uses no measured time, so a job with fixed rounds is still reproducible bit for bit.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 The global weights and all traffic have the job's dtype. A worker continues from the global weights rounded to its own
 dtype, and measures every change from those rounded values. So the rounding itself is never sent.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

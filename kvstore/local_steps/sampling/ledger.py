@@ -9,6 +9,8 @@ it has prefetched from them. All workers, including joiners, derive the next led
 
 In a job's last epoch, shards *taper*: half of each is read, then half of the rest, and so on. So the last samples lie
 in many shards, and the workers can complete them in the same step.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 The throughput of a job changes with its membership, so a number of epochs is not a fixed number of steps. Every round
 therefore makes a new plan from the ledger and the workers' throughput. All workers, including joiners, derive it from
 that round's table alone. So they have the same learning rate at each step, and stop at the same step.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

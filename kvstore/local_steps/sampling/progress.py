@@ -1,4 +1,7 @@
-"""`ProgressPlan`: a job's progress at each step. The ledger carries it, and `plan.py` computes it."""
+"""`ProgressPlan`: a job's progress at each step. The ledger carries it, and `plan.py` computes it.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""`SampleReader`: tracks one worker's samples, which it draws from its shards, trains on in that order, and reports."""
+"""`SampleReader`: tracks one worker's samples, which it draws from its shards, trains on in that order, and reports.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

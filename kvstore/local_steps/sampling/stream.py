@@ -3,6 +3,8 @@
 Every shard has the virtual length `LENGTH`. A reader that finds the real end moves the cursor to the next multiple of
 it, so the rows, the rounds and the checkpoints are those of any other dataset. Only the decisions that depend on
 lengths differ: they count shards instead of samples.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

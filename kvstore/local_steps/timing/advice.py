@@ -1,4 +1,7 @@
-"""Composes the hints and warnings about a job's rounds, scaling and slow workers. Pure."""
+"""Composes the hints and warnings about a job's rounds, scaling and slow workers.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""The rule that chooses the length of rounds: the shortest that takes little time from training. Pure.
+"""The rule that chooses the length of rounds: the shortest that takes little time from training.
 
 A fixed `sync_every` is a special case of the same rule, in which only that length is allowed.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Straggler balancing: slower workers take fewer steps per round, so that all reach the round at the same time. Pure.
+"""Straggler balancing: slower workers take fewer steps per round, so that all reach the round at the same time.
 
 Each worker measures its speed, and sends it with every round. The fastest takes `sync_every` steps until the next
 round, and a worker of half its speed half as many (`speeds`). The step count is the fastest worker's: each step of a
@@ -13,6 +13,8 @@ steps.
 
 A script may act at any step count, so by default a worker skips no count until its script allows that. Until all
 scripts have, the job is *held*: all workers count as equally fast.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -1,10 +1,12 @@
-"""`next_agreement`: the one function that decides the gain, the parts and the length of rounds. Pure.
+"""`next_agreement`: the one function that decides the gain, the parts and the length of rounds.
 
 Every worker calls it with the same agreement and the same reports, and so reaches the same decision. The formulas and a
 worked example are in `docs/project/rules.md`.
 
 A decision never moves the next round, for which a checkpoint may already be announced. Its length and parts apply to
 the round after that. Its gain applies at once.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

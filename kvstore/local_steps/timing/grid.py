@@ -1,4 +1,7 @@
-"""`Grid`: the step counts at which rounds begin. Pure."""
+"""`Grid`: the step counts at which rounds begin.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

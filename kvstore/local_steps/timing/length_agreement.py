@@ -1,8 +1,10 @@
-"""`AgreementPiggyback`: one worker's side of the job's agreement on the length of rounds, the parts and the gain. Pure.
+"""`AgreementPiggyback`: one worker's side of the job's agreement on the length of rounds, the parts and the gain.
 
 With each round, a worker sends its current `Agreement` and a `WorkerReport` with its measured costs. The next agreement
 is a function of that round's tables alone (`decision.next_agreement`). So all workers reach the same agreement, and so
 does a worker that has just joined.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

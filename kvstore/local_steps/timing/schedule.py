@@ -1,7 +1,9 @@
-"""`Schedule`: the steps at which one worker's rounds begin and end. Pure.
+"""`Schedule`: the steps at which one worker's rounds begin and end.
 
 It owns the step count, and the rounds' length, delay, balance, parts and fragments. The values that adapt follow its
 `piggybacks`, which the caller sends with the rounds of fragment 0.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Finds workers whose slow exchanges cost the job more than their steps add, and whether their links are why. Pure."""
+"""Finds workers whose slow exchanges cost the job more than their steps add, and whether their links are why.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""Derives each worker's steps per round, and the length of rounds, from the workers' speeds under `balance`. Pure.
+"""Derives each worker's steps per round, and the length of rounds, from the workers' speeds under `balance`.
 
 Speeds are relative to the fastest worker, and times are counted in its steps.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Records how a process has exited, on this machine or another, and describes that to users."""
+"""Records how a process has exited, on this machine or another, and describes that to users.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

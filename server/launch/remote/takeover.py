@@ -2,6 +2,8 @@
 
 The command contains only the settings that a token may set, and the machine's own worker command. So a forged launcher
 cannot make a user run code.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

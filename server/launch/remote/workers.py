@@ -5,6 +5,8 @@ restart of the job. `join_server.py` has the socket, and `join.py` is the other 
 
 This module knows only the connections. The roster says which ranks the job can still fill (`Supervision.closed_ranks`),
 and a remote worker's exit goes to `Supervision.exited`, like that of a local worker.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

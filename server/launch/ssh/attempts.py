@@ -4,6 +4,8 @@ A login is first tried without the terminal, since several can then run at once.
 three failed logins (`PerSourcePenalties`), and hosts may share an sshd, such as a jump host. So only
 `MAX_UNTRIED_LOGINS` logins can fail for lack of a prompt: after such a failure, all remaining hosts get the terminal,
 one after another.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

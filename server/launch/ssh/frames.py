@@ -1,6 +1,8 @@
 """The frames in which the output and exit codes of a host's workers share ssh's stdout.
 
 A frame is one line of text, so that it can be distinguished from the output of a login script.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

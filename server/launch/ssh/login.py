@@ -3,6 +3,8 @@
 The remote command is only `exec sh`, which every login shell understands. Everything else goes to stdin: first a script
 that starts `remote.py`, and once that is `READY`, a `SshTask` for each worker and an empty line every `HEARTBEAT`
 seconds.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Reads a chunk's state for `save`, and restores it for `load`. `kvstore/values/state` names the arrays.
 
 A message can set only those arrays of optimizer state that the installed optimizer itself creates.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

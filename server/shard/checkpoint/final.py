@@ -1,4 +1,7 @@
-"""One server's part in writing the final model, which `kvstore.checkpoint.final` describes."""
+"""One server's part in writing the final model, which `kvstore.checkpoint.final` describes.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,8 @@ Dense values are never changed in place, so a reference is enough. The optimizer
 row-sparse key is frozen, which copies only the rows that change while the file is written.
 
 A part *in reserve* stays in memory until the next one replaces it. It is written only if a worker is told to stop.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""A server's part of a row-sparse key, and the aggregate that sums one round of it."""
+"""A server's part of a row-sparse key, and the aggregate that sums one round of it.
+
+This module is pure: it uses no sockets, threads or clocks.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 A table is too large for one message. So `ReadState` and `WriteState` carry only the names of its arrays, and `ReadRows`
 and `WriteRows` carry the content.
+
+This module is pure: it uses no sockets, threads or clocks.
 """
 
 from __future__ import annotations
