@@ -138,7 +138,7 @@ def test_a_server_that_cannot_write_does_not_let_the_parts_of_others_pile_up(tmp
 def test_only_the_drafts_of_writers_that_are_gone_are_removed(tmp_path):
     program = (
         "import os, pathlib, sys; from kvstore.checkpoint.format import atomic_write\n"
-        "with replaced(pathlib.Path(sys.argv[1])): os.kill(os.getpid(), 9)"
+        "with atomic_write(pathlib.Path(sys.argv[1])): os.kill(os.getpid(), 9)"
     )
     killed = subprocess.run([sys.executable, "-c", program, tmp_path / "killed"], check=False, timeout=120)
     assert killed.returncode == -signal.SIGKILL and len(list(tmp_path.iterdir())) == 1

@@ -140,12 +140,12 @@ def check_backward_goes_on():
 def check_broadcast_in_bounded_exchanges():
     net = model(rank // 2)
     fully_shard(net, mesh=mesh)
-    sizes, plain = [], Channel.exchange
+    sizes, plain = [], CollectiveChannel.exchange
     def counting(channel, tag, messages, *rest):
         sizes.append(sum(map(len, messages)) - len(messages[channel.rank]))
         return plain(channel, tag, messages, *rest)
     small_pieces = mock.patch.multiple(channels, PIECE_BYTES=200, _SHORT_TEXT_BYTES=100)
-    with small_pieces, mock.patch.object(Channel, "exchange", counting):
+    with small_pieces, mock.patch.object(CollectiveChannel, "exchange", counting):
         average_shards(net)
     assert max(sizes) <= 200 and torch.equal(net[0].weight.full_tensor(), model(0)[0].weight)
 
