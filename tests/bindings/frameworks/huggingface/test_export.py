@@ -37,6 +37,9 @@ def train(make_job, folder, kind, wrap=lambda model: model):
 
 
 def logits(model, case):
+    # Loaded weights may lie in the mapped file. On some CPUs, the last bits of a product depend on their alignment.
+    for parameter in model.parameters():
+        parameter.data = parameter.data.clone()
     with torch.no_grad():
         return model.eval()(**case.batch(0)).logits
 
