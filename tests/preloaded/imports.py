@@ -162,9 +162,18 @@ def _load_hugging_face():
 
 def _load_bitsandbytes():
     """PEFT imports it for its first adapter, which takes seconds since it imports PyTorch's compiler."""
-    if find_spec("bitsandbytes"):
+    if not find_spec("bitsandbytes"):
+        return
+
+    # On CPUs with AVX-512 it would fetch a kernel from the Hub. That imports huggingface_hub, which reads its variables
+    # only once, so a fork would ignore its own HF_ENDPOINT.
+    is_hidden = sys.modules.setdefault("kernels", None) is None
+    try:
         # With PyTorch's CUDA build it would initialize CUDA, which no fork could then use.
         _import("torch._inductor.compile_fx" if sys.modules["torch"].version.cuda else "bitsandbytes")
+    finally:
+        if is_hidden:
+            del sys.modules["kernels"]
 
 
 def _let_fsdp2_run_on_cpus(torch):
