@@ -216,6 +216,8 @@ class KVStore(BaseStore):
     def mark_averaged(self, *keys: Key) -> None:
         """Mark keys whose sums a binding divides by `num_workers`.
 
+        This only records the keys in this process, and validates nothing.
+
         Only servers know which workers took part in a round. If some are missing, the servers scale the sums of these
         keys up to all workers.
 

@@ -11,7 +11,10 @@ def record_round(kv: KVStore, steps: int) -> None:
 
 
 def recorded_step(kv: KVStore) -> int:
-    """Return the step count of the last recorded round. A worker that has just joined gets the last checkpoint's."""
+    """Return the step count of the last recorded round. A worker that has just joined gets the last checkpoint's.
+
+    It is parsed from this worker's copy of `library_state.last_round`, without communication.
+    """
     return _recorded(kv)[1]
 
 
