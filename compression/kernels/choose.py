@@ -51,7 +51,10 @@ def kernels_for(family: str, array: Array) -> ModuleType:
 
 
 def encodes_on_device(array: Array) -> bool:
-    """Return whether this is a PyTorch tensor that should be encoded on its accelerator, if its codec can be."""
+    """Return whether this is a PyTorch tensor that should be encoded on its accelerator, if its codec can be.
+
+    That needs `KVSTORE_KERNELS` to be `auto`, and a device type other than cpu, meta, lazy and xla.
+    """
     if not is_tensor(array) or array.device.type in ("cpu", *_NOT_EAGER):
         return False
     return prefers_devices()
@@ -64,7 +67,10 @@ def prefers_devices() -> bool:
 
 @cache
 def host_backend() -> str:
-    """Return the backend for host arrays, "cpu" or "reference". `KVSTORE_KERNELS` is read only once for this."""
+    """Return the backend for host arrays, "cpu" or "reference". `KVSTORE_KERNELS` is read only once for this.
+
+    With `auto`, it is "cpu" if numba can be imported. Raises ConfigError as `backend_for` does.
+    """
     return backend_for(_chosen())
 
 

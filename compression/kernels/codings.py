@@ -132,6 +132,8 @@ def fixed_bits(s: int) -> int:
 def encode(coding: Coding, levels: Levels, s: int) -> tuple[Coding, Bytes, int]:
     """Encode int16 levels with magnitudes up to `s`, and return the coding, the bytes and the exact number of bits.
 
+    The levels' range is not validated.
+
     For `auto`, the shortest coding is used and returned. An empty array gives the fixed coding and no bytes.
     """
     if not levels.size:

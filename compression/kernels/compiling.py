@@ -22,7 +22,7 @@ def at_first_compilation(call: Callable[[], None]) -> Iterator[None]:
 
 
 def compilation_begins() -> None:
-    """Call and remove all waiting callbacks. A backend calls this before it compiles a kernel."""
+    """Call and remove all waiting callbacks, latest first. A backend calls this before it compiles a kernel."""
     # `pop` raises IndexError when no callback is left.
     with contextlib.suppress(IndexError):
         while True:

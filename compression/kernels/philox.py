@@ -80,7 +80,10 @@ def _hash_before_round(seed: int, purpose: StreamPurpose, rank: int, key: str | 
 
 
 def dither_key(ctx: Context) -> int:
-    """Return the stream key for one worker's stochastic rounding in one push."""
+    """Return the stream key for one worker's stochastic rounding in one push.
+
+    It depends on the context's seed, rank and key, and on the round `ctx.earlier + ctx.round`, but not on the chunk.
+    """
     return stream_key(ctx.seed, StreamPurpose.DITHER, ctx.rank, ctx.key, ctx.earlier + ctx.round)
 
 
@@ -124,5 +127,8 @@ def words(key: int, chunk: int, n: int) -> NDArray[np.uint32]:
 
 
 def dither16(key: int, chunk: int, n: int) -> NDArray[np.uint16]:
-    """Return a random uint16 for each of the first `n` elements of a chunk, for stochastic rounding."""
+    """Return a random uint16 for each of the first `n` elements of a chunk, for stochastic rounding.
+
+    They are the low and then the high half of each of the chunk's Philox `words` in the stream `key`.
+    """
     return words(key, chunk, -(-n // 2)).view(np.uint16)[:n]

@@ -126,6 +126,8 @@ def yielding(kernels: Any) -> Any:
 def thread_count() -> int:
     """Return how many threads may run kernels now: `KVSTORE_THREADS`, or a number that fits the host's load.
 
+    The load is a moving average of the host's runnable threads, to which a call adds a sample at most every 20 ms.
+
     Raises ConfigError if `KVSTORE_THREADS` is invalid.
     """
     if count := configured_threads(os.environ.get(SETTING, "")):
@@ -199,7 +201,10 @@ def _host_cores() -> int:
 
 @cache
 def _usable_cores() -> int:
-    """Return the number of cores that the affinity mask and a container's CPU quota allow."""
+    """Return the number of cores that the affinity mask and a container's CPU quota allow.
+
+    The quota is read from cgroup v2's `cpu.max` and rounded down, so the result can be 0. It is cached.
+    """
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else _host_cores()
     try:
         quota, period = map(int, Path("/sys/fs/cgroup/cpu.max").read_text().split())

@@ -55,7 +55,8 @@ def _row(r: int, n: int, columns: int, first: int) -> tuple[int, int, int]:
 def _codes_of(mean_squares: Doubles) -> Codes:
     """Round the roots of float64 mean squares to the nearest scales, and return a base byte and one code for each.
 
-    A mean square of 0 gets the code 0.
+    Scales are half powers of two, and `base + code` is a scale's index in `SCALES`. A mean square of 0 gets the code 0,
+    and any other at least 1.
     """
     # Scales are half powers of two, so the float64 exponent of a mean square indexes its root. The factor `ROOT_TWO`
     # turns rounding down into rounding to nearest.
@@ -89,6 +90,7 @@ def _scales_of(codes: Codes, table: Floats) -> Floats:
 def _codes(x: Floats, rows: int, least: int, columns: int, first: int, inverses: Floats) -> tuple[Codes, Codes, int]:
     """Compute a chunk's row and column scales. Return their codes, and the number of elements in live rows.
 
+    A scale is a root mean square, coded by `_codes_of`. The columns are measured after dividing each row by its scale.
     The column codes are empty if fewer than `least` rows are live. `inverses` is the table `INVERSES`.
     """
     mean_squares = np.empty(rows)
@@ -340,6 +342,8 @@ def decode(
     whole: bool = False,
 ) -> None:
     """Decode the parts of a `balanced` payload into the float32 array `out`, or add them to it with `add`.
+
+    Without `add`, the rows that are not live are zeroed. Raises ArrayError if an array has the wrong size or dtype.
 
     This fuses `eden.decode` and `restore` of the other backends. `size` is the number of elements in live rows, which
     `scales` (float32) and `codes` (uint32) encode.

@@ -174,7 +174,7 @@ def widen(array: Array) -> Array:
 
 
 def rounded(wide: Array) -> Array:
-    """Return a flat float32 array with each element of `wide` rounded to the nearest bfloat16."""
+    """Return a new flat float32 array with each element of `wide` rounded to the nearest bfloat16, ties to even."""
     out = np.empty(wide.size, np.float32)
     _round_all(read(wide, np.float32, out.size), out)
     return out

@@ -286,7 +286,11 @@ def levels_of(pairs: Bytes) -> Levels:
 
 
 def sparse(symbols: NDArray[np.uint16], zero: int, largest: int) -> tuple[NDArray[np.uint16], NDArray[np.uint16]]:
-    """Return the gaps between the symbols other than `zero`, with the escape code `largest`, and these symbols."""
+    """Return the gaps between the symbols other than `zero`, with the escape code `largest`, and these symbols.
+
+    A gap is the number of `zero` symbols before a sent one. Each `largest` of them become an entry of their own, and
+    trailing ones are dropped.
+    """
     gaps = np.empty(symbols.size + symbols.size // largest + 1, np.uint16)
     sent = np.empty_like(symbols)
     size, count = _sparse(symbols, zero, largest, gaps, sent)
@@ -355,6 +359,6 @@ def _padded(data: Bytes) -> Bytes:
 
 
 def _check(full: bool) -> None:
-    """Raise BrokenCodeError unless `full`, a decoding kernel's report that the stream had the expected length."""
+    """Raise BrokenCodeError unless `full`, a decoding kernel's report that the stream was valid and fully read."""
     if not full:
         raise BrokenCodeError("the number of bits does not match the number of levels")

@@ -151,7 +151,10 @@ def _sum_key(addresses: Longs, byte: int, thresholds: Doubles, key: int, alike: 
 
 @jit
 def _sum_keys(addresses: Longs, thresholds: Doubles, elements: Longs, out: Floats) -> None:
-    """Write the sum of all ranks' payloads, given by their `addresses`, to `out`, key after key."""
+    """Decode all ranks' 2-bit payloads, given by their `addresses`, and overwrite `out` with each key's sum.
+
+    `thresholds` has the shape (ranks, keys), and `elements` has each key's size.
+    """
     alike = np.empty(len(addresses), np.int64)
     start = byte = 0
     for key in range(len(elements)):

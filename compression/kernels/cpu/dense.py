@@ -50,7 +50,7 @@ def _max_abs(x: Floats) -> Any:
 def _block_scales(words: Words, block: int, top: np.float32, out: Floats) -> None:
     """Write each block's largest magnitude divided by `top` to `out`. `words` is the float32 input as uint32.
 
-    A subnormal scale becomes 0.
+    A scale is lowered to the next float if `scale * top` would overflow. A subnormal scale becomes 0.
     """
     scratch = np.empty(1, np.float32)
     bits = scratch.view(np.uint32)
@@ -246,7 +246,10 @@ def sum_lanes(lanes: NDArray[Any]) -> Any:
 
 @jit
 def _mean(total: np.float32, count: int) -> np.float32:
-    """Return the mean of `count` magnitudes whose sum, scaled by `SHRINK`, is `total`. It is capped to stay finite."""
+    """Return the mean of `count` magnitudes whose sum, scaled by `SHRINK`, is `total`.
+
+    The scaling is undone, and the result is capped to stay finite. A `count` of 0 is treated as 1.
+    """
     return min(total / float32(max(count, 1)) * _GROW, LARGEST)
 
 
