@@ -59,14 +59,15 @@ class RoundFacts(Piggyback):
         self.own[self._rank, fact] = value
 
     def clear(self, fact: Fact) -> None:
-        """Stop sending a fact, and forget the values that were received."""
+        """Set this worker's `fact` to 0 for later rounds, and zero that fact in all rows that were received."""
         self.set(fact, 0)
         self.result[:, fact] = 0
 
     def compare_idle_times(self, time: TimeSplit) -> None:
         """Put this worker's last idle time into its row, and set `time.least_idle` from the last round's rows.
 
-        Call this before each round. A worker that is alone has no straggler, so its `least_idle` is infinite.
+        That is the shortest idle time that any worker reported, or 0 until two workers have reported one. A worker that
+        is alone has no straggler, so its `least_idle` is infinite. Call this before each round.
         """
         if time.last_idle is not None:
             self.set(Fact.HAS_IDLE_TIME, 1)

@@ -98,7 +98,11 @@ class Fragment:
         return self._schedule.last_start(self.index, steps)
 
     def observe_first_step(self, weights: Mapping[Key, Any]) -> None:
-        """Record the norm of this fragment's change in the first step, to detect unreported loads of weights."""
+        """Record the norm of this fragment's change in the first step, to detect unreported loads of weights.
+
+        It is the L2 distance of `weights` from the `origin` of all its keys, and becomes the detector's
+        `first_step_norm`.
+        """
         origins = dict(read({key: self.origin(key) for key in self.global_weights}))
         norms = (distance(origins[key], current) for key, current in read({key: weights[key] for key in origins}))
         self._detector.first_step_norm = math.hypot(*norms)
@@ -262,7 +266,8 @@ class Fragment:
     def read_tables_early(self) -> None:
         """Wait for the round in flight, and give its result to the piggybacks only.
 
-        Errors are left for `wait` to raise.
+        The round stays pending. If no round is in flight or the exchange fails, the piggybacks get nothing, and the
+        error is left for `wait` to raise.
         """
         round = self.pending
         if round is not None and round.handle is not None and round.join() is None:
@@ -335,7 +340,8 @@ class Fragment:
     def reset(self) -> dict[Key, NDArray]:
         """Discard the worker's progress, and return the global weights, with unsent external updates in their place.
 
-        No round may be in flight.
+        This drops the pending round, zeroes the step counts, and calls each piggyback's `after_reset`. The external
+        updates stay unsent, and the arrays are not copied. No round may be in flight.
         """
         self.pending = None
         self.local_steps = self.sent_steps = 0
@@ -386,7 +392,10 @@ class Fragment:
         return round.sent | dict(read(round.sent)), updates
 
     def piggyback_states(self, aborted: bool) -> dict[str, Any]:
-        """Return the piggybacks' states as `wait` will leave them, by name. No round may be in flight."""
+        """Return the piggybacks' states as `wait` will leave them, by name. No round may be in flight.
+
+        Piggybacks whose state is None are left out.
+        """
         arrived = self.awaits_tables and not aborted
         states = {piggyback.name: piggyback.state(arrived) for piggyback in self.piggybacks}
         return {name: state for name, state in states.items() if state is not None}
@@ -470,7 +479,10 @@ class Fragment:
         return {key: self.global_weights[key].copy() for key in newly_idle} | updates
 
     def _make_pending(self, round: RoundInFlight) -> None:
-        """Make `round` the pending round, keep the previous one as its fallback, and reset `local_steps`."""
+        """Make `round` the pending round, and move the count in `local_steps` to `round.steps`.
+
+        A previous pending round becomes its fallback, and loses its own handle and fallback.
+        """
         previous = self.pending
         if previous is not None:
             # The new round's pull includes the result of the previous round. Only one fallback is kept, to bound the
@@ -508,7 +520,11 @@ class Fragment:
             self._kv.pull(list(self.global_weights), out=list(self.global_weights.values()))
 
     def _undo(self, round: RoundInFlight) -> None:
-        """Restore the state from before the aborted `round`, so that the next round sends its progress."""
+        """Restore the state from before the aborted `round`, so that the next round sends its progress.
+
+        Its fallback becomes pending again, its steps return to `local_steps`, and its external updates count as unsent
+        unless there are newer ones. Each piggyback gets `after_abort`.
+        """
         self.pending = round.fallback
         self.external_updates = round.external_updates | self.external_updates
         self.local_steps += round.steps

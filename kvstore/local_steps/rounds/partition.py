@@ -67,7 +67,10 @@ class Partition:
         self._describe(arrays)
 
     def _describe(self, arrays: Mapping[Key, Any]) -> None:
-        """Update `templates` and `size` for `arrays`, and pass sizes and dtypes to the schedule and the device."""
+        """Set `templates` from `arrays` and `size` from the global weights, and give the device the job's dtypes.
+
+        If the schedule may split the model later, this also gives it the `even_split` of the arrays' sizes.
+        """
         self.templates: dict[Key, Template] = {key: describe(array, key) for key, array in arrays.items()}
         sizes = {key: array.size for key, array in self.global_weights().items()}
         self.size = sum(sizes.values())
@@ -131,7 +134,11 @@ class Partition:
         )
 
     def due(self) -> tuple[list[Fragment], list[Fragment]]:
-        """Return the fragments whose round begins in the next step, and those whose round ends in it."""
+        """Return the fragments whose round begins in the next step, and those whose round ends in it.
+
+        The schedule decides, and a fragment may be in both lists. Fragments with neither arrays nor piggybacks are left
+        out.
+        """
         starting = []
         ending = []
         for fragment in self:
@@ -154,11 +161,11 @@ class Partition:
         return checksum(self.global_weights().values())
 
     def dtypes_checksum(self) -> int:
-        """Return a checksum of the job's dtypes."""
+        """Return a checksum of the job's dtypes: the sum of a CRC-32 of each key and its global weights' dtype."""
         return sum(zlib.crc32(f"{key} {array.dtype}".encode()) for key, array in self.global_weights().items())
 
     def join(self) -> None:
-        """Block until no round is in flight."""
+        """Block until no fragment's round is in flight. Results are not applied, and errors are not raised."""
         for fragment in self:
             fragment.join()
 
@@ -213,7 +220,8 @@ class Partition:
     def reset(self) -> Iterator[tuple[Key, NDArray]]:
         """Discard this worker's progress, and yield each key with the weights to continue from.
 
-        No round may be in flight.
+        These are the global weights, or the key's unsent external update. Each fragment is reset only when the
+        iteration reaches it. No round may be in flight.
         """
         for fragment in self:
             yield from fragment.reset().items()

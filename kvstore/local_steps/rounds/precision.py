@@ -14,7 +14,7 @@ from kvstore.values.dtypes import DType, NDArray, rounded
 
 
 def in_job_dtype(weights: NDArray, global_weights: NDArray) -> NDArray:
-    """Return a worker's `weights` in the dtype of `global_weights`.
+    """Return a worker's `weights` in the dtype of `global_weights`, or `weights` itself if it has that dtype.
 
     Elements that the worker has not changed keep the full precision of the global weights.
     """

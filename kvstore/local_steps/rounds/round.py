@@ -49,6 +49,8 @@ class RoundInFlight:
     def left_out(self) -> str | None:
         """The reason why the servers left this worker out of the round, or None.
 
+        The text comes from `reason_for`, which chooses it by the norm of this worker's pseudo-gradient.
+
         It is valid once the round has completed.
         """
         if self.contribution is None or not self.contribution.left_out:
@@ -76,6 +78,8 @@ class RoundInFlight:
     def take_snapshot(self, spare: dict[Key, NDArray]) -> None:
         """Replace the sent weights with copies, so that the round no longer borrows the worker's memory.
 
+        The round is then marked `is_reusable`.
+
         Host copies reuse the arrays of the same keys in `spare`, which are removed from it. Device tensors are cloned.
         """
         for key, array in self.sent.items():
@@ -96,7 +100,10 @@ class RoundInFlight:
         self.sent.update(dict(read(self.sent)))
 
     def copy_borrowed(self) -> None:
-        """Copy the sent weights to the host if they are borrowed, before training changes them."""
+        """Replace borrowed sent weights with copies on the host, before training changes them.
+
+        The copies are not marked as reusable. A round that already has a snapshot is left as it is.
+        """
         if self.borrowed:
             self.move_to_host()  # Without a delay, the device may have no room for a snapshot.
             self.take_snapshot({})

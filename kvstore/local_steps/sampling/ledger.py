@@ -138,7 +138,10 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         return msgspec.structs.replace(self, owners=self._deal(self.shards if free is None else free, speeds))
 
     def _deal(self, free: Sequence[int], speeds: Mapping[int, int]) -> list[int]:
-        """Return the owner of each shard after assigning the `free` ones. `speeds` has the ranks that are present."""
+        """Return the owner of each shard after a `_Dealer` has assigned the `free` ones. The ledger is not changed.
+
+        `speeds` has the samples per round of each rank that is present.
+        """
         return _Dealer(self, free, speeds).deal()
 
     @property
@@ -152,11 +155,17 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         return min(cursor // self.length(shard) for shard, cursor in enumerate(self.cursors))
 
     def progress(self, step: int) -> float:
-        """Return the number of samples counted so far, from which a new plan starts. Only streams use `step`."""
+        """Return the sum of the cursors: the samples counted in all epochs, from which a new plan starts.
+
+        Only the override for streams uses `step`.
+        """
         return sum(self.cursors)
 
     def epochs_at(self, step: int) -> float:
-        """Return the epochs that the job has trained at `step`, such as 1.25. The ledger must have a plan."""
+        """Return the epochs trained at `step`, such as 1.25: the plan's `samples_at(step)` divided by `size`.
+
+        The ledger must have a plan.
+        """
         assert self.plan is not None
         return self.plan.samples_at(step) / self.size
 
@@ -165,7 +174,7 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         return int(self.epochs_at(step)) > int(self.epochs_at(step - 1))
 
     def length(self, shard: int) -> int:
-        """Return how many samples a shard has in each epoch."""
+        """Return how many samples a shard has in each epoch. After an uneven split, the first shards have one more."""
         # Samples are dealt round-robin, so the first shards may have one more than the others.
         return (self.size - 1 - shard) // len(self.cursors) + 1
 
@@ -175,7 +184,11 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         return shard * shortest + min(shard, longer_shards)
 
     def resized(self, size: int) -> Ledger:
-        """Return a new ledger of `size` samples that has been read, in order, for as many epochs as this one."""
+        """Return a new ledger of `size` samples that has been read, in order, for as many epochs as this one.
+
+        A partial epoch carries over in proportion. Only the seed and the number of workers are kept: the result has
+        version 0, evenly dealt shards, and no plan or goal.
+        """
         unread = self.new(size, self.seed, self.workers)
         return unread.read_up_to(sum(self.cursors) * size // self.size, is_shuffled=False)
 

@@ -109,12 +109,18 @@ class Planner:
         return Planner(epochs + partial_epoch, None, self.period)
 
     def with_steps_alone(self, size: int, throughput: int) -> Planner:
-        """Return a copy whose `steps_alone` is the steps that one machine of this throughput needs for `epochs`."""
+        """Return a copy whose `steps_alone` is the steps that one machine of this throughput needs for `epochs`.
+
+        That is the whole steps of one epoch of `size` samples times `epochs`, rounded up. The copy has no `steps`.
+        """
         assert self.epochs is not None
         return Planner(self.epochs, None, self.period, math.ceil(self.epochs * self._steps_for(size, throughput)))
 
     def check_not_passed(self, ledger: Ledger, step: int) -> None:
-        """Raise `ConfigError` if a checkpoint at `step` has trained more steps or epochs than this job asks for."""
+        """Raise `ConfigError` if a checkpoint at `step` has trained more steps or epochs than this job asks for.
+
+        The checkpoint's progress comes from the plan in its `ledger`. A ledger without a plan always passes.
+        """
         saved = ledger.plan
         if saved is None:
             return
@@ -353,7 +359,11 @@ class Planner:
 
 
 def remaining(ledger: Ledger, epochs: float) -> int:
-    """Return how many more samples the rounds have to count to complete `epochs`."""
+    """Return how many more samples the rounds have to count to complete `epochs`.
+
+    That is the larger of two numbers: the samples that the shards lack up to the ledger's goal, and the samples of
+    `epochs` minus all counted ones. It is never negative.
+    """
     missing = sum(map(ledger.missing, ledger.shards, ledger.cursors))
     return max(missing, math.ceil(epochs * ledger.size) - sum(ledger.cursors))
 

@@ -31,6 +31,9 @@ class ProgressPlan(msgspec.Struct, frozen=True, omit_defaults=True):
     def intervals_at(self, step: int, share: float) -> int:
         """Return how many intervals, each the fraction `share` of the job, have ended at `step`.
 
+        Progress is measured by the fraction of `end_samples` that is trained at `step`. An interval that ends with the
+        job counts only from `end` on.
+
         As in the Trainer, an interval is a whole number of steps, here out of `initial_steps`.
         """
         # Convert the progress to a position among the initial steps. Only the job's end reaches the last of them.
