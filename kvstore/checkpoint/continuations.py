@@ -36,7 +36,7 @@ def are_rivals(own: Sequence[str], recorded: Sequence[str]) -> bool:
 
 
 def record(folder: Path, jobs: Sequence[str]) -> None:
-    """Write the lineage `jobs` to the `lineage` file in `folder`. Raise `CheckpointError` if that fails."""
+    """Replace the `lineage` file in `folder` atomically with `jobs`. Raise `CheckpointError` if that fails."""
     with atomic_write(folder / NAME) as file:
         file.write(msgspec.json.encode(_Lineage(1, list(jobs))))
 

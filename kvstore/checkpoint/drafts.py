@@ -103,7 +103,11 @@ def _renames(old: Path, new: Path) -> bool:
 
 
 def try_folder(folder: Path) -> None:
-    """Test `folder` by writing, reading and deleting a file, as a job does with checkpoints. Raises `OSError`."""
+    """Test `folder` by writing, reading and deleting a file, as a job does with checkpoints. Raises `OSError`.
+
+    This calls `can_rename` first, which may leave a placeholder file in a bucket. A folder without renaming passes, and
+    a missing folder is not created.
+    """
     can_rename(folder)
     probe = _new_name(folder)
     _write_small(probe)
@@ -122,7 +126,10 @@ def _write_small(path: Path) -> None:
 
 
 def _new_name(folder: Path) -> Path:
-    """Return a new draft path in `folder`, made of this host's tag and a random part."""
+    """Return a new draft path in `folder`, made of this host's tag and a random part.
+
+    No file is created.
+    """
     return folder / DRAFT.replace("*", f"{_host()}-{secrets.token_hex(8)}")
 
 
@@ -151,6 +158,9 @@ def _is_held_by_another(file: BinaryIO) -> bool | None:
 
 def _remove_abandoned(folder: Path) -> None:
     """Remove the drafts in `folder` that no writer is using, and ignore errors.
+
+    Another host's draft must have had no write for `ABANDONED_AFTER_SECONDS`. An unlocked draft of this host is removed
+    at once, except on a remote FUSE mount.
 
     On a remote FUSE mount, only a draft's age decides. Elsewhere, its lock is tested too.
     """

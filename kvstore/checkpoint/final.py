@@ -177,6 +177,9 @@ def write_manifest(final: PeriodicCheckpoint, manifest: Manifest) -> None:
 def write_problem(folder: Path, problem: str) -> None:
     """Record in the latest manifest why the stored model is not the script's, and clean up after a failed upload.
 
+    The manifest is written again with `problem`, under the next number. Before that, the packs, tensors and older
+    manifests that the stored model does not use are deleted.
+
     Nothing is recorded if no model with files is stored. Raises `CheckpointError`.
     """
     with _writing(folder):
@@ -201,7 +204,11 @@ def _manifests(folder: Path) -> list[tuple[int, tuple[int, str], Path]]:
 
 
 def _remove_replaced(final: PeriodicCheckpoint) -> None:
-    """Remove earlier models if `final` is now complete and the latest. Any server may write its last file."""
+    """Remove earlier models if `final` is now complete and the latest. Any server may write its last file.
+
+    That requires all its tensors and a manifest with files. The older manifests, the other tensors and the unused packs
+    are then deleted, as in `_remove_unused`.
+    """
     latest = latest_model(final.folder)
     if latest is not None and latest[0] == final and latest[1].files:
         _remove_unused(*latest)

@@ -80,6 +80,8 @@ def stamps_in(folder: Path) -> dict[Path, Stamp]:
 def files_on_disk(folder: Path, paths: Iterable[Path]) -> dict[str, list[Span]]:
     """Return the spans of the files `paths`, by their paths relative to `folder`.
 
+    The spans are lazy byte ranges. Only the files' stamps and the headers of safetensors files are read now.
+
     Raises `OSError`, and `ValueError` for an invalid safetensors header.
     """
     return {path.relative_to(folder).as_posix(): _spans_of_file(path) for path in paths}
@@ -101,7 +103,11 @@ def _stamp(path: Path) -> Stamp:
 
 
 def _spans_of_file(path: Path) -> list[Span]:
-    """Cut a file into spans: the header and each tensor of a safetensors file, or else parts of a fixed size."""
+    """Cut a file into spans: the header and each tensor of a safetensors file, or else parts of a fixed size.
+
+    The spans are `_FileRange`s with the file's current stamp, and only a safetensors header is read now. The fixed size
+    is `_MAX_SPAN_BYTES`. An empty file has one empty span.
+    """
     stamp = _stamp(path)
     whole = _FileRange(path.absolute(), stamp, 0, stamp[1])
 

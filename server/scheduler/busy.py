@@ -61,6 +61,9 @@ def busy_notice(workers: Sequence[Slot], config: Config, now: float) -> Progress
 def has_given_up(worker: Slot, workers: Sequence[Slot], config: Config) -> bool:
     """Return whether an exception has ended the training of `worker`, while another worker waits to continue.
 
+    The exception must be at least `dead_after` seconds old, `worker` must still be busy, and some worker that has had
+    no exception must not be busy.
+
     A script may catch the exception and finish, so the worker gets `dead_after` seconds first. If all workers have
     raised an exception, they may train again.
     """

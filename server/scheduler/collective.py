@@ -80,7 +80,11 @@ class Participants:
 
     @classmethod
     def of(cls, workers: Iterable[Slot], tolerates_loss: bool) -> Participants:
-        """Classify the workers' slots. Workers that are gone are omitted if the job `tolerates_loss`."""
+        """Classify the workers' slots. Workers that are gone are omitted if the job `tolerates_loss`.
+
+        Otherwise they are listed in both `gone` and `original`. A live worker of incarnation 0 is original. A later one
+        is a replacement once it has entered, and is entering before that.
+        """
         original = set()
         replacements = set()
         entering = set()
@@ -109,7 +113,10 @@ class _GatheringId(NamedTuple):
     turn: int
 
     def __str__(self) -> str:
-        """Describe the call for error messages, as in "barrier 3" or "agreement on x (round 2, call 1)"."""
+        """Describe the call for error messages, as in "barrier 3" or "agreement on x (round 2, call 1)".
+
+        An all-gather without a round is "agreement on x (call 1)".
+        """
         if self.topic is None:
             return f"barrier {self.turn}"
         if self.round is None:
@@ -171,6 +178,8 @@ class _Gathering:
 
 class CollectiveCalls:
     """The scheduler's table of open and recently settled barriers and all-gathers.
+
+    It starts empty, with the ranks below `workers` as participants. It sends nothing: its methods return the replies.
 
     `workers` is the number of workers with which the job starts.
     """
@@ -347,6 +356,9 @@ class CollectiveCalls:
     def _settle_earlier_ends(self) -> list[CollectiveReply]:
         """If several open all-gathers propose last steps, answer the earlier proposals with the latest step.
 
+        "Latest" is the highest proposed step. The gatherings with lower proposals are settled through `note_step`, and
+        the highest stays open.
+
         Return the replies.
         """
         # A proposal is a last step, with the lowest rank that has proposed it.
@@ -510,6 +522,9 @@ class CollectiveCalls:
 
     def _is_obsolete(self, gathering: _Gathering, now: float) -> bool:
         """Return whether a gathering can be forgotten, because it is settled and no worker can still ask about it.
+
+        Any other is obsolete once every live worker that it awaited has had the outcome, and the timeouts of all its
+        calls have expired.
 
         The gatherings of the latest round are kept for joiners.
         """

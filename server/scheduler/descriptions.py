@@ -24,6 +24,8 @@ _MAX_REPORT_CHARS = 2000
 class Descriptions:
     """The recorded parts of the job's description, by subject.
 
+    Every list starts empty. A part is what one worker says about one subject, such as its optimizer.
+
     A script may train several models in turn, so each subject has a list of parts.
     """
 
@@ -40,6 +42,8 @@ class Descriptions:
 
     def compare(self, request: AllGather) -> Part | None:
         """Return the recorded part that matches the request's, or else the latest part, or None if there is none.
+
+        Nothing is recorded, and a mismatch raises no error. Only an invalid part raises `ProtocolError`.
 
         A mismatch is logged here, since `launch` does not show the output of remote workers.
         """

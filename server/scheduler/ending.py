@@ -26,7 +26,10 @@ By then, the launcher has said whether it ends the job.
 
 
 class JobEndRules:
-    """Decides from the slot table when a started job is over, whether it has failed, and when the scheduler exits."""
+    """Decides from the slot table when a started job is over, whether it has failed, and when the scheduler exits.
+
+    It reads the live table, and never changes it. Its only own state is the timing of the wait for joiners.
+    """
 
     def __init__(self, policy: Policy, table: SlotTable) -> None:
         self._policy = policy
@@ -61,6 +64,10 @@ class JobEndRules:
 
     def exit_at(self) -> float:
         """Return the time at which the scheduler exits unless the roster changes, or infinity if there is none yet.
+
+        The time is infinite while a worker is live, or while an elastic job waits for joiners. The waits of `LINGER`
+        and for a replacement count from the last change of any slot, the latter from the last `extend` if that is
+        later.
 
         With no process left, it waits only for lost gossip workers to return. With only servers left, it waits `LINGER`
         seconds if the job is over, and otherwise `return_timeout` for a replacement.
@@ -127,11 +134,15 @@ class JobEndRules:
 
     @property
     def waits_for_joiners(self) -> bool:
-        """Whether too few workers are left, although the training has not finished."""
+        """Whether this is an elastic job with fewer than `min_workers` live workers, and no worker has finished."""
         return self._is_below_minimum and not self._finished_workers()
 
     def early_leavers(self) -> list[Slot]:
-        """Return the workers of an elastic job that closed their stores, while others continued to later rounds."""
+        """Return the workers of an elastic job that closed their stores, while others continued to later rounds.
+
+        These are the slots in the state LEFT whose last reported round is below the highest round of a live worker that
+        has pushed. A job that is not elastic has none.
+        """
         if not self._policy.is_elastic:
             return []
         latest_round = max((_round_of(slot) for slot in self._table.live_workers() if slot.has_entered), default=0)
@@ -139,6 +150,8 @@ class JobEndRules:
 
     def stranded_joiners(self) -> list[Slot]:
         """Return the joiners that remain after training has finished, if they are too few to run a round.
+
+        These are all live workers of an elastic job that is below `min_workers`, and in which some worker has finished.
 
         The result is empty as long as an original worker, or a joiner that has pushed, is live.
         """

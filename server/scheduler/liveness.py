@@ -16,7 +16,10 @@ from kvstore.server.scheduler.roster import Slot
 
 
 class FailureDetector:
-    """Declares members dead after too long a silence, with a longer limit if the scheduler itself seems cut off."""
+    """Declares members dead after too long a silence, with a longer limit if the scheduler itself seems cut off.
+
+    It only reports: `Membership` removes the members that it finds dead.
+    """
 
     def __init__(self, config: Config, policy: Policy) -> None:
         self._config = config
@@ -25,6 +28,9 @@ class FailureDetector:
 
     def find_dead(self, live: list[Slot], now: float) -> list[Slot]:
         """Return the slots among `live` whose processes count as dead at `now`.
+
+        A process must be both unreachable and silent for longer than the limit. If it has not registered with this
+        scheduler, silence alone decides. The slots are not changed.
 
         The limit on silence is `return_timeout` instead of the usual one if all processes have recently fallen silent
         together, in a job that replaces workers.
@@ -42,7 +48,11 @@ class FailureDetector:
         return [slot for slot in live if slot.is_dead(now, limit)]
 
     def removal_error(self, slot: Slot) -> PeerLostError:
-        """Return the error for a process that sends a message although its slot is lost or vacant."""
+        """Return the error for a process that sends a message although its slot is lost or vacant.
+
+        This builds a `PeerLostError`. For a vacant slot, it says that the worker has left. For a lost one, it gives the
+        exit code, or else the length of the silence.
+        """
         if slot.state is SlotState.VACANT:
             return PeerLostError(f"worker {slot.rank} has left the job", role=str(slot.role), rank=slot.rank, age=0.0)
         if slot.exit_code is None:

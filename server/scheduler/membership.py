@@ -116,7 +116,10 @@ class Membership:
                 raise ProtocolError(f"the scheduler does not accept messages of type {type(message).__name__}")
 
     def unreachable(self, to: str, now: float) -> Iterable[Action]:
-        """Mark the process at node `to` as unreachable. A later `tick` decides whether it is dead."""
+        """Mark the process at node `to` as unreachable. A later `tick` decides whether it is dead.
+
+        No messages are returned, and an unknown node is ignored.
+        """
         process = self.rendezvous.processes.get(to)
         slot = self.table.of_node(to)
         if slot is not None:
@@ -167,12 +170,19 @@ class Membership:
 
     @property
     def failure(self) -> str:
-        """Why a job that is over has failed, or ''."""
+        """Why a job that is over has failed, naming the lost processes, or ''.
+
+        `JobEndRules` derives it from the slots.
+        """
         return self._ending.failure()
 
     @property
     def is_needed(self) -> bool:
-        """Whether to keep serving after a signal: a live worker is connected, or the servers are about to leave."""
+        """Whether to keep serving after a signal: a live worker is connected, or the servers are about to leave.
+
+        It is False before the start, and True once the job is over. A worker that has yet to reconnect to a restarted
+        scheduler counts as connected.
+        """
         if not self.started:
             return False
         if self._ending.job_is_over:
@@ -240,7 +250,10 @@ class Membership:
         return self._start_if_complete(now)
 
     def check(self, register: Register) -> None:
-        """Raise `JoinError` or `MismatchError` if a new process has the wrong settings, or the job has no room."""
+        """Raise `JoinError` or `MismatchError` if a new process has the wrong settings, or the job has no room.
+
+        A process that brings gossip settings gets a `JoinError`, since this job has servers. Nothing is recorded.
+        """
         if register.settings:
             raise JoinError("this job has servers: for 'dist_gossip', launch it with gradkv launch --gossip")
 
@@ -265,7 +278,10 @@ class Membership:
         return self.start_job(now)
 
     def start_job(self, now: float) -> list[Action]:
-        """End the rendezvous: put each waiting process into its slot, and return their `Start` messages."""
+        """End the rendezvous: put each waiting process into its slot, and return their `Start` messages.
+
+        This also sets `started`, discards the deferred messages, and updates the collectives' participants.
+        """
         for slot in self.table.slots():
             slot.changed_at = now  # The status shows for how long a slot has been vacant.
         for process, rank in self.rendezvous.assignments():
@@ -281,7 +297,11 @@ class Membership:
         return actions
 
     def admit(self, process: RegisteredProcess, now: float) -> list[Action]:
-        """Put a new worker into a free slot of the running job and send it `Start`, or tell it why it has to wait."""
+        """Put a new worker into a free slot of the running job and send it `Start`, or tell it why it has to wait.
+
+        The slot gets the next incarnation, and the collectives' participants are updated. The messages are returned,
+        including the replies to calls that this settles.
+        """
         slot = admission.free_slot(self.policy, self.table, process.register)
         if isinstance(slot, messages.Waiting):
             return [Send(process.node, slot)]
@@ -291,6 +311,8 @@ class Membership:
 
     def register_again(self, slot: Slot, process: RegisteredProcess, now: float) -> list[Action]:
         """Send `Start` again to a process that already has `slot`, because it missed it or had lost the scheduler.
+
+        The registration counts as a heartbeat. The slot keeps its process record, so `process` is unused here.
 
         Raises `PeerLostError` if the process has been removed from the job. A process that has left gets no answer.
         """
@@ -334,7 +356,10 @@ class Membership:
         return actions
 
     def send_start(self, slot: Slot, now: float) -> list[Action]:
-        """Return the `Start` message for `slot`, with its rank, the servers' addresses and the roster."""
+        """Return the `Start` message for `slot`, with its rank, the servers' addresses and the roster.
+
+        It is addressed to the slot's node, in a list of one action. Nothing changes.
+        """
         start = messages.Start(
             job=self.job,
             rank=slot.rank,
@@ -346,7 +371,11 @@ class Membership:
         return [Send(slot.node, start)]
 
     def waiting(self) -> tuple[str, list[str]]:
-        """Return a text for users that says what the job waits for before it starts, and the nodes to send it to."""
+        """Return a text for users that says what the job waits for before it starts, and the nodes to send it to.
+
+        The text names the commands that are still starting, or else the processes that have not registered. The nodes
+        are those in the rendezvous. After the start, both are empty.
+        """
         if self.started:
             return "", []
         text = self._slow_start.text if self._slow_start.awaited else self.rendezvous.waiting_text()
@@ -480,7 +509,11 @@ class Membership:
             log.warning("%s", text)
 
     def _send_progress(self, now: float) -> list[Action]:
-        """If a progress notice is due, extend the scheduler's own deadlines and send it to all active processes."""
+        """If a progress notice is due, extend the scheduler's own deadlines and send it to all active processes.
+
+        The notice is a pending one, or one that lists the busy workers while all others wait. The deadlines are those
+        of open barriers and all-gathers. The messages are returned.
+        """
         notice = self._progress.take(self.table.live_workers(), now)
         if notice is None:
             return []
@@ -586,7 +619,10 @@ class Membership:
         return self.announce(removed) + self.update_collectives()
 
     def announce(self, removed: Sequence[Slot]) -> list[Action]:
-        """Return the messages that announce the `removed` slots: the new roster, for every active process."""
+        """Return the messages that announce the `removed` slots: the new roster, for every active process.
+
+        This base class ignores `removed`.
+        """
         return self._broadcast_roster()
 
     def _broadcast_roster(self) -> list[Action]:
@@ -595,7 +631,7 @@ class Membership:
         return [Send(slot.node, roster) for slot in self.table.active()]
 
     def _restart_job(self, reason: str) -> list[Action]:
-        """Make the scheduler exit and ask the launcher to restart the whole job for `reason`. No messages are sent."""
+        """Set `finished` and `restart_reason`, so that the scheduler exits and asks for a restart. Return []."""
         self.finished = True
         self.restart_reason = reason
         return []
@@ -628,7 +664,10 @@ class Membership:
         return actions
 
     def _dismiss(self, workers: Sequence[Slot], event: SlotEvent, reason: str, now: float) -> list[Action]:
-        """Remove `workers` from the job with `event`, and send each of them a `JoinError` with `reason`."""
+        """Remove `workers` from the job with `event`, and return the messages to send.
+
+        Each worker that has a connection gets a `JoinError` with `reason`. The new roster and the settled calls follow.
+        """
         errors = [failed(slot.node, JoinError(reason)) for slot in workers if slot.process is not None]
         return [*errors, *self.remove(workers, event, now)]
 

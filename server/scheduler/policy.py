@@ -37,7 +37,12 @@ class Policy:
 
     @classmethod
     def of(cls, config: Config) -> Policy:
-        """Derive the policy from the job's settings. A job without servers is a gossip job."""
+        """Derive the policy from the job's settings. A job without servers is a gossip job.
+
+        A job with servers is elastic if `max_workers` is set, and replaces lost workers if `min_workers` is set. Its
+        scheduler may restart if it replaces workers and has a given job id. Only an elastic job's three sizes can
+        differ from `num_workers`. Nothing is validated.
+        """
         is_gossip = config.num_servers == 0
         is_elastic = config.max_workers > 0 and not is_gossip
         replaces_workers = config.min_workers > 0 and not is_gossip
@@ -62,5 +67,5 @@ class Policy:
 
     @property
     def replaces_workers(self) -> bool:
-        """Whether a new worker takes the slot of a lost one."""
+        """Whether a new worker takes the slot of a lost one: the job tolerates loss, and lost workers cannot return."""
         return self.tolerates_loss and not self.lost_may_return

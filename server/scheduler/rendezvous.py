@@ -22,7 +22,11 @@ from kvstore.shared_types import Role
 
 
 class StartRendezvous:
-    """The processes that wait for a job to start. `processes` has them by node id, in the order of registration."""
+    """The processes that wait for a job to start. `processes` has them by node id, in the order of registration.
+
+    It starts empty. `Membership` adds and removes the processes, and this class works out their ranks and whether the
+    job can start.
+    """
 
     def __init__(self, config: Config, policy: Policy) -> None:
         self.processes: dict[str, RegisteredProcess] = {}
@@ -58,6 +62,8 @@ class StartRendezvous:
     def can_start(self, now: float) -> bool:
         """Return whether the job has all its servers, its required workers, and as many workers as it expects.
 
+        Each call updates the time since which the job has had that minimum.
+
         A resumed job starts with its minimum of workers, once the other expected workers have had `dead_after` seconds
         to arrive.
         """
@@ -79,7 +85,11 @@ class StartRendezvous:
         return coming if are_enough and set(self._missing_required_workers()) <= set(coming) else []
 
     def waiting_text(self) -> str:
-        """Say which processes have not registered, as in '1 of 2 servers registered; missing: server 1'."""
+        """Say which processes have not registered, as in '1 of 2 servers registered; missing: server 1'.
+
+        If the number of workers may vary, the text counts the registered workers against the expected ones, and names
+        only the missing workers that are required. Otherwise it is '' if nobody is missing.
+        """
         if self._policy.min_workers == self._policy.max_workers:
             return self._missing_text(Role.SERVER, Role.WORKER)
 
@@ -93,7 +103,11 @@ class StartRendezvous:
         return "; ".join(part for part in parts if part)
 
     def status(self, now: float) -> list[ProcessStatus]:
-        """Return a status row for each waiting process, and for each slot that an elastic start does not wait for."""
+        """Return a status row for each waiting process, and for each slot that an elastic start does not wait for.
+
+        The waiting processes are shown as joining, with the ranks that they would get, and those slots as vacant.
+        Processes that are still awaited have no row.
+        """
         rows = []
         for process, rank in self.assignments():
             identity = Identity.of(process.register)

@@ -27,6 +27,9 @@ def restore(table: SlotTable, now: float) -> None:
 def reconnect(table: SlotTable, process: RegisteredProcess, now: float) -> Slot:
     """Put a process back into the slot that it had under the previous scheduler, and return that slot.
 
+    The slot becomes active, and takes `has_entered` from the registration. It must be reconnecting, and of no later
+    incarnation than the process.
+
     The table is first updated from the process's copy of the roster.
 
     Raises:
@@ -54,6 +57,9 @@ def not_a_member(register: Register) -> PeerLostError:
 
 def _learn_from(table: SlotTable, register: Register, now: float) -> None:
     """Update the slots of the workers that have not reconnected from the roster copy in `register`.
+
+    Departed workers' slots become vacant or left, and incarnations are raised. A worker that the copy lists only as
+    lost keeps its state. A vacant slot with a newer live incarnation becomes reconnecting again.
 
     The processes' copies differ in age, so the highest incarnation wins.
     """

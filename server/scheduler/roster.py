@@ -118,7 +118,7 @@ class Slot:
 
     @property
     def samples(self) -> int:
-        """The number of samples on which all processes of this slot have trained together."""
+        """The samples on which this slot's processes have trained: `earlier_samples` plus those of the latest report."""
         return self.earlier_samples + (self.report.samples if self.report else 0)
 
     @property
@@ -147,7 +147,11 @@ class Slot:
         return self.process.is_dead(now, silence_limit)
 
     def gone(self) -> Gone:
-        """Return the entry by which other processes learn that this slot is not live."""
+        """Return the entry by which other processes learn that this slot is not live.
+
+        The entry has the role, rank, incarnation, exit code and silence. It counts a vacant slot as lost too, and a
+        finished one as not lost.
+        """
         return Gone(
             self.role,
             self.rank,

@@ -123,6 +123,9 @@ def run_scheduler(
 def _membership(config: Config, journal: Path | None) -> tuple[Membership, JournalFile | None]:
     """Create the state machine for this kind of job, and the journal file to keep up to date, if any.
 
+    A job with servers gets a `Membership` and no journal. The job's id comes from the journal, or else from `config`,
+    or else is random.
+
     A job without servers gets a gossip `Coordinator`, which resumes from `journal` if that file has a record.
     """
     job = config.job or secrets.token_hex(8)

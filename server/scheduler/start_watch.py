@@ -54,7 +54,10 @@ class StartWatch:
             log.warning("the job has not started after %.0f s: %s%s", now - self._since, missing, limit)
 
     def _follow_deserted(self, now: float) -> None:
-        """Start the deadline once all waiting processes have gone, and set `failure` when it has passed."""
+        """Start the deadline once all waiting processes have gone, and set `failure` when it has passed.
+
+        The first call sets the deadline `timeout` seconds ahead, and logs a warning.
+        """
         text = f"all processes have gone before the job started ({self._missing})"
         if self._deadline == math.inf:
             self._deadline = now + self._timeout
