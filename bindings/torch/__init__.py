@@ -58,5 +58,5 @@ __all__ = [
 if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
-        """Resolve a name that earlier releases exported from this module."""
+        """Import and return a name that earlier releases exported from here, or raise AttributeError."""
         return moved_member(__name__, name)

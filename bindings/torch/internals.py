@@ -132,7 +132,7 @@ def has_changed_since(tensor: Tensor, version: int) -> bool:
 
 
 def local_part(tensor: Tensor) -> Tensor:
-    """Return this process's shard of a DTensor. Any other tensor is returned unchanged."""
+    """Return this process's shard of a DTensor, bypassing autograd. Any other tensor is returned unchanged."""
     # Check attributes, because the `DTensor` class is slow to import.
     if hasattr(tensor, "_local_tensor") and hasattr(tensor, "device_mesh"):
         return tensor._local_tensor
@@ -266,7 +266,10 @@ def tensors_in(output: Any) -> list[Tensor]:
 
 
 def set_ddp_process_group(ddp: Any, group: Any) -> None:
-    """Move all collectives of a DDP wrapper to `group`: gradients, buffers, unused parameters and bucket order."""
+    """Move all collectives of a DDP wrapper to `group`: gradients, buffers, unused parameters and bucket order.
+
+    It also disables DDP's check for the default group, so that the wrapper can still be copied and pickled.
+    """
     ddp.process_group = group
     ddp.reducer._update_process_group(group)
 
@@ -326,12 +329,12 @@ class ParameterGroup:
     def flat_order(self) -> Iterable[int]:
         """Return the indices of `parameters` in the order of the flat tensor, which the first forward pass fixes.
 
-        PyTorch 2.16 groups them by `grad_dtype`.
+        PyTorch 2.16 groups them by `grad_dtype`. If FSDP2 records no order, the indices are ascending.
         """
         return getattr(self._group, "_reduce_scatter_param_indices", range(len(self._group.fsdp_params)))
 
     def padded_shapes(self) -> list[Any]:
-        """Return the shapes that the parameters' shards have in the flat tensor."""
+        """Return the padded shapes that the shards have in the flat tensor, in the order of `parameters`."""
         return [parameter.padded_sharded_param_size for parameter in self._group.fsdp_params]
 
     def all_reduce_hook(self) -> Any:
@@ -366,7 +369,10 @@ class ParameterGroup:
         return self.mesh.ndim == 2 and not self._group._is_hsdp and not self.all_reduce_hook()
 
     def stop_replicating(self) -> None:
-        """Turn off HSDP's all-reduce over replicas, until `restore_mesh` is called."""
+        """Turn off HSDP's all-reduce over replicas, until `restore_mesh` is called.
+
+        The group gets a copy of its mesh info that only shards. Nothing changes if the mesh does not replicate.
+        """
         from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo
 
         # FSDP2 recognizes HSDP by the class of the mesh info, so a copy with the plain class only shards.
@@ -390,7 +396,10 @@ class ParameterGroup:
 
 
 def around_save(patches: Patches, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-    """Turn calls of a model's or a trainer's save method into `wrapper(method, *args, **kwargs)`."""
+    """Turn calls of a model's or a trainer's save method into `wrapper(method, *args, **kwargs)`.
+
+    It sets a `_WrappedSave` as an instance attribute of `owner`, until `patches` is closed.
+    """
     patches.set(owner, name, _WrappedSave(owner, name, wrapper))
 
 

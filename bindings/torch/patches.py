@@ -28,6 +28,8 @@ class Patches(contextlib.ExitStack):
     def override(self, owner: Any, **members: Any) -> None:
         """Change the class of `owner` to a new subclass that has these properties or methods.
 
+        The subclass has the original's name, and `close` restores the original class.
+
         Copies and pickles of `owner` have the original class.
         """
         original_class = type(owner)
@@ -39,7 +41,10 @@ class Patches(contextlib.ExitStack):
         self.set_class(owner, type(original_class.__name__, (original_class,), members))
 
     def wrap(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-        """Turn calls of a method into `wrapper(method, *args, **kwargs)`. Copies of `owner` keep the plain method."""
+        """Turn calls of a method into `wrapper(method, *args, **kwargs)`. Copies of `owner` keep the plain method.
+
+        The replacement is a bound method in an instance attribute of `owner`, which `close` undoes.
+        """
         original = getattr(owner, name)
 
         @functools.wraps(original)

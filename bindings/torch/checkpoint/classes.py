@@ -14,7 +14,10 @@ def name_of(kind: type) -> str:
 
 
 def is_traceable(value: Any) -> bool:
-    """Return whether `value` is a tensor subclass that flattens into inner tensors, or an instance of one."""
+    """Return whether `value`, a class or an instance, has `__tensor_flatten__` and `__tensor_unflatten__`.
+
+    These mark a tensor subclass that flattens into inner tensors.
+    """
     return hasattr(value, "__tensor_flatten__") and hasattr(value, "__tensor_unflatten__")
 
 

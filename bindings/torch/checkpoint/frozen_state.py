@@ -58,6 +58,8 @@ class FrozenState:
     def state_dict(self, search: bool = True) -> dict[str, Any]:
         """Return the modified frozen parameters, their modules' buffers and the notes, or {} if none is modified.
 
+        The dict has the format of `VERSION`, and its tensors are not copies.
+
         With `search=False`, only the parameters that an earlier search has found count as modified.
         """
         modified = self.modified
@@ -70,7 +72,11 @@ class FrozenState:
         return {"version": VERSION, "tensors": tensors, "notes": self.notes}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Copy the saved tensors into the model and restore `notes`. Warn of saved tensors that do not fit."""
+        """Copy the saved tensors into the model and restore `notes`. Warn of saved tensors that do not fit.
+
+        An empty state is ignored, and the format version of any other is checked. The tensors' names are added to
+        `loaded`, and loaded parameters count as modified from then on.
+        """
         if not state:
             return
         check_version(state, VERSION, "the state of the frozen parameters")
@@ -88,6 +94,8 @@ class FrozenState:
     @contextmanager
     def keeping_buffers(self) -> Iterator[None]:
         """Undo the block's changes to the buffers that this object has loaded.
+
+        They are cloned on entry, and copied back on exit, unless the block raises.
 
         Another checkpoint entry may hold older values of them, from before the teacher's update.
         """

@@ -37,6 +37,8 @@ _GLOO_GROUPS: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
 def gather_states(state: Any, device: torch.device) -> list[Any]:
     """Gather every rank's `state` on rank 0. Return the list in rank order there, and [] on the other ranks.
 
+    Without a process group, or with a single rank, this returns `[state]` at once.
+
     Every rank of the default process group must call this. Received tensors are on the CPU. Nothing is pickled, and
     rank 0's own state is not copied.
 
@@ -71,7 +73,10 @@ def equalize(model: torch.nn.Module, device: torch.device, exclude: Iterable[tor
 
 
 def _gather(state: Any, group: Group) -> list[Any]:
-    """Send each rank's serialized state to rank 0. Return the states in rank order there, and [] elsewhere."""
+    """Send each rank's serialized state to rank 0. Return the states in rank order there, and [] elsewhere.
+
+    Rank 0's own `state` is put into the list as it is, without being serialized.
+    """
     topic = "the ranks' states"
     if group.rank != 0:
         group.gather_bytes(serialize(state), topic)
@@ -95,7 +100,10 @@ class _TransferChannel(CollectiveChannel):
     def transfer(
         self, data: NDArray | None, sizes: Mapping[int, int], receivers: Collection[int], topic: str
     ) -> dict[int, NDArray]:
-        """Transfer over the process group, until a size exceeds `STREAMS_ABOVE_BYTES`. Then use the fastest channel."""
+        """Transfer over the process group, until a size exceeds `STREAMS_ABOVE_BYTES`.
+
+        That call opens the fastest available channel, which then carries all later transfers, including small ones.
+        """
         if self._fastest is None:
             if max(sizes.values()) <= STREAMS_ABOVE_BYTES:
                 return super().transfer(data, sizes, receivers, topic)
@@ -112,6 +120,9 @@ class _TransferChannel(CollectiveChannel):
 @contextmanager
 def _connected(purpose: str, device: torch.device) -> Iterator[Group]:
     """Yield a channel among all ranks, over gloo if possible, and close it afterwards.
+
+    The first call for a default group is a collective, which creates and caches a gloo group if gloo can connect.
+    Otherwise, the channel uses the default group.
 
     Timeouts and lost peers are re-raised with a message that names `purpose`.
     """

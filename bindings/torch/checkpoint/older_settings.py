@@ -60,7 +60,10 @@ class OlderSettings:
 
 
 def _parts(state: NDArray) -> tuple[NDArray, dict[str, Any], NDArray]:
-    """Split a safetensors file into its header bytes, the header's tensor entries, and the tensor data."""
+    """Split a safetensors file into its header bytes, the header's tensor entries, and the tensor data.
+
+    The header includes its 8-byte length, and the entries omit `__metadata__`. Both arrays are views of `state`.
+    """
     # The file begins with the length of its JSON header, in 8 bytes.
     header_end = 8 + int.from_bytes(state[:8].tobytes(), "little")
     layout = msgspec.json.decode(state[8:header_end].tobytes())

@@ -12,7 +12,10 @@ from torch.optim import Optimizer
 
 
 def optimizer_in(stateful: Any) -> Optimizer | None:
-    """Return `stateful` without any framework's wrappers if it is an optimizer, and None otherwise."""
+    """Return `stateful` without any framework's wrappers if it is an optimizer, and None otherwise.
+
+    An optimizer that `unwrap` refuses is returned as it is.
+    """
     if not isinstance(stateful, Optimizer):
         return None
     with suppress(ParameterError):

@@ -33,7 +33,10 @@ def reset_paged(state: dict[str, Any]) -> None:
 
 
 def load_state_dict(stateful: Any, saved: Any) -> None:
-    """Call `stateful.load_state_dict(saved)`. If it is a paged optimizer, its large moments go to paged memory."""
+    """Call `stateful.load_state_dict(saved)`. If it is a paged optimizer, its large moments go to paged memory.
+
+    The moments are copied into the existing paged buffers if those have the same dtype, and otherwise into new ones.
+    """
     optimizer = _paged_optimizer(stateful)
     if optimizer is None:
         stateful.load_state_dict(saved)
@@ -64,7 +67,11 @@ def load_state_dict(stateful: Any, saved: Any) -> None:
 
 
 def _split(state: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Tensor]]:
-    """Split a parameter's saved state into the entries other than the moments, and the moments."""
+    """Split a parameter's saved state into two new dicts: the entries other than the moments, and the moments.
+
+    Entries under `_NESTED` are first lifted to the top level. The moments are `state1` and `state2` if they are plain
+    tensors, so a DTensor stays in the first dict.
+    """
     rest = dict(state)
     rest.update(rest.pop(_NESTED, {}))
     moments = {}

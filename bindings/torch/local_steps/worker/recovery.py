@@ -42,7 +42,10 @@ def recover(parameters: Parameters, optimizers: InnerOptimizers) -> None:
 
 
 def _reset_state(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> None:
-    """Reset the optimizer's state of one parameter: in place for Adagrad and paged state, or else by deleting it."""
+    """Reset the optimizer's state of one parameter: in place for Adagrad and paged state, or else by deleting it.
+
+    Adagrad's `sum` returns to its initial value, and paged state is zeroed.
+    """
     # Adagrad creates its state in the constructor, and other optimizers create theirs in `step`.
     if isinstance(optimizer, torch.optim.Adagrad):
         optimizer.state[parameter]["sum"].fill_(optimizer.defaults["initial_accumulator_value"])
@@ -53,10 +56,11 @@ def _reset_state(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> N
 
 
 def _repair_buffers(module: torch.nn.Module) -> None:
-    """Reset a module's running statistics, or else replace NaN with 0 in its own buffers, with a warning.
+    """Repair one module's own buffers after a fault, without descending into its submodules.
 
-    Only running statistics have known initial values. Those of a layer in eval mode may be pretrained, so they are kept
-    if they are finite.
+    A module with running statistics has them reset, silently, since only they have known initial values. Those of a
+    layer in eval mode may be pretrained, so they are kept if they are finite. In any other module, NaN in a buffer is
+    replaced by 0, with a warning, and infinities are kept.
     """
     if hasattr(module, "reset_running_stats"):
         if module.training or not all(map(_is_finite, module.buffers(recurse=False))):

@@ -105,9 +105,10 @@ class UntrainedState:
         self._description.forget_weights(self.frozen.modified.known)
 
     def mark_stale(self) -> None:
-        """Request a handover, if there is untrained state, after this worker was left out of a round as faulty.
+        """Mark this worker as stale, if it has untrained state, after it was left out of a round as faulty.
 
-        Its untrained state may be corrupt too.
+        Its untrained state may be corrupt too. This only sets a flag, and the next round carries the request for a
+        handover.
         """
         self._handover.is_stale = self._handover.has_state
 
@@ -159,6 +160,8 @@ class UntrainedState:
 
     def load(self, frozen_state: Mapping[str, Any]) -> None:
         """Load the frozen tensors from a checkpoint's state, and warn if the job differs from the checkpoint's.
+
+        The loaded names are recorded for `take_restored`.
 
         `compare_loaded` must be called next.
         """

@@ -161,7 +161,11 @@ class LocalStepsWorker:
             )
 
     def step(self) -> bool:
-        """Count one local step, run the rounds that are due, and return whether the trained parameters were written."""
+        """Count one local step, run the rounds that are due, and return whether the trained parameters were written.
+
+        Around a round, it also serves handovers of untrained state, and recovers if the servers have left this worker
+        out. If a checkpoint has copied the step's state, it starts watching for late changes by the script.
+        """
         if self.checkpoints.late_changes.is_watching:  # A step between rounds runs no checkpoint code.
             self.checkpoints.late_changes.close()
 
@@ -197,12 +201,19 @@ class LocalStepsWorker:
         self._after_round(has_written=True)
 
     def restart(self, steps: int) -> None:
-        """Begin a new run at step `steps`, from rank 0's trained parameters. `equalize` must be called next."""
+        """Begin a new run at step `steps`, from rank 0's trained parameters. `equalize` must be called next.
+
+        All workers must call it. The outer optimizer's state is reset, and the trained parameters are marked for a
+        broadcast to the followers.
+        """
         self.engine.restart(self._tensors(), steps)
         self._written.update(self._parameters.tensors)
 
     def equalize(self) -> None:
         """Give all workers the same `state_dict`, including buffers, at the end of a run or at its beginning.
+
+        The trained and the equalized tensors are marked for a broadcast to the followers. A checkpoint of this step
+        copies the state again, and the checkpoints' completeness is checked.
 
         All workers must call it.
         """
@@ -217,7 +228,10 @@ class LocalStepsWorker:
         self.checkpoints.completeness.check_now(self.kvstore.group_at_round())
 
     def equalize_frozen(self, names: Collection[str]) -> None:
-        """Give all workers rank 0's values of these frozen tensors. All workers call it with the same names."""
+        """Give all workers rank 0's values of these frozen tensors. All workers call it with the same names.
+
+        The tensors are also marked for a broadcast to the followers.
+        """
         self.untrained.equalize(names)
         self._written.update(names)
         self.checkpoints.late_changes.after_equalize()
@@ -225,7 +239,7 @@ class LocalStepsWorker:
     def set_weights(self, names: Iterable[str]) -> None:
         """Record the current values of these parameters as an external update for the next round.
 
-        It does not communicate.
+        It does not communicate, but marks the parameters for the next broadcast to the followers.
         """
         tensors = {name: as_stored(self._parameters.tensors[name]) for name in names}
         self.engine.set_weights(tensors)
