@@ -86,6 +86,8 @@ class ChildProcesses:
     def start(self, process: ProcessSlot, root_port: int, on_endpoint: Callable[[str], None] | None = None) -> None:
         """Start `process`, whose scheduler listens at `root_port`. Raises `OSError` if it cannot be started.
 
+        It returns once the child is spawned, without waiting for it to be ready.
+
         If `on_endpoint` is given, a later `wait` calls it with the endpoint at which the process listens.
         """
         if on_endpoint is None:
@@ -102,7 +104,11 @@ class ChildProcesses:
             os.close(write_end)
 
     def wait(self, seconds: float) -> None:
-        """Wait up to `seconds` for output or endpoints, and call the handler of each readable file."""
+        """Wait up to `seconds` for output or endpoints, and call the handler of each readable file.
+
+        It polls once, and returns as soon as any file was readable. The handlers copy output to the sinks and pass on
+        endpoints. Exits are not checked here.
+        """
         for key, _ in self.selector.select(seconds):
             key.data()
 
@@ -111,25 +117,40 @@ class ChildProcesses:
         return exit_code(self._latest[process])
 
     def command_states(self) -> dict[int, CommandState]:
-        """Return the state that each worker's latest command has written to its command file, by rank."""
+        """Return the state that each worker's latest command has written to its command file, by rank.
+
+        The files are read on each call. A worker that has written nothing is `STARTING`.
+        """
         return {rank: file.read() for rank, file in self._commands.items()}
 
     def group_runs(self, process: ProcessSlot) -> bool:
-        """Return whether any process still runs in the process group of the latest child for `process`."""
+        """Return whether any process still runs in the process group of the latest child for `process`.
+
+        Zombies do not count. Without /proc, the result is always False.
+        """
         return guard.group_runs(self._latest[process].pid)
 
     def is_suspended(self, process: ProcessSlot) -> bool:
-        """Return whether a signal has stopped `process`, and it has not continued since."""
+        """Return whether a signal has stopped `process`, and it has not continued since.
+
+        It asks `waitid` without blocking. The result is False if the child has exited or the system has no `waitid`.
+        """
         with suppress(AttributeError, ChildProcessError):  # The system has no `waitid`, or the child has exited.
             return os.waitid(os.P_PID, self._latest[process].pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT) is not None
         return False
 
     def send_signal(self, process: ProcessSlot, number: int) -> None:
-        """Send a signal to a child and its process group."""
+        """Send a signal to the process group of the latest child for `process`, ignoring a group that is gone.
+
+        SIGTERM is followed by SIGCONT, so that a suspended process handles it.
+        """
         guard.send(-self._latest[process].pid, number)
 
     def stop_now(self, process: ProcessSlot) -> None:
-        """Tell the scheduler or a server to exit without waiting for the workers."""
+        """Tell the scheduler or a server to exit without waiting for the workers.
+
+        This sends SIGTERM and then SIGINT to the child alone, not to its group, and returns at once.
+        """
         guard.stop_now(self._latest[process].pid)
 
     def ignore_endpoint(self, process: ProcessSlot) -> None:
@@ -140,12 +161,19 @@ class ChildProcesses:
             os.close(read_end)
 
     def strays(self, alive: Iterable[ProcessSlot]) -> set[int]:
-        """Return the pids of the job's running processes, except those of the children that are `alive`."""
+        """Return the pids of the job's running processes, except those of the children that are `alive`.
+
+        A process belongs to the job if it has the job's mark in its environment, or is in the process group of any
+        child that was started. Descendants of the `alive` children are included.
+        """
         known = {self._latest[process].pid for process in alive}
         return guard.survivors(self._mark, [child.pid for child in self._all]) - known
 
     def close(self, kill_after: float, hurries: Callable[[], bool]) -> None:
         """Terminate all processes of the job, copy the rest of their output, and release all resources.
+
+        It blocks until they are gone, and prints the pids of any that survive. It also deletes the servers' temporary
+        directory and dismisses the guard.
 
         Processes are killed after `kill_after` seconds, or as soon as `hurries` returns True (see `guard.end`).
         """
@@ -246,7 +274,11 @@ class ChildProcesses:
 
 
 def say(err: Sink, text: str) -> None:
-    """Write a message of the supervisor to `err`, between the lines of its children."""
+    """Write a message of the supervisor to `err`, between the lines of its children.
+
+    The message gets the command's name as a prefix, and a newline. On a color terminal, the current line is erased
+    first.
+    """
     start = ERASE_LINE if err.colour else ""  # A child's progress bar may be on this line.
     err.write(f"{start}{remark(text)}\n".encode(errors="replace"))
 

@@ -71,6 +71,10 @@ def shell_code(code: int) -> int:
 def describe_loss(slot: ProcessStatus, exits: Sequence[Exit]) -> str:
     """Return 'worker 1 on HOST, which ...', with the cause for which the roster lists this slot as lost.
 
+    The cause comes from the last exit of this rank that explains the loss: its `Exit.cause`, or 'was stopped on its
+    machine' after a withdrawal. Without such an exit, it is 'reported an error' if the slot has failed, and otherwise
+    'stopped responding'.
+
     `exits` are all of the job's exits, in order.
     """
     worker = ProcessSlot(Role.WORKER, slot.rank)

@@ -46,7 +46,11 @@ class Gpus:
     per_worker: int = 0
 
     def of_worker(self, local_rank: int) -> dict[str, str]:
-        """Return the variables that limit a worker to its GPUs. If there are too few, workers share them in turn."""
+        """Return the variables that limit a worker to its GPUs. If there are too few, workers share them in turn.
+
+        Each of `variables` lists `per_worker` consecutive ids, from position `local_rank * per_worker`. The result is
+        empty if the GPUs are not divided.
+        """
         if not self.per_worker:
             return {}
         first = local_rank * self.per_worker
@@ -58,7 +62,11 @@ class Gpus:
         return dict.fromkeys(self.variables, "-1") if self.per_worker else {}
 
     def remark(self, workers: int) -> str:
-        """Return a warning if the `workers` local workers would share GPUs, or '' if they would not."""
+        """Return a warning if the `workers` local workers would share GPUs, or '' if they would not.
+
+        They share if they need more GPUs than there are, or if several workers all see several undivided GPUs. In that
+        case the warning suggests `--gpus-per-worker 1`.
+        """
         gpus = counted(len(self.ids), "GPU")
         if self.per_worker * workers > len(self.ids):
             return f"{workers} workers share {gpus}"
@@ -119,7 +127,11 @@ def _nvidia(environment: Mapping[str, str]) -> list[str]:
 
 
 def _amd() -> list[str]:
-    """Return the numbers of AMD's GPUs. The driver lists CPUs too, and denies access to other containers' GPUs."""
+    """Return '0', '1', ... for the AMD GPUs that the driver lists under `AMD_NODES`; empty if there are none.
+
+    Nodes without SIMD units are skipped, because the driver lists CPUs too. So are unreadable nodes, because it denies
+    access to other containers' GPUs.
+    """
     count = 0
     for properties in AMD_NODES.glob("*/properties"):
         with suppress(OSError):

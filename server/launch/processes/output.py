@@ -120,7 +120,10 @@ class LinePrefixer:
         return self._prefixed(shown) + self._in_place(now)
 
     def flush(self) -> bytes:
-        """Return the output that was held back. Its last line gets a newline if it has none."""
+        """Return the output that was held back, as prefixed lines, and clear the buffers.
+
+        Empty lines are dropped, a progress bar shows only its last state, and the last line gets a newline.
+        """
         rest = self._rest + self._undecided
         self._rest = b""
         self._undecided = b""
@@ -201,6 +204,8 @@ class Sink:
 
     def write(self, data: bytes) -> None:
         """Write all of `data`, waiting for a slow reader. Drop the rest if the reader is gone, or on `interrupted`.
+
+        Write errors are not raised. Bytes that a file or a full disk refuses are dropped and counted.
 
         If a file has refused earlier output, a notice with the number of missing bytes is written first.
         """

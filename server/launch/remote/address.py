@@ -62,12 +62,18 @@ def is_unspecified(host: str) -> bool:
 
 
 def is_private(host: str) -> bool:
-    """Return whether `host` is an address of a LAN, a VPN or a carrier-grade NAT, which the internet does not route."""
+    """Return whether `host` is an address of a LAN, a VPN or a carrier-grade NAT, which the internet does not route.
+
+    Only a numeric address in one of the `_PRIVATE` networks counts. For loopback and for names, which are not resolved,
+    the result is False.
+    """
     return (numeric := _numeric(host)) is not None and any(numeric in network for network in _PRIVATE)
 
 
 def local_address(host: str) -> str:
     """Return the numeric address of `host` if it belongs to this machine, else ''.
+
+    It resolves `host`, and tests the address by binding a socket to it. Any failure gives ''.
 
     A name that resolves to loopback only here, as the machine's own name often does, does not count.
     """

@@ -25,7 +25,11 @@ Files = Sequence[tuple[str, int]]
 
 
 def files_to_resume(resume: str) -> list[tuple[str, int]]:
-    """Return the path and size of each checkpoint file that worker 0 reads, given the value of KVSTORE_RESUME."""
+    """Return the path and size of each checkpoint file that worker 0 reads, given the value of KVSTORE_RESUME.
+
+    These are the servers' parts, or else the single file from `kv.save`, followed by worker 0's own state. Files that
+    do not exist are left out.
+    """
     # These imports are deferred because they load NumPy.
     from kvstore.checkpoint.layouts import source_of
     from kvstore.checkpoint.periodic import resumed
@@ -50,7 +54,10 @@ def are_here(resume: str, files: Files) -> bool:
 
 
 def _is_saved_file(resume: str, files: Files) -> bool:
-    """Return whether `resume` names a single file from `kv.save`, rather than a checkpoint directory."""
+    """Return whether `resume` names a single file from `kv.save`, rather than a checkpoint directory.
+
+    That is so if the first item of the JSON list `resume` equals the first path in `files`. The disk is not read.
+    """
     return bool(json.loads(resume)[0] == files[0][0])
 
 
@@ -117,7 +124,10 @@ class CheckpointDownload:
         return list(new_pieces)
 
     def add(self, piece: int, data: Frame, now: float) -> None:
-        """Write a received piece to its file, unless it is not in flight. Raises `CheckpointError` if that fails."""
+        """Write a received piece to its file, unless it is not in flight. Raises `CheckpointError` if that fails.
+
+        The piece then counts as arrived, and the timeout for repeating requests restarts from `now`.
+        """
         if piece not in self._requested:
             return
 
@@ -140,5 +150,5 @@ class CheckpointDownload:
         shutil.rmtree(self._folder, ignore_errors=True)
 
     def _local(self, path: str) -> Path:
-        """Return the path in the temporary directory at which the launcher's file `path` is stored."""
+        """Return the path at which the launcher's file `path` is stored: its base name in the temporary directory."""
         return self._folder / Path(path).name

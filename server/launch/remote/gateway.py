@@ -33,7 +33,10 @@ class LauncherGateway:
     """
 
     def __init__(self, address: PublicAddress, config: Config, workers: RemoteWorkers) -> None:
-        """Start listening at `address`, or raise `AddressError`. `config` has the scheduler's settings."""
+        """Start listening at `address`, or raise `AddressError`. `config` has the scheduler's settings.
+
+        It creates the `Tunnel` that serves the port, and a `JoinServer` for `workers`, which has the only route so far.
+        """
         self._routes: dict[ProcessSlot, str] = {}
         with address.listen() as listener, ExitStack() as on_failure:
             self.address = replace(address, listen_port=listener.getsockname()[1])
@@ -51,7 +54,10 @@ class LauncherGateway:
         self._tunnel.route(self._routes[process], (LOOPBACK, port))
 
     def remove(self, process: ProcessSlot) -> None:
-        """Remove the route to a process that has ended, since another program may take its port."""
+        """Remove the route to a process that has ended, since another program may take its port.
+
+        Nothing happens if the process has no route.
+        """
         if process in self._routes:
             self._tunnel.route(self._routes.pop(process), None)
 

@@ -102,6 +102,10 @@ def gossip_warning(config: Config) -> str:
 def launcher_timeout(config: Config, has_answered: bool, has_finished: bool) -> tuple[float, str]:
     """Return the seconds to wait for a silent launcher, and the name of the variable that sets them.
 
+    The result is KVSTORE_TIMEOUT before the first answer. After it, the result is KVSTORE_JOIN_TIMEOUT if that is
+    longer than the silence limit, the worker has not finished, and the job tolerates lost workers or has checkpoints.
+    Otherwise it is the silence limit, with the name KVSTORE_DEAD_AFTER.
+
     Before the launcher's first answer, it is the general timeout. Afterward the wait is long if the launcher may still
     restart the worker, as after an outage or a reboot of its machine. `has_finished` means that the worker has exited
     successfully.
@@ -341,7 +345,10 @@ class _JoinClient:
             self._start_worker(self.assignment, download.resume)
 
     def _note_answer(self) -> None:
-        """Record that the launcher has answered, and say so if this is the first answer or ends an outage."""
+        """Record that the launcher has answered, and say so if this is the first answer or ends an outage.
+
+        It sets `has_answered` and clears `outage_messages`. The caller updates `answered_at`.
+        """
         if self.outage_messages or not self.has_answered:
             verb = "reconnected" if self.has_answered else "connected"
             self._say(
@@ -393,7 +400,11 @@ class _JoinClient:
         )
 
     def _outage_advice(self, timeout: float, setting: str) -> str:
-        """Return the advice for a user whose first machine does not answer; '' if the job has no checkpoints."""
+        """Return the advice for a user whose first machine does not answer; '' if the job has no checkpoints.
+
+        The text says how long this machine waits and how to resume on the first machine. It ends with the instructions
+        for a takeover, or says that this machine has no copy to take over from.
+        """
         if not self.config.snapshot_dir:
             return ""
         return (
@@ -425,7 +436,11 @@ class _JoinClient:
 
     @property
     def _address_hint(self) -> str:
-        """A hint to append to a connection error if the launcher's address is loopback or private, or else ''."""
+        """A hint to append to a connection error if the launcher's address is loopback or private, or else ''.
+
+        The loopback hint mentions an ssh tunnel. The hint for a private address is given only before the launcher's
+        first answer. With a proxy, there is no hint.
+        """
         if self.config.proxy:
             return ""
         if is_loopback(self.config.root_uri):
@@ -467,7 +482,7 @@ class _JoinClient:
         return SIGNAL_EXIT_BASE + number
 
     def _hurries(self) -> bool:
-        """Return whether the user has pressed Ctrl-C, so that the worker should be killed without waiting."""
+        """Return whether a SIGINT (Ctrl-C) is in `signals`, so that the worker should be killed without waiting."""
         return signal.SIGINT in self.signals
 
     def _await_departure(self) -> bool:
@@ -486,7 +501,10 @@ class _JoinClient:
         return True
 
     def _signal(self, number: int) -> None:
-        """Send SIGINT to the worker's process group if `number` is SIGINT, and SIGTERM for any other signal."""
+        """Send SIGINT to the worker's process group if `number` is SIGINT, and SIGTERM for any other signal.
+
+        Nothing is sent unless a worker runs. For a signal other than SIGINT, the child is recorded as `terminated`.
+        """
         if number != signal.SIGINT:
             self.terminated = self.child
         if self.child is not None and self._runs:

@@ -103,7 +103,8 @@ class JoinServer:
     def linger(self) -> None:
         """Keep answering heartbeats for up to `CONFIRM_TIMEOUT` seconds, so that each `join` gets its assignment.
 
-        A `join` that misses the answer notices only that the launcher is gone.
+        It returns earlier once no responding `join` is left. A `join` that misses the answer notices only that the
+        launcher is gone.
         """
         deadline = time.monotonic() + CONFIRM_TIMEOUT
         while self._workers.responding and time.monotonic() < deadline:
@@ -115,6 +116,8 @@ class JoinServer:
 
     def _send_pieces(self, node: str, heartbeat: JoinHeartbeat) -> None:
         """Send the checkpoint pieces that `heartbeat` requests, up to `WINDOW`, if it belongs to the current run.
+
+        Each piece is read from disk, and sent with a copy of the `join`'s assignment that names the piece.
 
         If a piece cannot be read, the `join` is told to exit with an error.
         """

@@ -92,7 +92,10 @@ def takeover_command(
 
 
 def _local_steps_options(settings: str) -> list[str]:
-    """Return the `--local-steps` arguments that reproduce the JSON `settings`, or [] if they cannot be parsed."""
+    """Return the `--local-steps` arguments that reproduce the JSON `settings`, or [] if they cannot be parsed.
+
+    They are `--local-steps`, and then `--local-steps-option NAME=VALUE` for each setting.
+    """
     # A job without the flag has '' here. A worker refuses any other text that cannot be parsed.
     with suppress(ValueError, AttributeError):
         assignments = [f"{name}={_as_option(value)}" for name, value in json.loads(settings).items()]

@@ -37,7 +37,11 @@ _ADVICE = "copy everything that `gradkv launch` printed between `join` and `--`"
 
 
 def write_token(environment: Mapping[str, str]) -> str:
-    """Return the token of the job whose workers have this environment."""
+    """Return the token of the job whose workers have this environment.
+
+    It encodes the values of `_ALWAYS`, with '' for a missing one, and the variables that `settings_in` selects. It is
+    not encrypted, and contains the secret.
+    """
     fixed_values = [environment.get(name, "") for name in _ALWAYS]
     optional = [f"{name}={value}" for name, value in settings_in(environment).items()]
     return _pack("\0".join(fixed_values + optional).encode(errors="surrogateescape"))

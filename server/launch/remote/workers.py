@@ -39,7 +39,7 @@ TOO_LATE = "the training has finished without this worker"
 
 
 def round_trip_text(seconds: float) -> str:
-    """Format a round-trip time as 'round trip 25 ms', with one decimal below 10 ms."""
+    """Format `seconds` in whole milliseconds, as in 'round trip 25 ms', or with one decimal below 10 ms."""
     if seconds >= 0.01:
         return f"round trip {seconds * 1000:.0f} ms"
     return f"round trip {seconds * 1000:.1f} ms"
@@ -79,7 +79,7 @@ class RemoteWorker:
         return f"worker {self.rank} on {host}"
 
     def release(self, assignment: JoinAssignment) -> None:
-        """Take this `join`'s rank away, and give it `assignment`."""
+        """Set `rank` to None and store `assignment`, which the `join` gets with the launcher's next answer."""
         self.rank = None
         self.assignment = assignment
 
@@ -103,6 +103,7 @@ class RemoteWorkers:
     """
 
     def __init__(self, dead_after: float, machine: str | None = None, first_run: int = 1) -> None:
+        """Start with no `join` and no plan. No ranks are assigned until `open` is called."""
         self.by_node: dict[str, RemoteWorker] = {}
         self.states: dict[int, CommandState] = {}
         self.files: list[tuple[str, int]] = []
@@ -139,7 +140,11 @@ class RemoteWorkers:
         return [rank for rank, worker in self.placed.items() if worker.assignment.run > worker.last_ended_run]
 
     def started_by_ssh(self, ssh_rank: int) -> RemoteWorker | None:
-        """Return the `join` that ssh started for `ssh_rank`, or None unless it is connected and not told to exit."""
+        """Return the `join` that ssh started for `ssh_rank`, or None unless it is connected and not told to exit.
+
+        If several match, the most recently registered is returned. A `join` counts as connected while it is in
+        `by_node`, however long it has been silent.
+        """
         # An earlier entry may come from a late message of a dead session.
         for worker in reversed(self.by_node.values()):
             if worker.ssh_rank == ssh_rank and worker.assignment.code is None:
@@ -218,7 +223,10 @@ class RemoteWorkers:
             self._news.append(f"{worker} is being stopped by Ctrl-C or a signal on its machine")
 
     def _note_exit(self, worker: RemoteWorker, heartbeat: JoinHeartbeat) -> None:
-        """Queue an `Exit` if `heartbeat` is the first to report the exit code of the worker's current run."""
+        """Queue an `Exit` if `heartbeat` is the first to report the exit code of the worker's current run.
+
+        It also sets `last_ended_run`. For a `join` without a rank, that is all, and no `Exit` is queued.
+        """
         # Every heartbeat repeats the exit code until the next run starts.
         is_unreported = heartbeat.run == worker.assignment.run and heartbeat.run > worker.last_ended_run
         if heartbeat.code is None or not is_unreported:
@@ -237,7 +245,11 @@ class RemoteWorkers:
             self._exits.append(exit)
 
     def _withdraw(self, node: str, rank: int, vacates: bool) -> None:
-        """Queue a withdrawal of worker `rank`, which frees its slot without a loss if it `vacates`."""
+        """Queue a withdrawal of worker `rank`, as an `Exit` with code 0 that `take_exits` returns.
+
+        If it `vacates`, the supervisor frees the slot without counting a loss. The `join`'s rank and assignment are not
+        changed here.
+        """
         self._exits.append(Exit(ProcessSlot(Role.WORKER, rank), 0, node, is_withdrawal=True, vacates=vacates))
 
     def _place(self, worker: RemoteWorker, heartbeat: JoinHeartbeat, closed_ranks: Collection[int]) -> None:
@@ -267,7 +279,11 @@ class RemoteWorkers:
         )
 
     def _free_rank(self, plan: LaunchPlan, heartbeat: JoinHeartbeat, closed_ranks: Collection[int]) -> int | None:
-        """Return a rank for the sender of `heartbeat`: a free one, else one held by a dead `join`, else None."""
+        """Return a rank for the sender of `heartbeat`: a free one, else one held by a dead `join`, else None.
+
+        Ranks are tried in the order of `_candidates`. A rank is free if no `join` holds it and it is not among
+        `closed_ranks`. Nothing is assigned here.
+        """
         candidates = self._candidates(plan, heartbeat)
         holders = {worker.rank: worker for worker in self.by_node.values()}
         for rank in candidates:
@@ -295,7 +311,11 @@ class RemoteWorkers:
         return sorted(allowed, key=lambda rank: rank != preferred)
 
     def _free_local_rank(self, plan: LaunchPlan, machine: str, last: int | None) -> int:
-        """Return a local rank that no other worker on `machine` has, preferably the `join`'s `last` one."""
+        """Return a local rank that no other worker on `machine` has, preferably the `join`'s `last` one.
+
+        If `last` is taken or None, `free_local_rank` chooses. On the launcher's machine, the local workers' ranks count
+        as taken.
+        """
         neighbors = [worker for worker in self.by_node.values() if worker.machine == machine]
         taken = [worker.local_rank for worker in neighbors if worker.rank is not None]
         if machine == self._machine:
@@ -311,7 +331,10 @@ class RemoteWorkers:
                 worker.release(self._wait_as_spare(plan))
 
     def _wait_as_spare(self, plan: LaunchPlan) -> JoinAssignment:
-        """Return the assignment that tells a `join` to wait, because the job has no slot for it."""
+        """Return the assignment that tells a `join` to wait, because the job has no slot for it.
+
+        It has only a text for the user: `NO_SLOT` in an elastic job, and otherwise `NO_PLACE`.
+        """
         if plan.is_elastic:
             return JoinAssignment(text=NO_SLOT.format(plan.workers))
         return JoinAssignment(text=NO_PLACE.format(self._dead_after))
@@ -367,13 +390,18 @@ class RemoteWorkers:
         self._start(worker, "the job cannot start without a worker 0, so this machine becomes worker 0")
 
     def restart(self, exit: Exit) -> None:
-        """Start a replacement for a worker that has exited, unless its `join` has given up the rank since."""
+        """Start a replacement for a worker that has exited, unless its `join` has given up the rank since.
+
+        This gives the same `join` an assignment with a new run number, on which it runs the command again.
+        """
         worker = self.by_node.get(exit.node)
         if worker is not None and worker.rank == exit.process.rank:
             self._start(worker, f"{exit}; starting a replacement")
 
     def dismiss(self, exit: Exit, text: str = "", code: int = 0) -> None:
         """Tell the `join` of a worker that has exited to exit too, with `code`, and to show `text`.
+
+        The `join` loses its rank. Nothing happens if it has already left.
 
         If the worker has failed, the text describes its exit instead.
         """
@@ -409,7 +437,11 @@ class RemoteWorkers:
                 worker.release(JoinAssignment(code=0, text=TOO_LATE))
 
     def give_up(self, ssh_rank: int) -> int | None:
-        """Mark the `join` of an ssh session that has ended as dead. Return the rank that this frees, if any."""
+        """Mark the `join` of an ssh session that has ended as dead. Return the rank that this frees, if any.
+
+        The `join` loses its rank, is assigned exit code 1, and counts as silent forever. It stays in `by_node`, and no
+        `Exit` is queued.
+        """
         freed_rank = None
         for worker in self.by_node.values():
             if worker.ssh_rank != ssh_rank:
@@ -430,6 +462,9 @@ class RemoteWorkers:
     def await_relaunch(self, code: int) -> None:
         """End all workers, but tell each `join` to wait for the next launcher.
 
+        This only clears the plan and the ranks, and replaces the assignments. A `join` that was already told to exit
+        keeps its assignment.
+
         A `join` that ssh has started exits with `code` instead, because the next launcher opens its own ssh sessions.
         """
         self._plan = None
@@ -443,6 +478,8 @@ class RemoteWorkers:
 
     def _start(self, worker: RemoteWorker, text: str = "") -> None:
         """Give `worker` an assignment with a new run number, which makes its `join` start the command and show `text`.
+
+        The rank's state becomes `STARTING`, and `was_cut_off` is cleared. Nothing is sent here.
 
         Worker 0 also gets the list of checkpoint files.
         """

@@ -49,7 +49,11 @@ class LoginFailure(Enum):
 
 
 def cause_of(errors: Sequence[str]) -> tuple[LoginFailure, str]:
-    """Return why ssh failed, and the line of its stderr `errors` that says so, or `OTHER` and "" if there is none."""
+    """Return why ssh failed, and the line of its stderr `errors` that says so, or `OTHER` and "" if there is none.
+
+    The cause is the first `LoginFailure` whose pattern matches any line. The line is the last one that it matches,
+    without a final period.
+    """
     for cause in LoginFailure:
         for line in reversed(errors):
             if re.search(cause.value, line):
@@ -102,6 +106,9 @@ class LoginScheduler:
     def start(self, hosts: Collection[str], now: float, has_terminal: bool) -> list[str]:
         """Return the hosts to log in to now, and mark their attempts as in progress.
 
+        A host is chosen if its next attempt is due and `_has_room` allows it. Hosts that have been due for the longest
+        go first. A new host gets its `LoginAttempts` here.
+
         `hosts` are all hosts that need a connection and have none. `has_terminal` says whether a user could answer a
         prompt. Each host's `LoginAttempts.prompts` says whether its login gets the terminal.
         """
@@ -122,18 +129,26 @@ class LoginScheduler:
         return started
 
     def logged_in(self, host: str) -> None:
-        """Record that `host` has accepted the login in progress, which makes room for the next login."""
+        """Record that `host` has accepted the login in progress, which makes room for the next login.
+
+        It also remembers whether the login had the terminal. The host's `LoginAttempts` stay until `joined`.
+        """
         attempts = self.attempts[host]
         attempts.is_in_progress = False
         self._had_terminal[host] = attempts.prompts
 
     def joined(self, host: str) -> None:
-        """Record that a worker has joined through `host`'s connection. Any later login is a reconnection."""
+        """Record that a worker has joined through `host`'s connection. Any later login is a reconnection.
+
+        The host's `LoginAttempts` are discarded.
+        """
         self._had_worker.add(host)
         self.attempts.pop(host, None)
 
     def failed(self, host: str, cause: LoginFailure, now: float, has_terminal: bool) -> bool:
         """Record that `host`'s connection has ended before a worker joined through it. Return whether to retry.
+
+        If the result is False, the host's `LoginAttempts` are discarded.
 
         A login that may have lacked a prompt is retried at once with the terminal, if there is one. A dropped
         connection, or a host that had a worker and may be rebooting, is retried with growing pauses until the deadline.

@@ -64,14 +64,18 @@ class SshConnections:
             key.data()
 
     def ready(self, host: str) -> SshSession | None:
-        """Return `host`'s session if it can run tasks, or else None."""
+        """Return `host`'s session if it can run tasks, or else None.
+
+        It can if it has no known problem, the host has reported that it is ready, and the forwarded port is known if
+        one is needed. This does not wait or poll.
+        """
         session = self._sessions.get(host)
         if session and not session.problem and session.is_ready and (session.port or not self._login.forwards):
             return session
         return None
 
     def joined(self, host: str) -> None:
-        """Record that a worker has joined through `host`'s session."""
+        """Tell the `LoginScheduler` that a worker has joined through `host`, so later logins are reconnections."""
         self._logins.joined(host)
 
     def take_news(self) -> list[str]:
@@ -148,6 +152,8 @@ class SshConnections:
     def close(self) -> None:
         """End all sessions, and with them the processes that still run on the hosts.
 
+        It then dismisses the guard, and restores the terminal's settings if a login may still have been prompting.
+
         Sessions that have run a task get `HANG_UP_TIMEOUT` seconds to exit before they are killed.
         """
         sessions = self._sessions.values()
@@ -170,7 +176,11 @@ class SshConnections:
                     termios.tcsetattr(terminal, termios.TCSANOW, self._terminal_modes)
 
     def _end_if_hopeless(self, session: SshSession, now: float) -> None:
-        """Kill a session that is not ready, if it has a known problem or its login has timed out."""
+        """Kill a session that is not ready, if it has a known problem or its login has timed out.
+
+        The limit is the join timeout for a login with prompts, and otherwise the timeout. A timeout is recorded as the
+        session's `problem`.
+        """
         limit = self._join_timeout if session.prompts else self._timeout
         if not session.problem and now > session.started + limit:
             symptom = "ssh reported no forwarded port" if session.is_ready else "it did not respond"
@@ -180,6 +190,9 @@ class SshConnections:
 
     def _failed(self, host: str, session: SshSession, code: int, now: float) -> str:
         """Handle the exit of ssh with `code` before a worker has joined through it.
+
+        It classifies the failure from ssh's stderr, and reports it to the `LoginScheduler`, which decides on the retry.
+        The first dropped connection adds a line to the news.
 
         Returns '' if the login will be retried, and otherwise a message with the cause and the remedy.
         """
