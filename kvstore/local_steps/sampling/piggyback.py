@@ -242,13 +242,20 @@ class LedgerPiggyback(Piggyback):
         return self._initial_throughputs[min(self._initial_throughputs)]
 
     def offer_accumulation(self, accumulation: int) -> None:
-        """Allow the job to divide this worker's step of `accumulation` batches. With 1, there is nothing to divide."""
+        """Allow the job to divide this worker's step of `accumulation` batches. With 1, there is nothing to divide.
+
+        The value is stored here and in `schedule.auto`, without communication. That also gets `keeps_steps`, which is
+        True if the planner ends the job by steps.
+        """
         self.accumulation = self.schedule.auto.accumulation = accumulation
         self.schedule.auto.keeps_steps = self._planner is not None and self._planner.epochs is None
 
     @property
     def divides(self) -> bool:
-        """Whether the job divides its gradient accumulation. Its schedule and intervals are then one machine's."""
+        """Whether the job divides its gradient accumulation. Its schedule and intervals are then one machine's.
+
+        It does if the schedule is adaptive, and every worker that began the job has offered an accumulation above 1.
+        """
         return self.schedule.adaptive is not None and min(self._initial_accumulations.values(), default=1) > 1
 
     def share_of_accumulation(self, accumulation: int | None = None) -> Fraction:
@@ -257,9 +264,10 @@ class LedgerPiggyback(Piggyback):
         return Fraction(batches_per_step(accumulation, self.schedule.parts_at(self.schedule.steps)), accumulation)
 
     def start_division(self) -> None:
-        """Initialize the division of the accumulation for the workers that begin the job.
+        """Offer this worker's accumulation again, and call `start_division` on `schedule.auto`.
 
-        Call this for a schedule that is new or was loaded.
+        That gets the number of workers that began the job and their smallest accumulation, or 1 unless the job
+        `divides`. Nothing is communicated. Call this for a schedule that is new or was loaded.
         """
         self.offer_accumulation(self.accumulation)
         accumulation = min(self._initial_accumulations.values()) if self.divides else 1
@@ -267,6 +275,9 @@ class LedgerPiggyback(Piggyback):
 
     def plan_start(self) -> None:
         """Make the initial plan from `step` and the initial workers' throughputs, and deal the shards for it.
+
+        It uses the throughputs that `start_planning` has gathered, without communication. It also restarts this
+        worker's count of its own steps, the throughput meter and the division of the accumulation.
 
         Call this again after a checkpoint was loaded. It does nothing before `start_planning`.
         """
@@ -316,7 +327,8 @@ class LedgerPiggyback(Piggyback):
     def count_samples(self, count: int) -> None:
         """Add a step of `count` samples to this worker's counters, and update the tally that it reports.
 
-        Call this before the schedule counts the step.
+        The tally is cleared at the plan's last step, and before that only its `is_at_limit` is refreshed. The reader
+        does not advance. Call this before the schedule counts the step.
         """
         participation = self._kv.participation
         step = self.schedule.next_step(self.schedule.steps)
@@ -341,14 +353,16 @@ class LedgerPiggyback(Piggyback):
             self._meter.note_step(self.schedule.steps, samples, seconds, self._is_alone, now)
 
     def time_finish(self, now: float) -> None:
-        """Record the end of training in the throughput meter, and report the meter's reading through the store."""
+        """Record the end of training in the throughput meter, and put its reading into the store's `participation`."""
         self._meter.note_finish(self._trained, now)
         self._kv.participation.throughput = self._meter.read()
 
     def _is_at_limit(self, step: int) -> bool:
         """Return whether one of the `limits` would explain it if the script ended its loop at `step`.
 
-        It is always False for a job that does not end by epochs.
+        A limit does so if it equals `step` or this process's own steps, counted from 0 or from its first step. It also
+        does if the job has resumed at or beyond it, and has since taken at most one step per epoch. The result is
+        always False for a job that does not end by epochs.
         """
         if self._planner is None or self._planner.epochs is None:
             return False
@@ -484,7 +498,11 @@ class LedgerPiggyback(Piggyback):
         self.reader.adopt(self.reader.ledger)
 
     def after_reset(self) -> None:
-        """Forget the samples that no round has counted, so that they are drawn again."""
+        """Forget the samples that no round has counted, so that they are drawn again.
+
+        This resets the reader's cursors to the ledger's, zeroes the unsent and in-flight counts, and notes the discard
+        in the throughput meter.
+        """
         self._unsent = self._in_flight = 0
         self._meter.note_discard()
         self.reader.discard_progress()
@@ -587,7 +605,11 @@ class LedgerPiggyback(Piggyback):
         )
 
     def _steps_in_flight(self, report: ThroughputReport) -> list[int]:
-        """Return the step counts that this worker may reach before it has the result of the round of `report`."""
+        """Return the step counts that this worker may reach before it has the result of the round of `report`.
+
+        They follow `report.step`, which is not included, until its `delay` has passed. All of them precede the next
+        round.
+        """
         steps = [report.step]
         next_round = self.schedule.grid.next_start(report.step)
 
@@ -597,7 +619,11 @@ class LedgerPiggyback(Piggyback):
         return steps[1:]
 
     def _report_at(self, step: int, throughput: int, prefetched: int = 0) -> ThroughputReport:
-        """Return the report for a round at `step`, with the schedule's delay and the next plan's step."""
+        """Return a `ThroughputReport` of these values for a round at `step`, with the schedule's maximum delay.
+
+        Its `next_plan_at` is the start of the next round plus that round's maximum delay. The other fields keep their
+        defaults.
+        """
         next_round = self.schedule.grid.next_start(step)
         next_plan_at = next_round + self.schedule.max_delay_at(next_round)
         return ThroughputReport(step, throughput, self.schedule.max_delay_at(step), next_plan_at, prefetched)

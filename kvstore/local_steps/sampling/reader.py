@@ -93,7 +93,10 @@ class SampleReader(msgspec.Struct):
                 self.drawn.append(sample)
 
     def train(self, count: int) -> None:
-        """Record a step on the first `count` drawn samples: remove them from `drawn`, and advance the cursors."""
+        """Record a step on the first `count` drawn samples: remove them from `drawn`, and add `count` to `speed`.
+
+        A shard's cursor advances only over consecutive samples. A sample beyond a gap waits in `ahead`.
+        """
         # A cursor moves only over consecutive samples, so each sample waits in `ahead` until the gap before it closes.
         for shard, cursor in self.drawn[:count]:
             if cursor >= self.cursors[shard]:
@@ -146,7 +149,10 @@ class SampleReader(msgspec.Struct):
         return self._row_keeping(kept)
 
     def until_complete(self) -> int:
-        """Return how many more samples this worker trains on until the shards that it keeps reach the goal."""
+        """Return how many more samples this worker trains on until the shards that it keeps reach the goal.
+
+        Prefetched samples count, and borrowed shards do not have to reach the goal.
+        """
         ledger = self.ledger
         own_shards = {shard for shard in self.next if ledger.owners[shard] == self.rank}
         if undrawn := sum(ledger.missing(shard, self.next[shard]) for shard in own_shards):
@@ -159,7 +165,10 @@ class SampleReader(msgspec.Struct):
         return max(places, default=0)
 
     def _row_keeping(self, kept: set[int]) -> list[int]:
-        """Restrict drawing to the `kept` shards, reset `speed`, and return the row with this worker's demand."""
+        """Restrict drawing to the `kept` shards, reset `speed`, and return the row with this worker's demand.
+
+        The demand is the former `speed` plus the number of prefetched samples divided by `SUPPLY_ROUNDS`.
+        """
         self.next = {shard: self.next[shard] for shard in sorted(kept)}
         self.current = None
 
@@ -214,7 +223,10 @@ class SampleReader(msgspec.Struct):
         self.adopt(self.ledger)
 
     def _needed_in_flight(self, by_urgency: Sequence[int], share_in_flight: float) -> Sequence[int]:
-        """Return the first shards of `by_urgency` that together last for `share_in_flight` of a round."""
+        """Return the first shards of `by_urgency` that together last for `share_in_flight` of a round.
+
+        A round takes `speed` samples, and each shard supplies those from its next draw to the end of its stage.
+        """
         needed = []
         supply = 0
         for shard in by_urgency:

@@ -227,7 +227,10 @@ class StreamReader(SampleReader):
         return random.Random(position).choice(self.mixed)
 
     def _end(self, shard: int) -> None:
-        """Record that `shard` ends at its next draw, and move it to its next epoch, or drop it if it is empty."""
+        """Record that `shard` ends at its next draw, and move it to its next epoch, or drop it if it is empty.
+
+        The shard leaves `mixed`, so that the next draw chooses a new mix, and it is counted in `ended`.
+        """
         self.ends.add((shard, self.next[shard]))
         self._close_gap(shard)
         self.next[shard] = _after_end(self.next[shard])
