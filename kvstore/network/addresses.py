@@ -43,6 +43,8 @@ _OUTSIDE = "192.0.2.1"
 def bind_endpoints(config: Config) -> list[str]:
     """Return the endpoints on which a scheduler or a server must listen.
 
+    A scheduler whose `root_uri` is this machine's name listens at 127.0.0.1 too, unless its host already covers that.
+
     A scheduler listens at `root_uri` and `root_port`. A server listens at its advertised host and `port`, and by ipc,
     as far as `transport` allows each. `bind_host` overrides the host.
 
@@ -159,9 +161,10 @@ def scheduler_host(config: Config) -> str:
 
 
 def scheduler_endpoint(config: Config) -> str:
-    """Return the scheduler's endpoint for workers, servers and tools: through the gateway, or by tcp.
+    """Return the scheduler's endpoint for workers, servers and tools.
 
-    Raises AddressError if the scheduler's host does not resolve.
+    With `config.gateway`, it is the scheduler's route at the gateway at `root_uri` and `root_port`. Otherwise it is a
+    tcp endpoint with the numeric `scheduler_host`, and AddressError is raised if that does not resolve.
     """
     if config.gateway:
         return join_gateway(config.root_uri, config.root_port, SCHEDULER_ROUTE)
@@ -280,7 +283,10 @@ def host_fingerprint() -> str:
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether `host` is a loopback address or 'localhost'."""
+    """Return whether `host` is a loopback address or 'localhost'.
+
+    Other names are not resolved, and give False.
+    """
     return _bare(host).lower() == "localhost" or _has_ip_property(host, "is_loopback")
 
 
@@ -357,7 +363,7 @@ def _local_address_towards(numeric: str, port: int) -> str:
 
 
 def _available() -> str:
-    """Return a list of this machine's interfaces and their addresses, for error messages."""
+    """Return the text 'interfaces: ...' with this machine's interfaces and their addresses, for error messages."""
     return f"interfaces: {describe(interfaces())}"
 
 

@@ -41,6 +41,7 @@ class LinkEstimate:
     """
 
     def __init__(self) -> None:
+        """Start with an infinite `round_trip`, no delivered bytes, and a bandwidth of 0, which means unknown."""
         self.round_trip = math.inf
         self.peak = 0.0
         """The highest `bandwidth` so far."""
@@ -78,16 +79,21 @@ class LinkEstimate:
         self.round_trip = min(self.round_trip, seconds)
 
     def depart(self, now: float, idle: bool) -> SendRecord:
-        """Record that data is sent at `now`, and return the `SendRecord` to pass to `deliver`.
+        """Return the `SendRecord` of data that is sent at `now`, to pass to `deliver`.
 
-        `idle` says that nothing else is in flight, so that the preceding pause does not lower the rate.
+        `idle` says that nothing else is in flight. The time of the last delivery is then set to `now`, so that the
+        preceding pause does not lower the rate.
         """
         if idle:
             self._delivered_at = now
         return SendRecord(now, self._delivered, self._delivered_at)
 
     def deliver(self, departure: SendRecord, size: int, now: float) -> None:
-        """Record that the `size` bytes sent at `departure` were acknowledged, and update both estimates."""
+        """Record that the `size` bytes sent at `departure` were acknowledged, and update both estimates.
+
+        The delivery rate covers all bytes that were acknowledged while these were in flight, and raises the current
+        window's rate and `peak` if it is higher. A new window starts after `_PERIOD` seconds of bulk transfer.
+        """
         self.observe_round_trip(now - departure.time)
 
         # Start a new window of rates after `_PERIOD` seconds of bulk transfer.

@@ -17,12 +17,18 @@ T = TypeVar("T")
 
 
 def chunk_count(elements: int, chunk_elements: int) -> int:
-    """Return the number of chunks of a key. An empty key has one empty chunk, so that it takes part in rounds."""
+    """Return the number of chunks of a key. An empty key has one empty chunk, so that it takes part in rounds.
+
+    `chunk_elements` is only an upper limit: `chunk_length` cuts a key evenly, and may also split a smaller one.
+    """
     return max(1, -(-elements // chunk_length(elements, chunk_elements)))
 
 
 def chunk_range(chunk: int, elements: int, chunk_elements: int) -> tuple[int, int]:
-    """Return the start and stop of a chunk's elements in a flat key of `elements` elements."""
+    """Return the start and stop of a chunk's elements in a flat key of `elements` elements.
+
+    All chunks but the last have the length that `chunk_length` chooses, which is at most `chunk_elements`.
+    """
     length = chunk_length(elements, chunk_elements)
     return chunk * length, min((chunk + 1) * length, elements)
 
@@ -30,7 +36,8 @@ def chunk_range(chunk: int, elements: int, chunk_elements: int) -> tuple[int, in
 def group_by_size(items: Iterable[tuple[T, Hashable, int]], max_bytes: int) -> Iterator[list[T]]:
     """Group (item, kind, bytes) triples into lists of items of one kind, with up to `max_bytes` each.
 
-    Each list is yielded as soon as it is full. An item is alone if it has `max_bytes` or more, or if its kind is None.
+    Each kind has one open list, which is yielded when the kind's next item would overfill it, or else at the end. An
+    item is yielded alone, and at once, if it has `max_bytes` or more, or if its kind is None.
     """
     open_lists: dict[Hashable, list[T]] = {}
     sizes: Counter[Hashable] = Counter()
@@ -62,6 +69,8 @@ class Placement:
 
     def place(self, key: Key, sizes: Sequence[int]) -> int:
         """Return the server of a key's first chunk, and choose it if the key is new.
+
+        A new key is recorded in `first`, and its bytes are added to `load`. A known key changes nothing.
 
         `sizes` has the bytes of the key's chunks, which are dealt round-robin. If they do not divide evenly, a run of
         servers from the first on gets one extra chunk each. The run whose fullest server holds least is chosen. Place

@@ -35,9 +35,9 @@ class Contribution:
     """The store's callback for `discard`, which clears the keys' residuals."""
 
     def discard(self) -> None:
-        """Call `on_discard` once, so that the store forgets a contribution that was left out.
+        """Call `on_discard` if it is set, and clear it, so that the store forgets a contribution that was left out.
 
-        Call this in the pushing thread, after the pull.
+        The caller checks `left_out`. Call this in the pushing thread, after the pull.
         """
         if self.on_discard is not None:
             self.on_discard()

@@ -27,7 +27,8 @@ class Counters:
 def stats_of(keys: Iterable[tuple[Key, Counters, Sequence[SentShare]]]) -> dict[str, Any]:
     """Return the result of `KVStore.stats` for these keys: each key's counters, and their totals.
 
-    The entry "servers" is left empty.
+    Each row of "keys", and "total", also has "sent_share", the share of elements that were sent. The entry "servers" is
+    left empty.
     """
     by_key: dict[Key, dict[str, Any]] = {}
     total: dict[str, Any] = asdict(Counters())

@@ -21,7 +21,10 @@ def on_one_or_more_gpus(arrays: Sequence[Any]) -> bool:
 
 
 def can_compute(array: Any) -> bool:
-    """Return whether `summed` and `converted` work on the device of this CuPy array."""
+    """Return whether `summed` and `converted` work on the device of this CuPy array.
+
+    They do if the batched kernels compile and load there, which this tries.
+    """
     from kvstore.compression.kernels.cuda.device import why_no_kernels
 
     return not why_no_kernels(array.device.id)
@@ -76,6 +79,7 @@ class WriteBatch:
     """Writes values into a call's output arrays. Writes that involve CuPy are batched until `flush`."""
 
     def __init__(self) -> None:
+        """Start with no deferred writes. They are kept by the GPU of their output, or under None for the host."""
         self._by_device: defaultdict[int | None, list[tuple[Any, Any, Key]]] = defaultdict(list)
 
     def write(self, out: Any, values: Any, key: Key) -> None:

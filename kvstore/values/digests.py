@@ -26,5 +26,8 @@ def digest_of(chunk: NDArray) -> str:
 
 
 def combined(digests: list[str]) -> str:
-    """Return the digest of a whole key, from the digests of its chunks."""
+    """Return the digest of a whole key: the hex SHA-256 of its chunks' digests, joined by spaces.
+
+    The result is never `ZEROS`, even if all chunks are zero.
+    """
     return hashlib.sha256(" ".join(digests).encode()).hexdigest()

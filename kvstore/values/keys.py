@@ -59,7 +59,10 @@ def check_key(key: object) -> Key:
 
 
 def check_priority(priority: object) -> int:
-    """Return `priority` as an int, or raise ParameterError if it is not an integer."""
+    """Return `priority` as an int, or raise ParameterError if it is not an integer.
+
+    A bool is accepted, and so is a NumPy integer.
+    """
     if isinstance(priority, int | np.integer):
         return int(priority)
     raise wrong_parameter("push and pull", "priority", priority, "an integer; higher priorities are sent first")
@@ -85,9 +88,10 @@ def keys_of(key: object) -> list[Key]:
 
 
 def names_of(key: Any) -> tuple[Key, ...]:
-    """Return the keys that a `key` argument names, as a tuple. Plain integers and strings are not validated.
+    """Return the keys that a `key` argument names, as a tuple.
 
-    This is the fast path of `keys_of`.
+    This is the fast path of `keys_of`. Plain integers and strings, alone or in a sequence or flat mapping, are neither
+    validated nor checked for duplicates. Any other argument goes through `keys_of`.
     """
     if type(key) in _PLAIN_KEYS:
         return (key,)
@@ -175,7 +179,7 @@ def mirrored(key: object, results: Sequence[Any]) -> Any:
 
 
 def _is_several(key: object) -> bool:
-    """Return whether a `key` argument is a sequence of keys, which may be a one-dimensional array of integers."""
+    """Return whether a `key` argument is a list, tuple, range, view of keys, or 1-D NumPy array of integers."""
     if isinstance(key, np.ndarray):
         return key.ndim == 1 and key.dtype.kind in "iu"
     return isinstance(key, list | tuple | range | KeysView)
@@ -271,7 +275,10 @@ def known(keys: Mapping[Key, T], wanted: Iterable[Key], what: str, rank: int) ->
 
 
 def returns_rows(template: Template, values: Sequence[Any], outs: Sequence[Any]) -> bool:
-    """Return whether a `pushpull` of these values returns the rows of the round, and not the whole value."""
+    """Return whether a `pushpull` of these values returns the rows of the round, and not the whole value.
+
+    It does if the key is row-sparse, all `values` are row-sparse too, and there are no `outs`.
+    """
     return template.row_sparse and not outs and all(map(is_row_sparse, values))
 
 
@@ -295,7 +302,10 @@ class KeyTable(dict[Key, K]):
         self._rank = rank
 
     def new_values(self, key: object, value: Any) -> list[tuple[Key, Any]]:
-        """Return the (name, array) pairs of an `init`, or raise KeyExistsError if a key already exists."""
+        """Return the (name, array) pairs of an `init`, or raise KeyExistsError if a key already exists.
+
+        The arguments are parsed by `single_values`. The caller adds the keys to the table.
+        """
         pairs = single_values(key, value, "init")
         for name, _ in pairs:
             if name in self:
@@ -305,9 +315,9 @@ class KeyTable(dict[Key, K]):
         return pairs
 
     def with_values(self, pairs: Sequence[tuple[Key, list[Any]]]) -> list[tuple[K, list[Any]]]:
-        """Return the keys of a `set_value` with their arrays.
+        """Validate the arrays of a `set_value` against their keys, and return each key's entry with its arrays.
 
-        Raise an error if a key is unknown, or if an array lacks its key's shape and dtype.
+        Raise KeyNotInitializedError if a key is unknown, and ArrayError if an array lacks its key's shape and dtype.
         """
         known(self, dict(pairs), "set_value", self._rank)
         for name, arrays in pairs:
@@ -352,7 +362,11 @@ class KeyTable(dict[Key, K]):
         return entries
 
     def with_row_ids(self, key: object, out: Any, row_ids: Any) -> list[tuple[K, list[Any], NDArray]]:
-        """Return the keys of a `row_sparse_pull`, each with its outs and its distinct row ids in ascending order."""
+        """Validate a `row_sparse_pull`, and return each key's entry, outs and distinct row ids in ascending order.
+
+        `row_ids` has one item for each key, or is a mapping with the same keys. Raise an error for an unknown or dense
+        key, and for invalid ids or outs.
+        """
         what = "row_sparse_pull"
         names = keys_of(key)
         self.row_sparse(key, what)
@@ -372,7 +386,10 @@ class KeyTable(dict[Key, K]):
         ]
 
     def with_outs(self, key: object, out: Any, what: str) -> list[tuple[K, list[Any]]]:
-        """Return each key's entry with its output arrays. Raise an error unless these fit the key and are writable."""
+        """Return each key's entry with its output arrays. Raise an error unless these fit the key and are writable.
+
+        The lists are empty if `out` is None. An unknown key raises KeyNotInitializedError.
+        """
         outs = pair_outs(key, out, what)
         known(self, dict(outs), what, self._rank)
         check_outs(outs, {name: self[name].template for name, _ in outs})

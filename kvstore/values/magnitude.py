@@ -39,7 +39,7 @@ class LeftOut(Entry, frozen=True):
     norm: float
 
     def describe(self, rank: int) -> str:
-        """Return a sentence that says of which rounds worker `rank` was left out, and why."""
+        """Return a sentence that says how often worker `rank` was left out, in which round last, and why there."""
         rounds = f"round {self.round}" if self.times == 1 else f"{self.times} rounds, most recently round {self.round}"
         return f"worker {rank} was left out of {rounds}: {reason_for(self.norm)}"
 

@@ -51,7 +51,7 @@ class Participation:
 
     @property
     def job_step(self) -> int | None:
-        """The job's step when this worker last asked the servers, if they know it."""
+        """The job's step when this worker last asked the servers, if they know it. Always None in this base class."""
         return None
 
     def announce(
@@ -59,22 +59,29 @@ class Participation:
     ) -> None:
         """Notify the servers that this worker is at `step`, and is about to push `starting`, which are among `keys`.
 
+        This base class does nothing; `DistParticipation` overrides it.
+
         Their rounds complete without late workers after `deadline` seconds.
         """
 
     def is_behind(self, keys: Collection[Key]) -> bool:
-        """Return whether this worker has joined a running job, or a pull has shown that it was late."""
+        """Return whether this worker has joined a running job, or a pull has shown that it was late.
+
+        This base class always returns False.
+        """
         return False
 
     def missed_finish(self, key: Key) -> int | None:
         """Return the step at which the other workers have finished since this one's last position, or None.
 
-        A distributed store asks the servers.
+        This base class always returns None. A distributed store asks the servers.
         """
         return None
 
     def catch_up(self, outs: Mapping[Key, Any], rounds_adapt: bool = False) -> Entered | None:
         """Pull the keys into `outs` until they are up to date, and take part in their rounds from the next one on.
+
+        This base class pulls nothing and returns None. The following describes `DistParticipation`.
 
         With `rounds_adapt`, the rounds will become as long as this worker's link needs, so it enters even if it cannot
         keep up with the current ones.

@@ -49,9 +49,10 @@ class PatternCheck:
         """The (argument, pattern) pairs that were checked. A script that repeats a setting gets only one warning."""
 
     def expect(self, argument: str, patterns: Iterable[str] | None, of_tables: bool = False) -> None:
-        """Record the patterns of a setting for a later check, in place of earlier ones of the same argument.
+        """Record the patterns of a setting for a later check, in place of those pending for `argument` and `of_tables`.
 
-        New patterns restart the wait for a whole step.
+        Patterns that were checked before are omitted. For None, `GeneratedPatterns` or a disabled check, the earlier
+        patterns are only dropped. New patterns restart the wait for a whole step.
         """
         if not self._enabled or isinstance(patterns, GeneratedPatterns):
             patterns = None
@@ -63,7 +64,10 @@ class PatternCheck:
             self._pushed.clear()
 
     def expect_optimizer(self, lr_mult: Mapping[str, float], wd_mult: Mapping[str, float], of_tables: bool) -> None:
-        """Record the patterns of a new optimizer's `lr_mult` and `wd_mult` for a later check."""
+        """Record the patterns of a new optimizer's `lr_mult` and `wd_mult` for a later check.
+
+        They replace the pending ones. Entries of `wd_mult` that `param_idx2name` may have added are omitted.
+        """
         self.expect("lr_mult", lr_mult, of_tables)
         self.expect("wd_mult", _without_idx2name(wd_mult), of_tables)
 
@@ -80,7 +84,11 @@ class PatternCheck:
             self.finish()
 
     def finish(self) -> None:
-        """Warn of the pending patterns that match no key, unless nothing has been pushed since they were set."""
+        """Warn of the pending patterns that match no key, unless nothing has been pushed since they were set.
+
+        All pending patterns then count as checked, and the record of pushed keys is cleared. If nothing has been
+        pushed, they stay pending.
+        """
         if not (self.pending and self._pushed):
             return
         pending = self.pending
@@ -94,7 +102,10 @@ class PatternCheck:
 
 
 def _matches(argument: str, pattern: str, names: Collection[str]) -> bool:
-    """Return whether a glob `pattern` of the setting `argument` matches any of the key `names`."""
+    """Return whether a glob `pattern` of the setting `argument` matches any of the key `names`.
+
+    Except for `per_key`, a name also matches if it equals the pattern literally, as 'w[0]' does.
+    """
     if not _WILDCARD.search(pattern):
         return pattern in names
     # Multipliers also take a name such as 'w[0]' literally, but `per_key` does not.
@@ -118,6 +129,9 @@ def _warn(argument: str, unmatched: list[str], names: Collection[str]) -> None:
 
 def _without_idx2name(wd_mult: Mapping[str, float]) -> list[str]:
     """Return the patterns of a `wd_mult`, without those that MXNet's option `param_idx2name` may have added.
+
+    If the first pattern is an integer and the second is not, all entries with the factor 0 and no '*' are dropped.
+    Otherwise all patterns are returned.
 
     The option puts the number and the name of each undecayed parameter first, with the factor 0. Only one of the two
     is a key. A specification does not record which entries those were, so they are recognized by this form.

@@ -25,6 +25,7 @@ class LoggedMetrics:
     """
 
     def __init__(self) -> None:
+        """Start with no latest values, no counts of non-finite values and no running means, and create their lock."""
         self.latest: dict[str, float] = {}
         self.non_finite: dict[str, int] = {}  # Counts of NaN and infinite values. Replaced, never modified.
         self._untold: dict[str, list[float]] = {}  # By name, [sum, count] of the values since the last `take`.
@@ -32,6 +33,9 @@ class LoggedMetrics:
 
     def add(self, values: Mapping[str, SupportsFloat]) -> None:
         """Record one value for each name.
+
+        Each value becomes its name's `latest`, and joins the mean that `take` returns. NaN and infinity do so too, and
+        are also counted in `non_finite`.
 
         Raises:
             ParameterError: A value is not a number, or there are more than `MAX_LOGGED_NAMES` names. Nothing is
@@ -51,7 +55,10 @@ class LoggedMetrics:
             self.latest |= numbers
 
     def take(self) -> dict[str, float]:
-        """Return the mean of each name's values since the last call, and start new means."""
+        """Return the mean of each name's values since the last call, and start new means.
+
+        Names without a new value are omitted. `latest` and `non_finite` are kept.
+        """
         with self._guard:
             unreported = self._untold
             self._untold = {}
@@ -103,7 +110,10 @@ def replaced_user_state(old: Mapping[str, int | float | str], new: object) -> Us
 
 
 def check_user_state(state: object) -> UserState:
-    """Return a copy of `state`, or raise ParameterError unless it is a small dict of finite numbers and strings."""
+    """Return a copy of `state`, or raise ParameterError unless it is a small dict of finite numbers and strings.
+
+    The limit is `MAX_USER_STATE_BYTES` of JSON. The library's hidden entries are kept, and do not count toward it.
+    """
     allowed = f"a dictionary from names to finite numbers and strings, of at most {MAX_USER_STATE_BYTES} bytes as JSON"
 
     # Check the entries one by one first, so that the error can name the invalid one.

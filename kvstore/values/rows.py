@@ -54,6 +54,7 @@ class RowSparse:
     __slots__ = ("indices", "shape", "values")
 
     def __init__(self, indices: Any, values: Any, shape: Sequence[int]) -> None:
+        """Keep `indices` and `values` as they are, unchecked. Only `shape` is validated, and becomes a tuple."""
         self.indices = indices
         self.values = values
         self.shape = table_shape(shape, "RowSparse")
@@ -109,6 +110,8 @@ def width_of(shape: tuple[int, ...]) -> int:
 def describe_value(value: Any, key: Key, widest: int = 2**62) -> Template:
     """Return the template of a key that is initialized with this value, dense or sparse.
 
+    It is marked `row_sparse` for a `RowSparse`, a torch COO tensor or a `SeededTable`. Row ids are not checked.
+
     Raises:
         ArrayError: The value is not an array of a supported dtype.
         NotSupportedError: A sparse value has no dimensions or more than 2**32 rows, or its rows are empty or have more
@@ -133,10 +136,10 @@ def describe_value(value: Any, key: Key, widest: int = 2**62) -> Template:
 
 
 def initial_value(template: Template, value: Any, key: Key) -> Rows | SeededTable | Streamed | NDArray:
-    """Validate the value of a new row-sparse key, and return it in the form that the stores take.
+    """Return the value of a new row-sparse key in the form that the stores take.
 
-    A sparse value becomes coalesced `Rows`, and a `SeededTable` or `Streamed` is returned as it is. A dense array, as
-    from a checkpoint, is returned on the host.
+    A sparse value is validated and becomes coalesced `Rows`, and a `SeededTable` or `Streamed` is returned as it is. A
+    dense array, as from a checkpoint, is returned on the host, without a check of its shape.
     """
     if is_row_sparse(value):
         return rows_of(template, [value], key, "value")
@@ -167,7 +170,10 @@ def _unpacked(value: Any, key: Key) -> RowSparse:
 
 
 def checked_ids(given: Any, count: int, key: Key, what: str) -> NDArray:
-    """Return row ids as a flat int64 array. Raises ArrayError unless they are integers from 0 to `count` - 1."""
+    """Return row ids as a flat int64 array. Raises ArrayError unless they are integers from 0 to `count` - 1.
+
+    Their order and repeats are kept, and the result may share memory with `given`. None and bools are refused.
+    """
 
     def refused(reason: str) -> ArrayError:
         """Return an ArrayError that names the call, the key and `reason`."""
@@ -352,7 +358,10 @@ def check_compression(policy: CompressionPolicy | None, key: Key, template: Temp
 
 
 def rows_per_frame(template: Template, chunk_elements: int) -> int:
-    """Return how many rows fit into a frame of the size of a float32 chunk; at least one."""
+    """Return how many rows fit into a frame of the size of a float32 chunk; at least one.
+
+    The frame has `4 * chunk_elements` bytes. A row takes 4 for its id, plus its values in the accumulator's dtype.
+    """
     # A row takes 4 bytes for its id, plus its values. A float32 chunk has 4 bytes per element.
     return max(1, 4 * chunk_elements // (4 + width_of(template.shape) * accumulator(template.dtype).itemsize))
 

@@ -49,6 +49,10 @@ class SeededTable:
     def __init__(
         self, shape: Sequence[int], distribution: str = "normal", scale: float = 1.0, seed: int = 0, like: Any = None
     ) -> None:
+        """Validate and keep the arguments, and build `template` from `shape` and `like`.
+
+        No values are generated yet.
+        """
         if distribution not in DISTRIBUTIONS:
             raise wrong_parameter("SeededTable", "distribution", distribution, ", ".join(map(repr, DISTRIBUTIONS)))
         if not isinstance(scale, numbers.Real) or not 0 <= float(scale) < math.inf:
@@ -70,7 +74,10 @@ class SeededTable:
         return f"SeededTable({self.shape}, {self.distribution!r}, scale={self.scale}, seed={self.seed})"
 
     def to_dense(self) -> Any:
-        """Return the whole table, with the values that a store generates."""
+        """Generate the whole table in this process, with the values that a store generates.
+
+        The result has the library, device and dtype of `like`.
+        """
         return arrays.like(self.template, np.asarray(self.streamed()))
 
     def streamed(self) -> Streamed:
@@ -78,7 +85,11 @@ class SeededTable:
         return Streamed(self.shape, self.template.dtype, self._elements)
 
     def _elements(self, start: int, stop: int) -> NDArray:
-        """Generate the elements `start` to `stop` (exclusive) of the flattened table, in the table's dtype."""
+        """Generate the elements `start` to `stop` (exclusive) of the flattened table, in the table's dtype.
+
+        Each block of `BLOCK` elements has its own generator, seeded by `seed` and the block's number, so the values do
+        not depend on the range that is asked for.
+        """
         dtype = self.template.dtype
         if self.distribution == "zeros":
             return np.zeros(stop - start, dtype)

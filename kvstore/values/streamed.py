@@ -51,11 +51,14 @@ class Streamed:
         return self.size * self.dtype.itemsize
 
     def reshape(self, shape: int | tuple[int, ...]) -> Streamed:
-        """Return the same elements with another shape, without reading them. Any integer flattens."""
+        """Return a `Streamed` of the same elements with another shape, without reading them.
+
+        Any integer flattens. A tuple is taken as it is: its size is not checked, and -1 is not resolved.
+        """
         return replace(self, shape=(self.size,) if isinstance(shape, int) else shape)
 
     def __getitem__(self, span: slice) -> NDArray:
-        """Read a range of the flat array."""
+        """Read a range of the flat array, ignoring the slice's step. An empty range does not call `read`."""
         start, stop, _ = span.indices(self.size)
         return self.read(start, stop) if start < stop else np.empty(0, self.dtype)
 

@@ -41,7 +41,9 @@ class Tally(Entry, frozen=True):
         return self.missed > TOLERATED_SHORTFALL * self.asked
 
     def __str__(self) -> str:
-        """Return a phrase with the amounts trained and asked for, and any early stop, missed part or repeats."""
+        """Return a phrase with the amounts trained and asked for, and an early stop, or else any missed part or
+        repeats.
+        """
         text = f"{self.trained:,} {self.unit} trained, {self.asked:,} asked for"
         if self.is_stopped:
             return f"its script stopped it early, with {text}"
@@ -52,7 +54,11 @@ class Tally(Entry, frozen=True):
         return text
 
     def describe_shortfall(self) -> str:
-        """Return the message for a job that has fallen short, with the likely cause and the remedy."""
+        """Return the message for a job that has fallen short, with the likely cause and the remedy.
+
+        The cause is a loop that ended at its loader's length if `is_at_limit`. Otherwise it is a worker that was lost
+        while the others were on standby if the unit is steps, and else one that was lost or late in the last round.
+        """
         cause = "A worker was lost or late in the last round. To train on the rest, run the job again"
         if self.unit == "steps":
             cause = "A worker was lost while all others were on standby. To make up for it, run the job for more steps"

@@ -41,8 +41,9 @@ def fastest(measured: Iterable[Throughput | None]) -> Throughput | None:
 def multiple_of_fastest(measured: Sequence[Throughput]) -> tuple[float, int] | None:
     """Return the job's speedup over its fastest machine alone, and the step from which it was measured.
 
-    Return None if it is unknown. The machines' clocks cannot be compared, so the job's time is that of the worker which
-    has seen most of the job.
+    The speedup is the time that the job's samples would take at the highest `rate`, plus pauses, divided by the job's
+    time. The machines' clocks cannot be compared, so the job's time is that of the finished worker which has seen most
+    of the job. Return None if no worker has finished or has a rate.
     """
     best = fastest(measured)
     finished = [worker for worker in measured if worker.job_samples and worker.job_seconds > 0]
@@ -59,6 +60,7 @@ class _Durations:
     """A histogram of step durations in logarithmic bins, whose size does not grow with the length of the run."""
 
     def __init__(self) -> None:
+        """Start with empty `counts` and `sums`, which hold the number of steps and their total seconds in each bin."""
         self.counts: Counter[int] = Counter()
         self.sums: defaultdict[int, float] = defaultdict(float)
 
@@ -89,6 +91,7 @@ class ThroughputMeter:
     """
 
     def __init__(self) -> None:
+        """Start with no durations and no totals. The clock starts with the first `note_step`."""
         # The step durations, by the step's samples and whether the worker was alone.
         self._kinds: defaultdict[tuple[float, bool], _Durations] = defaultdict(_Durations)
         self._first_step = 0
@@ -100,6 +103,8 @@ class ThroughputMeter:
 
     def note_step(self, step: int, samples: float, seconds: float, is_alone: bool, now: float) -> None:
         """Record a step of `samples` samples that took `seconds`, excluding rounds.
+
+        Every call cancels the totals of an earlier `note_finish`. A step without a positive duration is not counted.
 
         The first step only starts the clock. It includes the start-up, so `read` counts it as a usual step.
         """
@@ -118,12 +123,19 @@ class ThroughputMeter:
             self._trained_before = trained_before
 
     def note_discard(self) -> None:
-        """Note that the steps since the last round are discarded. Before its first round, a joiner starts over."""
+        """Note that the steps since the last round are discarded, which matters only before the first `note_round`.
+
+        The next step then restarts the clock, as a joiner needs. The recorded durations are kept.
+        """
         if self._trained_before is None:
             self._began = None
 
     def note_finish(self, trained: int, now: float) -> None:
-        """Record the job's samples and the elapsed time of this measurement, given that `trained` are now done."""
+        """Record the job's samples and the elapsed time of this measurement, given that `trained` are now done.
+
+        The samples are counted from the first `note_round`, and the time from the first step. Nothing changes unless
+        both have happened, and the samples exceed those already recorded.
+        """
         if self._began is not None and self._trained_before is not None:
             samples = trained - self._trained_before
             if samples > self._job_samples:  # A script may call `finish` again much later.
@@ -131,7 +143,11 @@ class ThroughputMeter:
                 self._job_seconds = now - self._began
 
     def read(self) -> Throughput | None:
-        """Return the current measurement, or None before the first step. The job's totals are 0 until the finish."""
+        """Return the current measurement, or None before the first step. The job's totals are 0 until the finish.
+
+        The rate is the best of any group with at least `MIN_STEPS_FOR_RATE` steps, at the group's usual duration. The
+        time beyond that duration counts as pauses.
+        """
         if self._began is None:
             return None
 

@@ -24,6 +24,8 @@ class UpdateTerms(Entry, frozen=True):
 def joint_terms(terms: Sequence[UpdateTerms]) -> UpdateTerms:
     """Combine the terms of a round's pushes into one, independently of their order.
 
+    Pushes without a `rescale_grad` are ignored for that field, which is None if no push has one.
+
     The largest `num_update` wins. Different `rescale_grad` factors give their harmonic mean, so unequal batch sizes
     count as their mean.
     """

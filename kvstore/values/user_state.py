@@ -16,7 +16,11 @@ def _write_through(method: Callable[..., Any]) -> Any:
     """Wrap a mutating method of `dict` for `ScriptState`, so that its edit is also assigned to the store."""
 
     def edit(self: ScriptState, /, *arguments: Any, **keywords: Any) -> Any:
-        """Apply the method to a copy of the entries, assign that to the store, and only then update this dict."""
+        """Apply the method to a copy of the store's current entries, assign that to the store, and then update this
+        dict.
+
+        Without a store, this dict's own entries are copied. Return the method's result, or this dict for `|=`.
+        """
         # The edit applies to the store's current entries, since a load may have replaced those of this copy.
         edited = dict(self if self.store is None else self.store.user_state)
         result = method(edited, *arguments, **keywords)
@@ -92,6 +96,7 @@ class _Entry:
         return str(state.stored.get(self._name, ""))
 
     def __set__(self, state: LibraryState, text: str) -> None:
+        """Put `text` into `state.stored` under this entry's name, even if it is empty."""
         state.stored[self._name] = text
 
     def __delete__(self, state: LibraryState) -> None:
@@ -114,4 +119,5 @@ class LibraryState:
     training_run = _Entry(progress.TRAINING_RUN)
 
     def __init__(self, stored: UserState) -> None:
+        """Keep `stored` itself, not a copy, so that assignments to the attributes change the caller's dict."""
         self.stored = stored
