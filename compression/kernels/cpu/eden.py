@@ -27,7 +27,10 @@ Doubles: TypeAlias = NDArray[np.float64]
 
 @jit
 def _collect_signs(y: Floats, plane: Words, sums: Floats) -> None:
-    """Write the sign bits of the block `y` to `plane`, and each word's sum of magnitudes to `sums`."""
+    """Write the sign bits of the block `y` to `plane`, and each word's sum of magnitudes to `sums`.
+
+    Bit k of word j belongs to element `k * len(plane) + j`, and is 1 if that is negative. Both outputs are overwritten.
+    """
     lanes = len(plane)
     bits = y.view(np.uint32)
     plane[:] = 0
@@ -59,7 +62,10 @@ def _collect_large(y: Floats, bound: np.float32, plane: Any, sums: Floats) -> No
 
 @jit
 def _flip(y: Words, plane: Words, mask: np.uint32) -> None:
-    """XOR `mask` into the elements of `y` whose bit is set in `plane`, in place."""
+    """XOR `mask` in place into the elements of `y` whose bit is set in `plane`.
+
+    Bit k of word j belongs to element `k * len(plane) + j`.
+    """
     lanes = len(plane)
     for k in range(32):
         group = y[k * lanes : (k + 1) * lanes]
@@ -70,7 +76,10 @@ def _flip(y: Words, plane: Words, mask: np.uint32) -> None:
 
 @jit
 def _fill(y: Floats, plane: Words, value: np.float32) -> None:
-    """Fill y with `value`, or with its negative where the plane's bit is set."""
+    """Fill `y` with `value`, or with its negative where the plane's bit is set.
+
+    Bit k of word j belongs to element `k * len(plane) + j`.
+    """
     lanes = len(plane)
     for k in range(32):
         group = y[k * lanes : (k + 1) * lanes]
@@ -178,6 +187,9 @@ def encode_block(
     ahead: Floats,
 ) -> float:
     """Rotate and quantise one block, write its bit planes to `planes`, and return its scale, or 0 for zeros.
+
+    The block is divided by its L2 norm, and rotated by the random signs and a Hadamard transform. The scale is not
+    clamped.
 
     Args:
         piece: The block's float32 elements, without padding.

@@ -91,7 +91,10 @@ def _copy(source: Floats, target: Floats) -> None:
 
 @jit
 def _nesterov(value: Floats, grad: Floats, momentum: Floats, factor: np.float32, rate: np.float32, new: Floats) -> None:
-    """Take a Nesterov step: update `momentum` in place with `factor` and `grad`, and write the new value to `new`."""
+    """Take a Nesterov step: update `momentum` in place, and write the new value to `new`.
+
+    `momentum = momentum * factor + grad`, and then `new = value - (grad + momentum * factor) * rate`.
+    """
     for i in range(len(value)):
         momentum[i] = new_momentum = momentum[i] * factor + grad[i]
         new[i] = value[i] - (grad[i] + new_momentum * factor) * rate

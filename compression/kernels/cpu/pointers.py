@@ -70,7 +70,11 @@ def private_folder() -> Path | None:
 
 @functools.cache
 def fingerprint(module: str) -> str:
-    """Return a hash of the source of a module and of all modules of `KERNELS` that it imports, directly or not."""
+    """Return a hash of the source of a module and of all modules of `KERNELS` that it imports, directly or not.
+
+    The result is 16 hex digits of a SHA-256, and is cached. Only `from ... import` statements are followed, and only to
+    modules that are already loaded.
+    """
     sources: dict[str, str] = {}
     pending = [module]
     while pending:
@@ -89,7 +93,7 @@ def fingerprint(module: str) -> str:
 
 @functools.cache
 def _warn_once(folder: str, reason: str) -> None:
-    """Warn that the kernel cache in `folder` is unusable, once for each folder and reason."""
+    """Log a warning that the kernel cache in `folder` is unusable, once for each folder and reason."""
     text = (
         "cannot use the compiled kernel cache in %s (%s), so kernels are recompiled at every start; set "
         "NUMBA_CACHE_DIR to another directory"

@@ -100,7 +100,8 @@ def select_largest(x: Floats, k: int) -> Indices:
 def _sampled_threshold(x: Floats, k: int) -> int:
     """Estimate from a sample the magnitude, as float32 bits, that slightly more than `k` elements reach.
 
-    The result is at least 1, which admits every non-zero element.
+    The sample is every 64th element, or every 400th of a large array, and the margin is four standard deviations. The
+    result is at least 1, which admits every non-zero element.
     """
     sample = x.view(np.uint32)[:: _SAMPLED[x.size >= _LARGE]] & MAGNITUDE
     expected = k * sample.size / x.size

@@ -35,6 +35,8 @@ _BLOCK = 512
 def _quantise2(gradient: Floats, residual: Floats, threshold: float, cutoff: float, out: Bytes) -> None:
     """Add `gradient` to `residual`, write the packed 2-bit codes to `out`, and subtract the sent values.
 
+    Its code is 0b11 for plus, 0b10 for minus and 0 otherwise. A byte holds four codes, the first in its top bits.
+
     An element sends plus or minus `threshold` if its magnitude is at least `cutoff`.
     """
     # Convert here, because NumPy's scalars are slow to create and to pass.
@@ -73,7 +75,10 @@ def _quantise2(gradient: Floats, residual: Floats, threshold: float, cutoff: flo
 
 @jit
 def _best_threshold(x: Floats) -> float:
-    """Return the power of two t for which rounding `x` to -t, 0 or t leaves the least error, or 0 if none helps."""
+    """Return the power of two t for which rounding `x` to -t, 0 or t leaves the least error, or 0 if none helps.
+
+    The error is the squared error, computed from a histogram of the exponents. On ties, the smaller threshold wins.
+    """
     # Count and sum the magnitudes by their float32 exponent.
     bits = x.view(np.uint32)
     counts = np.zeros(256, np.int64)

@@ -96,7 +96,7 @@ class Vector:
         return self._new(self.builder.mul((self & LOW_WORD).value, self._like(factor)))
 
     def counting_up(self) -> Vector:
-        """Return this integer vector plus (0, 1, 2, ...)."""
+        """Emit an integer addition of each lane's index, and return this vector plus (0, 1, 2, ...)."""
         return self._new(self.builder.add(self.value, self._like(list(range(LANES)))))
 
     def doubles(self) -> Vector:
@@ -206,12 +206,15 @@ class Memory:
         self.builder.fence("seq_cst")
 
     def in_all_lanes(self, index: int) -> Vector:
-        """Load the element at `index`, and broadcast it to all lanes of a vector."""
+        """Emit a load of the element at `index`, and return a vector that has it in all lanes."""
         place = self.builder.gep(self.pointer, [ir.IntType(64)(index)])
         return Scalar(self.builder, self.builder.load(place)).in_all_lanes()
 
     def prefetch(self, elements: int) -> None:
-        """Prefetch the cache lines of the next `elements` 4-byte elements. Lines outside the array do no harm."""
+        """Emit a prefetch for each cache line of the next `elements` 4-byte elements.
+
+        Lines outside the array do no harm.
+        """
         for index in range(0, elements, 16):
             emit_prefetch(self.builder, self._vector_at(index))
 
@@ -243,7 +246,7 @@ class Scalar:
         return Vector(self.builder, first).shuffled([0] * LANES)
 
     def plus(self, number: int) -> Scalar:
-        """Return this integer plus a constant."""
+        """Emit an integer addition of the constant `number`, and return its result as a new `Scalar`."""
         return Scalar(self.builder, self.builder.add(self.value, self.value.type(number)))
 
 

@@ -27,6 +27,9 @@ _LANES = 32
 def balance(x: Array, columns: int, first: int) -> tuple[Array, Array, Array]:
     """Divide each row of the float32 chunk `x` by its root mean square, then each column by its own.
 
+    All three are new arrays on the device, and `x` is not modified. Each divisor is rounded to the half power of two
+    that its code represents.
+
     The chunk begins in column `first` of a matrix with `columns` columns. Return the row codes, the column codes (empty
     with fewer than `min_live_rows` non-zero rows), and the scaled elements of the non-zero rows.
     """

@@ -98,5 +98,9 @@ def decode_signs_add(bits: Array, scales: Array, bucket: int, means: int, out: A
 
 
 def _scaled(n: int, scales: Array, block: int, means: int = 1) -> tuple[Any, ...]:
-    """Return the kernel arguments `(n, scales, block)`, after checking that there are `means` scales per block."""
+    """Return the kernel arguments `(n, scales, block)`.
+
+    Raises ArrayError unless `scales` is a flat, contiguous float32 array with `means` scales for each block of the `n`
+    elements.
+    """
     return n, check(scales, np.float32, blocks_of(n, block) * means), block

@@ -63,6 +63,8 @@ def pinned_bytes(size: int) -> Array:
 def free_bytes(device: int) -> int:
     """Return how many bytes can still be allocated on a device, including CuPy's cached blocks.
 
+    It is the driver's free memory plus the unused blocks of the default pool.
+
     A limit of CuPy's memory pool is respected.
     """
     with cupy.cuda.Device(device) as cuda_device:
@@ -128,7 +130,10 @@ def tiled(like: Array, rows: Sequence[Sequence[int]]) -> tuple[int, Array, int, 
 
 @cache
 def why_no_kernels(device: int) -> str:
-    """Compile and load the batched kernels (`spans`, `twobit`) on a device. Return the error's text, or ''."""
+    """Compile and load the batched kernels (`spans`, `twobit`) on a device. Return the error's text, or ''.
+
+    Any exception is caught. The result is cached, so a failure is not retried.
+    """
     try:
         with cupy.cuda.Device(device):
             for file in ("spans", "twobit"):
@@ -160,7 +165,10 @@ def _function(name: str, device: int) -> Any:
 
 @cache
 def _module(file: str, device: int) -> Any:
-    """Return the CUDA module of a `.cu` file, compiled for this device and loaded on the current one."""
+    """Return the CUDA module of a `.cu` file, compiled for this device and loaded on the current one.
+
+    It is cached for each file and device. Raises NotSupportedError if the file cannot be compiled.
+    """
     module = cupy.cuda.function.Module()
     module.load(_binary(file, cupy.cuda.Device(device).compute_capability))
     return module

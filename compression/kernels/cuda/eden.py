@@ -76,7 +76,7 @@ def decode(
 
 
 def _transform(y: Array, block: int) -> None:
-    """Apply the Walsh-Hadamard transform to every block in place, with one launch for each stage."""
+    """Apply the unnormalized Walsh-Hadamard transform to every block in place, with one launch for each stage."""
     h = 1
     while h < min(block, y.size):
         launch("eden_stage", y.size // 2, y, y.size, block, h)

@@ -22,6 +22,9 @@ def source(name: str) -> str:
 
 @cache
 def files_by_kernel() -> dict[str, str]:
-    """Map the name of each `__global__` kernel to the name, without suffix, of the `.cu` file that defines it."""
+    """Map the name of each `__global__` kernel to the name, without suffix, of the `.cu` file that defines it.
+
+    The `.cu` files in this folder are searched with a regular expression, once per process.
+    """
     names = [path.stem for path in FOLDER.glob("*.cu")]
     return {kernel: name for name in names for kernel in re.findall(r"__global__ void (\w+)\(", source(name))}

@@ -29,7 +29,11 @@ def place_of(array: Array) -> int | None:
 
 
 def all_moved(arrays: Sequence[Array], place: int | None) -> list[Array]:
-    """Return the arrays on the device `place`, or on the host for None. Arrays already there are not copied."""
+    """Return the arrays, in their order, on the device `place`, or on the host for None.
+
+    Arrays already there are not copied. The others are moved by `moved_in_buckets`, so several results may be views of
+    one buffer.
+    """
     by_index = dict(itertools.chain.from_iterable(bucket.items() for bucket in moved_in_buckets(arrays, place)))
     return [by_index[index] for index in range(len(arrays))]
 

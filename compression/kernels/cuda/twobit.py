@@ -93,7 +93,7 @@ def best_thresholds(pairs: Sequence[tuple[Array, Array]], lines: Sequence[range 
 def best_threshold(values: Array) -> float:
     """Return the power of two t for which rounding to -t, 0 or t leaves the least error, or 0 if nothing is sent.
 
-    It is computed on the host, since there are only a few thousand values.
+    The values are copied to the host and passed to its kernel, since there are only a few thousand.
     """
     host = on_host(values)
     threshold: float = kernels_for("twobit", host).best_threshold(host)

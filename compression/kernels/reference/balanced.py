@@ -40,6 +40,9 @@ _FEW_COLUMNS = 1024
 def min_live_rows(rows: int, columns: int) -> int:
     """Return how many of a chunk's rows must be live for it to have column scales.
 
+    It is half of `rows`, but from 8 to 16. For fewer than 16 rows of more than `_FEW_COLUMNS` columns it is 16, which
+    such a chunk never reaches.
+
     Short chunks need fewer, so that a classifier head, or a layer with inactive units, keeps its column scales.
     """
     if rows < _ENOUGH_ROWS and columns > _FEW_COLUMNS:
@@ -48,12 +51,18 @@ def min_live_rows(rows: int, columns: int) -> int:
 
 
 def row_count(n: int, columns: int, first: int) -> int:
-    """Return the number of rows that a chunk touches."""
+    """Return how many rows, partial ones included, `n` elements touch if they begin in column `first`.
+
+    It is 0 for an empty chunk.
+    """
     return -(-(first + n) // columns) if n else 0
 
 
 def live_size(row_codes: Array, n: int, columns: int, first: int) -> tuple[int, int]:
-    """Return the number of live rows, and the number of the chunk's elements in them."""
+    """Return the number of live rows, and the number of the chunk's elements in them.
+
+    A row is live if its code, after the base byte of `row_codes`, is not 0. The first and the last row may be partial.
+    """
     rows = int(np.count_nonzero(row_codes[1:]))
     if not rows:
         return 0, 0
@@ -109,6 +118,9 @@ def restore(y: Array, row_codes: Array, column_codes: Array, columns: int, first
 def codes_of(mean_squares: Array) -> Array:
     """Round the roots of float64 mean squares to the nearest scales, on a logarithmic axis, and return their codes.
 
+    The result is a uint8 array of a base byte and one code for each mean square, which is 0 only for a mean square of
+    0.
+
     Scales more than 2**127 below the largest are raised to that.
     """
     # Scales are half powers of two, so the exponent of a mean square indexes its root. The factor `ROOT_TWO` turns
@@ -129,5 +141,5 @@ def scales_of(codes: Array, table: Array) -> Array:
 
 
 def _positions(x: Array, columns: int, first: int) -> tuple[Array, Array]:
-    """Return the row and the column of each element."""
+    """Return two arrays: the row and the column of each element of a chunk that begins in column `first` of row 0."""
     return np.divmod(np.arange(first, first + x.size), columns)
