@@ -212,7 +212,10 @@ class OperationRunner:
         return operation
 
     def start(self, what: str, parts: Sequence[Part], longer: float = 0.0, **callbacks: Any) -> Handle:
-        """Create an operation, submit all its parts regardless of the queue limit, and return its handle."""
+        """Create an operation, submit all its parts regardless of the queue limit, and return its handle.
+
+        This does not wait for the answers. `longer` and `callbacks` (`finish`, `failed`) are passed to `begin`.
+        """
         operation = self.begin(what, len(parts), longer, **callbacks)
         self._thread.submit(operation, parts)
         return operation.handle
@@ -274,7 +277,10 @@ class OperationRunner:
         operation.handle.join(DEADLINE_GRACE_SECONDS)
 
     def _interrupt(self, operation: Operation) -> None:
-        """Abandon an operation whose caller was interrupted. Values that it has pushed are still delivered."""
+        """Fail an operation whose caller was interrupted, and wait until it stops using the caller's arrays.
+
+        The operation gets a KVStoreError through `give_up`. Values that it has pushed are still delivered.
+        """
         text = f"{operation.what} was interrupted; any values that it pushed are still delivered"
         self.give_up(operation, KVStoreError(text))
 
@@ -295,7 +301,11 @@ class OperationRunner:
         return None
 
     def _wait_while_moving(self, size: int, deadline: float, otherwise: str) -> None:
-        """Wait for `size` bytes of room, and extend `deadline` for as long as the job makes progress."""
+        """Wait for `size` bytes of room, and extend `deadline` for as long as the job makes progress.
+
+        The room is not taken. OperationTimeoutError is raised once `deadline` has passed and the job has made no
+        progress for the store's timeout.
+        """
         while True:
             try:
                 return self._budget.wait_for_room(deadline, size, otherwise)
@@ -310,7 +320,11 @@ class OperationRunner:
 
     @contextlib.contextmanager
     def reporting_progress(self, what: str, size: int) -> Iterator[None]:
-        """Log the progress of the block's pulls and requests if they take long. `size` is their total in bytes."""
+        """Log the progress of the block's pulls and requests if they take long. `size` is their total in bytes.
+
+        This only announces the transfer to the background thread, which writes the log lines, and withdraws it when the
+        block ends.
+        """
         worker = self._thread.state_machine
 
         # The background thread measures the progress by the bytes that are answered from here on.
@@ -428,7 +442,11 @@ class OperationRunner:
         self.raise_deferred()
 
     def close(self, leave: bool = True) -> None:
-        """Stop the background thread. With `leave`, leave the job cleanly; otherwise report this worker as failed."""
+        """Stop the background thread. With `leave`, leave the job cleanly; otherwise report this worker as failed.
+
+        This does not flush the pushes. With `leave`, `before_leaving` is called first. The hook for interpreter exit is
+        canceled.
+        """
         self._close_thread(leave)
         self._at_exit.cancel()
 

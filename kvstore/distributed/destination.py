@@ -50,7 +50,10 @@ class Destination:
 
     @property
     def on_device(self) -> bool:
-        """Whether `finish` writes to a device, which only a caller's thread may do."""
+        """Whether `finish` writes to a device, which only a caller's thread may do.
+
+        That is so if any of `outs` is on a device or, without outs, if the array that was passed to `init` was.
+        """
         if self._direct is not None:
             return False
         templates = [describe(out, self.key.key) for out in self.outs] or [self.key.template]
@@ -76,7 +79,7 @@ class Destination:
         return [self.pull(chunk, priority) for chunk in self.key.chunks]
 
     def pull(self, chunk: int, priority: int) -> PullPart:
-        """Return the `PullPart` that fetches one chunk from its server into this buffer."""
+        """Return the `PullPart` that fetches one chunk from its server into this buffer. Nothing is sent yet."""
         key = self.key
         server = key.server(chunk)
         return PullPart(
@@ -234,7 +237,10 @@ class BucketPull(PullPart, kw_only=True):
         return self.operation.split(self, pulls)
 
     def take(self, value: ValueEntry, frame: Frame) -> None:
-        """Copy each key's slice of `frame` to its array. Raise ProtocolError first if the frame's size is wrong."""
+        """Copy each key's slice of `frame` to its array. Raise ProtocolError first if the frame's size is wrong.
+
+        Each key's bytes are also added to its `pulled_bytes` counter.
+        """
         if frame_bytes(frame) != self.size:
             raise invalid_answer_error(
                 value, f"its bucket of {self.keys} keys has {frame_bytes(frame)} bytes, expected {self.size}"
@@ -268,7 +274,7 @@ def pull_parts(destinations: Sequence[Target], priority: int) -> list[PullPart]:
 
 
 def finish_all(destinations: Sequence[Destination]) -> list[Any]:
-    """Finish all `destinations` with one batch of writes, and return the result of each."""
+    """Call `finish` on all `destinations` with one `WriteBatch`, flush it, and return the result of each."""
     writes = WriteBatch()
     results = [destination.finish(writes) for destination in destinations]
     writes.flush()

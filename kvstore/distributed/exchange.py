@@ -227,13 +227,21 @@ class RoundSubmitter:
         return _Call(self, keys, tuple([key.round + 1 for key in keys]))
 
     def _begin(self, what: str, call: _Call, parts: int, finish: Callable[[], Any]) -> Operation:
-        """Create the operation that tracks a call of `parts` requests. `what` names the call in error messages."""
+        """Create the operation that tracks a call of `parts` requests. `what` names the call in error messages.
+
+        Nothing is submitted yet. `call` becomes the operation's error callback, and also counts the time that the
+        caller waits for the handle.
+        """
         operation = self._calls.begin(f"{what} of {listed(call.keys)}", parts, 0.0, finish, call)
         operation.handle.on_waited = call.count_wait
         return operation
 
     def refuse(self, keys: Sequence[DistKey], priority: int, error: NonFiniteError) -> NonFiniteError:
-        """Abort the next round of `keys` because a gradient has NaN or Inf. Return the error for all ranks to raise."""
+        """Abort the next round of `keys` because a gradient has NaN or Inf. Return the error for all ranks to raise.
+
+        The result is a new NonFiniteError with the round's number, which is not raised here. This blocks until the
+        servers have acknowledged the abort, and ignores a failure of that wait.
+        """
         round_number = keys[0].round + 1
         text = f"{error}. Round {round_number} of {listed(keys)} is aborted on all ranks: continue with the next step"
         aborted = NonFiniteError(text, **{**error.facts, "round": round_number})
@@ -249,6 +257,8 @@ class RoundSubmitter:
     def skip(self, keys: Sequence[DistKey], reason: str) -> KVStoreError:
         """Abort the next round of `keys` at the caller's request, and return the error that pulls of that round raise.
 
+        The notice to the servers is not awaited, and the error is not raised here.
+
         `reason` completes a sentence that begins with this rank, as in "rank 0 failed to encode its update".
         """
         round_number = keys[0].round + 1
@@ -260,12 +270,18 @@ class RoundSubmitter:
         return error
 
     def abort_next_round(self, keys: Sequence[DistKey], priority: int, error: KVStoreError) -> Handle | None:
-        """Abort the next round of `keys` with `error`, and return the handle of the notice without waiting for it."""
+        """Abort the next round of `keys` with `error`, and return the handle of the notice without waiting for it.
+
+        The keys' round numbers advance, so the aborted round counts as pushed. The result is None if `keys` is empty.
+        """
         self._unfinished_push = self._next_rounds(keys), priority, error
         return self.abort_unfinished_push()
 
     def abort_unfinished_push(self) -> Handle | None:
         """Abort the unfinished push, if there is one, by telling the servers that its remaining chunks will not come.
+
+        The keys' `round` and `aborts_raised_until` are set to the aborted round, and `aborts` is incremented. The
+        notice is submitted without waiting for it.
 
         Returns:
             The handle of that notice, or None if no push is unfinished.

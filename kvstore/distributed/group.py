@@ -84,7 +84,12 @@ class StoreGroup(Group):
         return group
 
     def all_gather_json(self, text: bytes, topic: str) -> Gathered[bytes]:
-        """Send `text` to the scheduler, and block until it answers with the texts of the ranks, by rank."""
+        """Send `text` to the scheduler, and block until it answers with the texts of the ranks, by rank.
+
+        The result has only the ranks that the scheduler lists, and its `is_late` comes from the scheduler too. Each
+        call advances this topic's turn, which pairs it with the calls of the other ranks. It holds the store's lock
+        meanwhile.
+        """
         with self._locked():
             self._turns[topic, self._round] += 1
             message = AllGather(
@@ -109,6 +114,9 @@ class StoreGroup(Group):
         self, data: NDArray | None, sizes: Mapping[int, int], receivers: Collection[int], topic: str
     ) -> dict[int, NDArray]:
         """Send each sender's bytes to `receivers` through the servers, and return the received bytes by sender.
+
+        All workers call this, since it contains all-gathers. A worker that is not in `receivers` gets an empty dict.
+        Each parcel is deleted after its download, unless this group belongs to a round of a job that admits joiners.
 
         `sizes` has the byte count of each sender, and `data` this worker's bytes if it is a sender. The senders take
         turns, so that the servers hold only one parcel at a time.

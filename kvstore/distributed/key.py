@@ -127,7 +127,11 @@ class DistKey:
         )
 
     def continue_from(self, old: DistKey) -> None:
-        """Take over the round and statistics of `old`, the key that this one redefines, and advance the epoch."""
+        """Take over the round and statistics of `old`, the key that this one redefines, and advance the epoch.
+
+        The epoch stays that of `old` if `old` has not entered the rounds. Of the encoder, only the count of earlier
+        rounds is carried over, and not the residual.
+        """
         # The epoch counts assignments. A replacement that has not entered the rounds yet assigns nothing.
         self.epoch = old.epoch + old.entered
         self.round = old.round
@@ -136,7 +140,7 @@ class DistKey:
         self.encoder.earlier = old.encoder.earlier
 
     def place(self, first: int, on_one_server: bool) -> None:
-        """Record the placement that rank 0 has chosen for the key's chunks."""
+        """Set `first` and `on_one_server` to the placement that rank 0 has chosen. Nothing is sent."""
         self.first = first
         self.on_one_server = on_one_server
 
@@ -196,7 +200,7 @@ class DistKey:
 
     @property
     def raw_pulled_bytes(self) -> int:
-        """The bytes that the key's pulls so far would have taken without compression."""
+        """The bytes that the key's pulls so far would have taken without compression: their count times `nbytes`."""
         return self.counters.pulls * self.nbytes
 
     @property
@@ -237,14 +241,22 @@ class DistKey:
 
     @property
     def reported(self) -> int:
-        """The last round whose abort the next pull need not report: its `report_aborts_after`."""
+        """The last round whose abort the next pull need not report: its `report_aborts_after`.
+
+        It is the round of the latest pull, but at most the one before the current round, or `aborts_raised_until` if
+        that is later.
+        """
         # Earlier pulls have reported the aborted rounds up to theirs. A pull of the current round may have failed for
         # another reason, such as a timeout, so that round is reported again.
         reported = self.pulled_round if self.pulled_round < self.round else self.round - 1
         return reported if reported > self.aborts_raised_until else self.aborts_raised_until
 
     def pull_entry(self, chunk: int) -> ChunkEntry:
-        """Return the entry of a `Pull` message that asks for a chunk's value after all pushes of this worker."""
+        """Return the entry of a `Pull` message that asks for a chunk's value after all pushes of this worker.
+
+        It names the key's current round and epoch, and `reported`. Before the key has `entered`, the round is 0, which
+        waits for no push.
+        """
         return ChunkEntry(self.key, chunk, self.round if self.entered else 0, self.epoch, self.reported)
 
     def reduce(self, arrays: Sequence[Any], on_device: bool) -> Any:

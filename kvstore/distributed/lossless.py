@@ -190,7 +190,11 @@ class LosslessReceiver(Receiver):
         """Lossless pulls are paused in all rounds before this one."""
 
     def set_push_params(self, params: Params) -> None:
-        """Adopt new codec parameters for the key's pushes, and forget whether lossless pulls have paid so far."""
+        """Adopt new codec parameters for the key's pushes, and forget whether lossless pulls have paid so far.
+
+        This ends any pause, but keeps the copies and an earlier failure. It also sets `codec_lock`, to the shared lock
+        for a third-party codec and to None for a built-in one.
+        """
         self._kind = repr(params), self._chunk_size.bit_length()
         self.codec_lock = None if is_built_in(params) else self._context.codec_lock
         self._gain = math.inf, 0
@@ -376,7 +380,11 @@ class LosslessReceiver(Receiver):
         self._sum_of_key = None
 
     def _note_plain_answer(self, value: ValueEntry, own: _OwnPush | None) -> None:
-        """Drop the chunk's copy after a plain answer, and pause lossless pulls after `PLAIN_ROUNDS` such rounds."""
+        """Drop the chunk's copy after a plain answer, and pause lossless pulls after `PLAIN_ROUNDS` such rounds.
+
+        The pause lasts `REST_ROUNDS`, and needs a worker that measures its costs. The count of rounds starts over if
+        the plain value was requested, if the push was uncompressed, or if the chunk waits to fetch its optimizer state.
+        """
         chunk = value.asked.chunk
         self._copies.pop(chunk, None)
         self._sum_of_key = None
@@ -393,6 +401,9 @@ class LosslessReceiver(Receiver):
 
     def _keep(self, value: ValueEntry, names: Sequence[str], frame: Frame) -> NDArray:
         """Return the weights in an answer of the form "copy", and keep the copy if there is memory for it.
+
+        The returned weights are a view of `frame`, and the chunk's old copy is dropped in any case. A copy that is
+        larger than the plain value starts a pause before the chunk's next such fetch.
 
         `frame` has the weights, followed by the state arrays that `names` lists. Raise ProtocolError if its size is
         wrong.
@@ -421,6 +432,8 @@ class LosslessReceiver(Receiver):
     @np.errstate(all="ignore")
     def _compute(self, value: ValueEntry, entry: LosslessEntry, frame: Frame, own: _OwnPush | None) -> NDArray:
         """Compute a chunk's master weights from a short answer, and advance the chunk's copy to their version.
+
+        It also records the answer's saved bytes and CPU time.
 
         This decodes the round's sum, rescales it, repeats the optimizer's update if there is one, and verifies the
         server's checksum.
@@ -582,6 +595,7 @@ class _PlainPull(Receiver):
     credit = LosslessReceiver.credit
 
     def __init__(self, receiver: LosslessReceiver) -> None:
+        """Keep the key's receiver, to which `fill` delegates."""
         self._receiver = receiver
 
     def fill(self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8]) -> None:

@@ -97,7 +97,11 @@ class Operation(msgspec.Struct, eq=False, gc=False):
             self.deadline = progressed_at + self.timeout
 
     def split(self, bucket: PushPart | PullPart, parts: list[_P]) -> list[_P]:
-        """Replace the part `bucket` by the `parts` of its single keys in this operation, and return `parts`."""
+        """Replace the part `bucket` by the `parts` of its single keys in this operation, and return `parts`.
+
+        The counts of parts grow accordingly, and each new part gets this operation and the bucket's `departure`.
+        Nothing is sent.
+        """
         self.parts += len(parts) - 1
         self.all_parts += len(parts) - 1
         for part in parts:
@@ -106,7 +110,11 @@ class Operation(msgspec.Struct, eq=False, gc=False):
         return parts
 
     def note_value(self, size: int, now: float) -> None:
-        """Count a pulled value of `size` bytes, and update the handle's `push_seconds` and `idle_seconds`."""
+        """Add `size` to `pulled_bytes`, and update the handle's `push_seconds` and `idle_seconds`.
+
+        The times are set only if a push has been acknowledged. `push_seconds` runs from the start to the latest
+        acknowledgement, and `idle_seconds` from an acknowledgement to the first value, which arrives at `now`.
+        """
         # The push lasts until its latest acknowledgement, and the idle time from then until the first value.
         if self.acknowledged_at is not None:
             self.handle.push_seconds = self.acknowledged_at - self.started
@@ -143,12 +151,15 @@ class Operation(msgspec.Struct, eq=False, gc=False):
                 self.handle.resolve(result)
 
     def _release_call(self) -> None:
-        """Drop the references to the caller's arrays, and break the reference cycle with the handle."""
+        """Reset `finish`, which refers to the caller's arrays, and `handle.interrupted`, which forms a cycle."""
         self.finish = nothing
         self.handle.interrupted = None
 
     def release(self, *parts: Part) -> None:
-        """Free the queue space of the pushes among `parts`, which were acknowledged or will never be sent."""
+        """Free the queue space of the pushes among `parts`, which were acknowledged or will never be sent.
+
+        This passes their total bytes to `on_acknowledged`. It does not count the parts as done.
+        """
         self.on_acknowledged(sum(map(pushed_bytes, parts)))
 
     def refuse(self, parts: Iterable[Part], error: KVStoreError) -> None:
@@ -257,6 +268,9 @@ class Request:
     def send(self, sequence: int, now: float) -> Send:
         """Return the outgoing message, numbered `sequence` and with its `timeout` cut to the operation's time left.
 
+        This only builds a `Send` with a copy of the message. The timeout is at most 90% of the time left
+        (`receiver_timeout`), and is set only if the message has one.
+
         A request may be sent several times, with the same number.
         """
         changes: dict[str, float] = {"sequence": sequence}
@@ -285,5 +299,5 @@ def pushed_bytes(part: Part) -> int:
 
 
 def part_address(part: Part) -> str:
-    """Return the address that this part is sent to."""
+    """Return the address that a part is sent to: a `Request`'s `to`, or that of the part's server."""
     return part.to if isinstance(part, Request) else server_address(part.server)

@@ -34,7 +34,7 @@ class Outputs(msgspec.Struct, gc=False):
 
     @property
     def on_device(self) -> bool:
-        """Whether `finish` writes to a device, which only a caller's thread may do."""
+        """Whether `finish` writes to a device for any of `single`, which only a caller's thread may do."""
         return bool(self.single) and any(destination.on_device for destination in self.single)
 
 
@@ -47,6 +47,9 @@ def outputs_of_pull(
     pushed: Mapping[Key, Sequence[Any]],
 ) -> Outputs:
     """Validate the `out` argument of a `pull` or `pushpull`, and return the destinations of the call's keys.
+
+    The result is an `Outputs`. Buckets whose arrays are all contiguous host memory get a `BucketDestination`, and each
+    other key a destination of its own. Nothing is sent.
 
     Args:
         table: All keys of the store.
@@ -89,7 +92,10 @@ def outputs_of_pull(
 
 
 def outputs_of_rows(table: KeyTable[DistKey], names: Keys, out: Array, row_ids: Array) -> Outputs:
-    """Validate the arguments of a `row_sparse_pull`, and return the destinations of the chosen rows."""
+    """Validate the arguments of a `row_sparse_pull`, and return the destinations of the chosen rows.
+
+    The result is an `Outputs` with a `ChosenRows` for each key, and no buckets. Nothing is sent.
+    """
     chosen = [ChosenRows(cast(RowKey, key), outs, ids) for key, outs, ids in table.with_row_ids(names, out, row_ids)]
 
     # There are no buckets here: `chosen` only fills the positions, whose results are all replaced.

@@ -133,12 +133,15 @@ class Plan:
 
 
 def _fits_bucket(key: DistKey) -> bool:
-    """Return whether a key is dense, has one chunk, and has few enough elements to gain from a bucket."""
+    """Return whether a key is dense, has one chunk, and has fewer than `MIN_CHUNK_ELEMENTS` elements."""
     return key.is_small and key.elements < MIN_CHUNK_ELEMENTS
 
 
 def _kind(key: DistKey, policy: CompressionPolicy | None) -> tuple[object, ...]:
-    """Return the server, dtype and encoding of a key. Only keys for which these are equal may share a bucket."""
+    """Return a key's server, dtype, codec parameters, whether its push is compressed, and its receiver's type.
+
+    Only keys for which these are equal may share a bucket.
+    """
     params = key.params(policy)
     return key.server(0), key.dtype, params, is_compressed(key.encoder, params), type(key.receiver)
 
@@ -159,6 +162,9 @@ class PlanCache:
 
     def get(self, names: tuple[Key, ...], policy: CompressionPolicy | None, what: str) -> Plan:
         """Return the cached plan for the keys `names`, or validate them and make one. `what` names the call in errors.
+
+        The cache is looked up by `names` alone, so `policy` matters only for a new plan. A cache that has grown too
+        large is emptied before a plan is added.
 
         Raises:
             ParameterError: A name is not a valid key, or occurs twice.

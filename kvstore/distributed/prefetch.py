@@ -64,7 +64,10 @@ class Prefetch(PullPart, kw_only=True):
         self.arrival.resolve(None)
 
     def wait(self, calls: OperationRunner) -> bool:
-        """Block until the prefetch ends, and return whether the value arrived. Errors are not raised."""
+        """Block until the prefetch ends, and return whether the value arrived. A KVStoreError is suppressed.
+
+        The time spent is added to the key's `wait_seconds`.
+        """
         started = time.perf_counter()
         with contextlib.suppress(KVStoreError):
             calls.wait(self.arrival)
@@ -125,13 +128,16 @@ class Prefetcher:
         return prefetch if prefetch and prefetch.entry.round == key.round else None
 
     def note_push(self, keys: Sequence[DistKey]) -> None:
-        """Record a push of `keys`, and end the run if one of them is being prefetched."""
+        """Mark the pushed `keys` as recently touched, and first end the run if one of them is being prefetched."""
         if self._started and not self._started.keys().isdisjoint(keys):
             self.end_run()
         self._touched.update(keys)
 
     def start(self, pulled: DistKey, seconds: float, priority: int) -> None:
         """Start prefetching the small keys that shared a run with `pulled`, whose pull has just taken `seconds`.
+
+        Only keys that were pushed since their last pull, and are neither paused nor recently touched, are fetched. They
+        form one operation, which is not awaited. Nothing happens unless `pulled` is the latest key of the current run.
 
         That duration gives the link's rate, which limits how many bytes are prefetched.
         """
@@ -193,12 +199,13 @@ class RoundTripWarning:
     """
 
     def __init__(self) -> None:
+        """Start with no pushed key and no key that was waited for."""
         self._last_pushed: DistKey | None = None
         self._waited_for: set[Key] = set()
         """The keys that the script has waited for right after their push."""
 
     def note_push(self, keys: Sequence[DistKey]) -> None:
-        """Remember the pushed key if it is the only one of the call and this is rank 0."""
+        """Remember the pushed key if it is the call's only one and this is rank 0. Otherwise forget the last one."""
         self._last_pushed = keys[0] if len(keys) == 1 and keys[0].rank == 0 else None
 
     def note_wait(self, key: DistKey | None) -> None:

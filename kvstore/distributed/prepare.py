@@ -53,6 +53,7 @@ class Preparer:
     """
 
     def __init__(self, on_device: bool, limit: int) -> None:
+        """Keep the settings, and create the `GpuEncoding` that batches CuPy gradients. No GPU is touched."""
         self._on_device = on_device
         self._limit = limit
         self._gpu = GpuEncoding(on_device)
@@ -212,6 +213,9 @@ def _classified(
 def _note_contribution(dense: Mapping[DistKey, Sequence[Any]], policy: CompressionPolicy | None) -> Contribution | None:
     """Set each key's `contribution` to that of the call's pseudo-gradients, and return it, or None.
 
+    The contribution is that of the first pseudo-gradient in `dense`. Its `on_discard` is set to clear these keys'
+    unsent error if it is left out.
+
     Keys with an `Exempt` value get None. So do all keys if a codec accumulates, because the servers cannot leave out
     the push of such a codec.
     """
@@ -231,7 +235,8 @@ def _note_contribution(dense: Mapping[DistKey, Sequence[Any]], policy: Compressi
 def _discard(keys: Iterable[DistKey], norm: float) -> None:
     """Clear the unsent error of `keys` after their push was left out of a round, and record that in `left_out`.
 
-    `norm` is the norm of the pseudo-gradient that was left out.
+    Each key gets a new `LeftOut` with its count raised by one, its current round and `norm`, the norm of the
+    pseudo-gradient that was left out.
     """
     for key in keys:
         key.encoder.forget_unsent()
@@ -243,6 +248,8 @@ def _discard(keys: Iterable[DistKey], norm: float) -> None:
 
 def _for_sum(params: Params, workers: int) -> Params:
     """Return `params` with the `2bit` threshold or the `dgc` clip multiplied by `workers`.
+
+    The parameters of other codecs, and a threshold of "auto", are returned unchanged.
 
     These settings are in units of one worker's gradient, and a sum must be able to send as much as its parts would.
     """
@@ -257,7 +264,11 @@ def _for_sum(params: Params, workers: int) -> Params:
 
 
 def check_placement(policy: CompressionPolicy, keys: Iterable[DistKey]) -> None:
-    """Raise ConfigError if `policy` would encode a key whole that is sharded across servers, or cannot pull a key."""
+    """Raise ConfigError if `policy` would encode a key whole that is sharded across servers.
+
+    Only trainable, dense floating-point keys are checked. ParameterError is raised if a key's chunks would cut the
+    buckets of its pull codec.
+    """
     for key in (key for key in keys if key.trainable and not key.template.row_sparse and is_float(key.dtype)):
         codec = policy.whole_codec(key.key, key.elements, key.dtype, key.chunk_elements)
         if codec is not None and len(key.servers) > 1:

@@ -51,13 +51,16 @@ _CLOCK_DRIFT = 1e-4
 def next_review(round: int) -> int:
     """Return the round in which to repeat a measurement that begins in `round`.
 
-    The interval grows with the round number, from 64 to 2,048 rounds, so reviews take an ever smaller share.
+    The interval is three times `round`, but at least 64 and at most 2,048 rounds, so reviews take an ever smaller
+    share.
     """
     return round + min(max(3 * round, 64), 2048)
 
 
 def price_in_bytes(seconds: float, link_seconds_per_byte: float) -> int:
     """Return how many bytes a short form must save on a link to be worth `seconds` of a worker's CPU time.
+
+    That is `CPU_WEIGHT` times `seconds`, divided by the link's seconds per byte less `COPYING_SECONDS_PER_BYTE`.
 
     The result is `PROHIBITIVE` if the link is so fast that no saving pays.
     """
@@ -131,6 +134,9 @@ class LinkTimer:
     ) -> None:
         """Add the transfer time of a message with `size` bytes of values to the current round's measurement.
 
+        If the first of `chunks` has already arrived in this round, the round is ended first. The server's minimum delay
+        is updated in any case.
+
         `plain_size` is the size that the values would have without short forms. `chunks` names the chunks that were
         pulled losslessly. A message without any is not timed, because a script may pull a few numbers many times
         between two rounds.
@@ -150,11 +156,19 @@ class LinkTimer:
         self._plain_bytes += plain_size
 
     def note_work(self, seconds: float) -> None:
-        """Exclude `seconds` from the link's time, in which the worker was decoding and could not receive."""
+        """Exclude `seconds` from the link's time, in which the worker was decoding and could not receive.
+
+        This moves the earliest start of the next timed transfer later. Time that has already been measured is
+        unchanged.
+        """
         self._free_at += seconds
 
     def _end_round(self) -> None:
-        """Record the round's seconds per byte if its values were mostly uncompressed, and begin the next round."""
+        """Record the round's seconds per byte if its values were mostly uncompressed, and begin the next round.
+
+        "Mostly" means that the received bytes exceed 75% of their plain size. Only such a round adds to
+        `timed_seconds`.
+        """
         # Short answers say little about a link: they fit into the bursts that a rate limiter allows.
         if self._bytes > 0.75 * self._plain_bytes:
             self._recent.append(self._seconds / self._bytes)
@@ -181,7 +195,11 @@ class _WorkTimes:
         self._seconds = 0.0
 
     def add(self, elements: int, decodes: int, decode_seconds: float, other_seconds: float) -> None:
-        """Add the timing of one answer with `decodes` payloads, and update the means once the trial is over."""
+        """Add the timing of one answer with `decodes` payloads, and update the means once the trial is over.
+
+        The trial ends after `TRIAL_ANSWERS` answers, or after two or more that took `TRIAL_SECONDS` together. The means
+        cover the last 16 answers, without the largest sample.
+        """
         self._samples.append((decode_seconds / max(decodes, 1) / elements, other_seconds / elements))
         self._seconds += decode_seconds + other_seconds
         is_trial_over = len(self._samples) >= TRIAL_ANSWERS or (

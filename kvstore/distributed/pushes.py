@@ -201,7 +201,11 @@ class BucketPush(KeyPush):
         return None if prepared is None else cls(bucket, prepared)
 
     def produce(self, destination: Any, priority: int, trace: Trace | None) -> Iterator[Produced]:
-        """Encode the whole bucket, update its keys' statistics, and yield a single `PushPart`."""
+        """Encode the whole bucket, update its keys' statistics, and yield a single `PushPart`.
+
+        It yields no pulls, and ignores `destination`. If the keys are pulled separately, each key's receiver is told of
+        its part of the payload.
+        """
         bucket = self._bucket
         started = time.perf_counter()
         payload = bucket.encoder.encode(self.prepared)
@@ -241,19 +245,28 @@ class EmptyPush(KeyPush):
     """
 
     def __init__(self, key: DistKey, value: MachineSum, momentum: float) -> None:
+        """Set up a push of one part for each chunk, and keep `value`, which later receives the residual."""
         super().__init__(key, len(key.chunks))
         self._value = value
         self._momentum = momentum
 
     def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
-        """Hand the key's residual to the caller, and yield an empty `PushPart` with `workers=0` for each chunk."""
+        """Hand the key's residual to the caller, and yield an empty `PushPart` with `workers=0` for each chunk.
+
+        The residual goes to the `MachineSum`. All parts are yielded together, and count as 0 bytes. `destination` is
+        ignored.
+        """
         key = self.key
         self._hand_over_residual()
         entries = [PushEntry(key.key, chunk, self.round, "none", workers=0, terms=key.terms) for chunk in key.chunks]
         yield [PushPart(key.server(entry.chunk), entry, b"", priority) for entry in entries], 0
 
     def _hand_over_residual(self) -> None:
-        """Move the encoder's residual and momentum to the `MachineSum`, because this worker will not send them."""
+        """Move the encoder's residual and momentum to the `MachineSum`, because this worker will not send them.
+
+        The encoder is reset. The sum's `residual` is set to the residual plus m / (1 - m) times the momentum, for the
+        momentum factor m. It is left alone if the encoder had neither.
+        """
         state = self.key.encoder.state()
         self.key.encoder.reset()
 
@@ -271,6 +284,7 @@ class WithheldPush(KeyPush):
     """
 
     def __init__(self, key: DistKey, error: NonFiniteError) -> None:
+        """Set up a push of one part for each chunk of the key, and keep the `error` that they will carry."""
         super().__init__(key, len(key.chunks))
         self._error = error
 

@@ -84,6 +84,8 @@ class Receiver:
     def fill(self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8]) -> None:
         """Copy the received chunk to `target`, and record in `late` whether the rounds continue without us.
 
+        The answer must be uncompressed and have exactly the size of `target`.
+
         Raises:
             ProtocolError, PayloadError, PullAgainError: The answer is unusable. Nothing was written.
         """

@@ -64,7 +64,11 @@ class Reporter:
         return report
 
     def _build_report(self, now: float) -> Report:
-        """Collect the counters of all keys, the session and the local steps into a new `Report`."""
+        """Collect the counters of all keys, the session and the local steps into a new `Report`.
+
+        This takes the logged metrics from `LoggedMetrics`. Only the lowest rank that is still in the job includes the
+        groups of keys.
+        """
         keys = self._keys()
         session = self._state_machine.session
         member = self._state_machine.member
