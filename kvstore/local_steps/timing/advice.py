@@ -130,6 +130,8 @@ class Advisor:
     def scaling_message(self) -> str | None:
         """Return a description of the factors of `auto_scale` if they are new or have changed much.
 
+        The text comes from `auto_scale.take_report`. Otherwise, and without `auto_scale`, the result is None.
+
         Call it each step.
         """
         schedule = self._schedule
@@ -150,6 +152,9 @@ class Advisor:
 
     def division_obstacle(self) -> str | None:
         """Return a warning that names the workers that limit the division of the accumulation, if that is new.
+
+        These are the workers with the fewest batches per step. If their batches suffice, the result is the warning of
+        `_too_slow_to_divide` or None.
 
         Call this after a round.
         """
@@ -208,7 +213,10 @@ class Advisor:
         )
 
     def standby_warning(self, rank: int) -> str | None:
-        """Return, once, a warning that this worker has been on standby for many rounds."""
+        """Return, once, a warning that this worker is on standby, and has been for `LONG_STANDBY` rounds or more.
+
+        Otherwise return None. `rank` only names the worker in the text.
+        """
         balancer = self._schedule.balancer
         if self._has_reported_standby or balancer is None or balancer.standby_rounds < LONG_STANDBY:
             return None
@@ -223,7 +231,12 @@ class Advisor:
         )
 
     def server_link_suffices(self) -> bool:
-        """Return whether a faster link at the servers would gain little."""
+        """Return whether a faster link at the servers would gain little.
+
+        With a fixed round length, that holds if the waits are at most `HINT_SHARE` of the training time. With an
+        adaptive one, it holds if no costs are known yet, if a worker's own link or the CPU is the limit, or if the
+        transfers alone need rounds of at most `HARMLESS_LENGTH` steps.
+        """
         auto = self._schedule.auto
         time = self._schedule.time
         if not self._schedule.length_adapts:
@@ -281,7 +294,11 @@ class Advisor:
         )
 
     def too_few_rounds(self, steps: int, workers: int) -> str | None:
-        """Return, once, a warning that a run of `steps` steps has too few rounds to gain from its workers."""
+        """Return, once, a warning that a run of `steps` steps has too few rounds to gain from its workers.
+
+        It is due if there are several workers, rounds of at least `LONG_ROUND` steps, and fewer than `FEW_ROUNDS` of
+        them. With an adaptive length, it waits for `HINT_AFTER_SECONDS` of training.
+        """
         length = self._schedule.grid.after
         has_few_rounds = min(length, steps) >= LONG_ROUND and steps < FEW_ROUNDS * length
         if self._has_reported_few_rounds or workers < 2 or not has_few_rounds:
@@ -300,7 +317,10 @@ class Advisor:
         )
 
     def _held_by_straggler(self) -> str | None:
-        """Return, once, a hint to set `balance=True`, if the job waits for a slow worker that may not skip steps."""
+        """Return, once, a hint to set `balance=True`, if the job waits for a slow worker that may not skip steps.
+
+        That worker's relative speed must be at most `STRAGGLER_SPEED`, and training must have run for a while.
+        """
         balancer = self._schedule.balancer
         if self._has_reported_held or balancer is None or balancer.held_speeds is None:
             return None
@@ -329,7 +349,11 @@ class Advisor:
             self._shortfall.note_round(schedule.length, reach(schedule.scaling, machines, parts, diversity))
 
     def shortfall(self, remaining_steps: int = 0) -> str | None:
-        """Return a warning if the job cannot compensate for taking fewer steps than one machine would, or else None."""
+        """Return a warning if the job cannot compensate for taking fewer steps than one machine would, or else None.
+
+        This warning is returned on every call, not just once. It needs `auto_scale`, and `HINT_AFTER_SECONDS` of
+        training.
+        """
         schedule = self._schedule
         if schedule.auto_scale is None or schedule.time.training_seconds < HINT_AFTER_SECONDS:
             return None
@@ -350,7 +374,11 @@ class Advisor:
         return text
 
     def _long_exchange(self, auto: AgreementPiggyback) -> str | None:
-        """Return, once, a warning that exchanges outlast the delay that a fixed `sync_every` allows."""
+        """Return, once, a warning that exchanges outlast the delay that a fixed `sync_every` allows.
+
+        It is due only if the exchange of every worker is longer than the maximum delay, and no split of the model is
+        coming.
+        """
         flights = [math.ceil(cost.flight) for cost in auto.costs.values()]
         delay = self._schedule.max_delay
         will_split = auto.agreement.split_at > auto.job_step
@@ -399,12 +427,16 @@ class BlockingHint:
     """Recommends `delay="auto"`, once, to a job without a delay."""
 
     def __init__(self) -> None:
+        """Start with no rounds counted, and with the hint not given."""
         self._after_first_round: tuple[float, float] | None = None  # The training and blocked seconds at that time.
         self._rounds = 0
         self._is_given = False
 
     def after_round(self, time: TimeSplit) -> str | None:
-        """Return the hint once rounds have blocked training for over `HINT_SHARE` of the time, and otherwise None."""
+        """Return the hint once rounds have blocked training for over `HINT_SHARE` of the time, and otherwise None.
+
+        The first round is left out. The hint needs two more rounds and `HINT_AFTER_SECONDS`, and is never repeated.
+        """
         # Leave out the first round, which also waits for workers that started later.
         if self._after_first_round is None:
             self._after_first_round = time.training_seconds, time.blocked_seconds

@@ -70,7 +70,7 @@ class Agreement:
         return Division(self.parts_after, self.max_parts)
 
     def with_division(self, division: Division) -> Agreement:
-        """Return a copy that uses `division` from the pivot on."""
+        """Return a copy whose `parts_after` and `max_parts` are those of `division`, rounded to thousandths."""
         return replace(self, parts_after=quantize(division.parts), max_parts=quantize(division.max_parts))
 
     def parts_at(self, step: int) -> float:
@@ -78,7 +78,10 @@ class Agreement:
         return self.parts_before if step < self.pivot else self.parts_after
 
     def to_integers(self) -> list[int]:
-        """Return the fields as the integers that tables and checkpoints hold."""
+        """Return the fields, in their order, as the integers that tables and checkpoints hold.
+
+        Fractions are in thousandths, flags are 0 or 1, and the learning rate is its float32 bits.
+        """
         return [_to_integer(field.name, getattr(self, field.name)) for field in fields(self)]
 
     @classmethod
@@ -102,7 +105,10 @@ def quantize(value: float) -> float:
 
 
 def convert_steps(steps: int, *, from_parts: float, to_parts: float) -> float:
-    """Return the number of steps with `to_parts` that take as long as `steps` steps with `from_parts`."""
+    """Return the number of steps with `to_parts` that take as long as `steps` steps with `from_parts`.
+
+    That is `steps * to_parts / from_parts`, with both parts in whole thousandths. The result is not rounded.
+    """
     # The ratio of integers is exact for equal parts. A result that is a hair too large would be rounded up.
     return steps * _thousandths(to_parts) / _thousandths(from_parts)
 

@@ -25,7 +25,10 @@ NO_REPORT = WorkerReport(accumulation=0, beta1=0.0)
 
 
 def encode_row(agreement: Agreement, report: WorkerReport = NO_REPORT) -> list[int]:
-    """Return one worker's row of the table: its agreement, followed by its report, as integers."""
+    """Return one worker's row of the table: its agreement, followed by its report, as integers.
+
+    Costs are rounded up to thousandths, the learning rate is stored as its float32 bits, and two flags share a cell.
+    """
     # Costs are rounded up to thousandths. The last field is a flag, which needs no cell of its own.
     *costs, has_faster_link = (math.ceil(cost * FIXED_POINT) for cost in report.costs)
 

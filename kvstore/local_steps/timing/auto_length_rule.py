@@ -72,7 +72,10 @@ class RoundCosts(NamedTuple):
     """1 if the link, at its best recent rate, explains little of the transfer time. Only the advice reads this."""
 
     def in_steps_of(self, parts: float) -> RoundCosts:
-        """Return these costs counted in steps that are `parts` times shorter."""
+        """Return these costs counted in steps that are `parts` times shorter.
+
+        The times in steps are multiplied by `parts`. Seconds, the speed, shares and flags stay the same.
+        """
         times = ("flight", "transfer", "overhead", "longest_flight", "background", "upload")
         return self._replace(**{name: parts * getattr(self, name) for name in times})
 
@@ -98,7 +101,10 @@ def longest_delay(length: int) -> int:
 
 
 def assumed_transfer(parameters: int, workers: int) -> float:
-    """Return the seconds for which an exchange occupies the first machine's link, assuming 100 Mbit/s."""
+    """Return the seconds for which an exchange occupies the first machine's link, assuming 100 Mbit/s.
+
+    That is `LINK_SECONDS_PER_PARAMETER` for each parameter and each worker but the first, and so 0 for one worker.
+    """
     return LINK_SECONDS_PER_PARAMETER * parameters * (workers - 1)
 
 
@@ -129,7 +135,11 @@ class LengthRule:
         return Agreement(pivot=0, length_before=length, length_after=length, rule_version=RULE_VERSION)
 
     def estimate(self, parameters: int, step_seconds: float, workers: int = 2) -> int:
-        """Return the length of a round for a model of this size, from assumed instead of measured costs."""
+        """Return the length of a round for a model of this size, from assumed instead of measured costs.
+
+        The exchange is assumed to take `SECONDS_PER_PARAMETER` per parameter, or `assumed_transfer` if that is longer.
+        One fragment's share of it, in steps of `step_seconds`, goes to `length_for`.
+        """
         seconds = max(SECONDS_PER_PARAMETER * parameters, assumed_transfer(parameters, workers))
         return self.length_for(JobLoad(flight=seconds / self.fragments / step_seconds))
 
@@ -197,7 +207,7 @@ class LengthRule:
         return min(cost.flight for cost in costs) if self.overlaps else 0.0
 
     def is_too_long(self, length: int, load: JobLoad) -> bool:
-        """Return whether the link and the CPU would allow rounds that are much shorter than `length`."""
+        """Return whether the length that `load` needs, by `length_for`, is at most `WORTH_SHRINKING` times `length`."""
         return self.length_for(load) <= WORTH_SHRINKING * length
 
     def is_cpu_bound(self, load: JobLoad) -> bool:
@@ -234,13 +244,17 @@ class LengthRule:
     def round_up_length(self, steps: float) -> int:
         """Round `steps` up to a multiple of 3, so that the longest delay is whole steps.
 
-        A pinned length overrides it.
+        The result is at least the number of fragments. If the length is pinned, that length is returned instead.
         """
         steps = max(steps, self.fragments)
         return self.pinned or STALENESS_DIVISOR * math.ceil(steps / STALENESS_DIVISOR)
 
     def resumed(self, saved: Agreement) -> Agreement:
-        """Return a checkpoint's agreement, adapted to the length and the fragments that this job's settings allow."""
+        """Return a checkpoint's agreement, adapted to the length and the fragments that this job's settings allow.
+
+        Both lengths pass through `round_up_length`, and the split is dropped unless `may_split`. If the saved rounds do
+        not fit a pinned length, the pivot and the split are reset to 0.
+        """
         if self.pinned is not None and (
             saved.pivot % self.pinned or {saved.length_before, saved.length_after} != {self.pinned}
         ):

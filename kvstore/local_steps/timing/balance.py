@@ -116,7 +116,10 @@ class Balancer(Piggyback):
 
     @property
     def speed(self) -> int:
-        """This worker's steps per 1e6 seconds, for choosing the length of rounds. It is 0 while the job is held."""
+        """This worker's steps per 1e6 seconds, for choosing the length of rounds.
+
+        It is the median of the recent measurements. It is 0 before the first of them, and while the job is held.
+        """
         return self._speed if self.may_skip and self.held_speeds is None else 0
 
     @property
@@ -125,16 +128,20 @@ class Balancer(Piggyback):
         return self._speeds.relative[self._rank]
 
     def fastest_pace(self, own_pace: float) -> float:
-        """Return the fastest worker's steps per second, estimated from this worker's in the last round.
+        """Return the fastest worker's steps per second: `own_pace` divided by this worker's relative speed.
 
-        If the estimate is far above every reported speed, the relative speed is outdated, and a measured one is used.
+        If that exceeds `SPEED_JUMP` times the highest speed in the last table, the relative speed is outdated. The
+        result is then the larger of `own_pace` and that highest speed.
         """
         pace = own_pace / self.relative_speed
         reported = float(self.result.max()) / SPEED_SCALE
         return pace if pace <= SPEED_JUMP * reported else max(own_pace, reported)
 
     def own_steps(self, length: int) -> int:
-        """Return how many steps this worker takes in a round of this length."""
+        """Return how many steps this worker takes in a round of this length, by `steps_per_round` for its speed.
+
+        The result is at least 1, unless this worker may go on standby.
+        """
         return max(steps_per_round(self._speeds, length)[self._rank], self._fewest_steps)
 
     def next_step(self, steps: int, grid: Grid) -> int:
@@ -176,7 +183,10 @@ class Balancer(Piggyback):
             self.after_round()
 
     def before_round(self) -> NDArray:
-        """Measure this worker's speed in the round that has just ended, and return the table with its entry."""
+        """Measure this worker's speed in the round that has just ended, and return the table with its entry.
+
+        A round without own steps is counted as one on standby, and the previous speed is sent again.
+        """
         # A lap is the time since the last round. It has steps but no own steps if this worker was on standby.
         lap = self._laps.take()
         if lap.own_steps:
@@ -192,7 +202,11 @@ class Balancer(Piggyback):
         return self.own
 
     def after_round(self) -> None:
-        """Read all workers' speeds from the table, and set this worker's steps per round with immediate effect."""
+        """Read all workers' speeds from the table, and set this worker's steps per round with immediate effect.
+
+        While the job is held, all present workers count as equally fast, and their real speeds go to `held_speeds`.
+        This also decides whether this worker may go on standby, and keeps the old values for `keep_previous_steps`.
+        """
         super().after_round()
         speeds = self.result.ravel().tolist()
 
@@ -215,7 +229,12 @@ class Balancer(Piggyback):
         self._fewest_steps = 0 if self.allows_standby and not (self._missing_laps or self._is_warming_up()) else 1
 
     def _is_warming_up(self) -> bool:
-        """Return whether this worker is new enough that its measured speed must not put it on standby yet."""
+        """Return whether this worker is new enough that its measured speed must not put it on standby yet.
+
+        It is while it has taken fewer than `WARM_UP_STEPS` steps or than `WARM_UP_SHARE` of the job's remaining time
+        allows, or while a single step was `SPEED_JUMP` times faster than the measured speed. The warm-up always ends
+        after `WARM_UP_ROUNDS` measured rounds.
+        """
         if self._measured_laps >= WARM_UP_ROUNDS:
             return False
 
@@ -242,7 +261,11 @@ class Balancer(Piggyback):
         self._speed = math.ceil(SPEED_SCALE * median_high(self._recent))
 
     def _note_standby(self, length: int) -> None:
-        """Count a round of `length` steps on standby, and schedule a trial step once enough time has passed."""
+        """Count a round of `length` steps on standby, and schedule a trial step once enough time has passed.
+
+        That is the time of `STANDBY_STEPS` of its own steps for each worker on standby. The recent speeds are then
+        discarded, and the missing measurement makes the worker take a step.
+        """
         self.standby_rounds += 1
         self._idle_steps += length
 

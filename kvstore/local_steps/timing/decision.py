@@ -105,7 +105,11 @@ def next_agreement(current: Agreement, reports: RoundReports, rule: LengthRule) 
 
 
 def _with_next_gain(agreement: Agreement, reports: RoundReports, updates: UpdateStatistics) -> Agreement:
-    """Return `agreement` with the gain that the round's updates call for, and with the script's learning rate."""
+    """Return `agreement` with the gain that the round's updates call for, and with the script's learning rate.
+
+    That rate is the highest that any worker has reported. Without a diversity the gain stays the same, and without a
+    cosine it cannot fall. `has_gained` is set once the gain exceeds 1.
+    """
     machines = updates.machines
     diversity = updates.diversity
     parts = agreement.parts_before
@@ -131,7 +135,11 @@ def _with_next_gain(agreement: Agreement, reports: RoundReports, updates: Update
 
 
 def _with_next_parts(agreement: Agreement, reports: RoundReports, updates: UpdateStatistics) -> Agreement:
-    """Return `agreement` with the round's diversity, and with the division of the accumulation that it calls for."""
+    """Return `agreement` with the round's diversity, and with the division of the accumulation that it calls for.
+
+    `next_division` chooses it, from the smallest accumulation that a worker has reported. It gets no diversity if any
+    worker's updates were made with the previous parts.
+    """
     if updates.diversity is not None:
         agreement = replace(agreement, diversity=quantize(updates.diversity))
 

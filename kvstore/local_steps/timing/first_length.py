@@ -24,6 +24,9 @@ def agree_on_first_length(
 ) -> None:
     """Agree with all workers on a longer length for a large model's first rounds, estimated from its size.
 
+    The shortest of the workers' estimates is adopted by `schedule.auto`, and recorded in the state of the store's
+    checkpoints.
+
     Short rounds would block training until their costs are measured. This is a collective. It does nothing for a small
     model, for a fixed length, or after the first round.
     """
