@@ -91,7 +91,10 @@ class SavedTable(msgspec.Struct, frozen=True):
 
 @dataclass
 class Checkpoint:
-    """The content of one checkpoint file, in memory. As everywhere, 3 and '3' are different keys."""
+    """The content of one checkpoint file, in memory. As everywhere, 3 and '3' are different keys.
+
+    The constructor validates nothing. The arrays are checked when a file is written or read.
+    """
 
     arrays: dict[Key, Arrays] = field(default_factory=dict)
     """The named arrays of each key.
@@ -123,7 +126,10 @@ class Checkpoint:
         return key in self.tables and self.tables[key].optimizer_name is not None
 
     def holds_sums(self, key: Key) -> bool:
-        """Return whether no optimizer updated `key`, so that its value is a sum of gradients and not weights."""
+        """Return whether no optimizer updated `key`, so that its value is a sum of gradients and not weights.
+
+        That is the case if `optimizer` is None and the key has no optimizer of its own. `steps` is not consulted.
+        """
         return self.optimizer is None and not self.has_own_optimizer(key)
 
 
@@ -244,6 +250,8 @@ def _renamed_at_end(path: Path) -> Iterator[BinaryIO]:
 def _created(path: Path) -> Iterator[BinaryIO]:
     """Create `path` and yield the open file, for a file system without renaming. Delete it if the block fails.
 
+    The file is closed at the end of the block.
+
     Raises `FileExistsError` if `path` exists.
     """
     if path.exists():
@@ -279,7 +287,10 @@ def rename(file: Path, path: Path) -> None:
 
 
 def remove_drafts(folder: Path) -> None:
-    """Remove the temporary files of writers that were killed. No writer may be active in `folder`. Raises OSError."""
+    """Remove the temporary files of writers that were killed. No writer may be active in `folder`. Raises OSError.
+
+    Every draft is deleted, whatever its age, host or lock.
+    """
     for draft in folder.glob(DRAFT):
         draft.unlink(missing_ok=True)
 
@@ -297,6 +308,9 @@ def _storable(array: Array, key: Key) -> Array:
 
 def safetensors_layout(tensors: Mapping[str, Array], metadata: dict[str, str]) -> tuple[bytes, list[tuple[str, Array]]]:
     """Return the header of a safetensors file, with its length prefix, and the tensors in their order in the file.
+
+    The tensors are `(name, array)` pairs, sorted by descending element size and then by name, so that each is aligned.
+    The header is padded to a multiple of 8 bytes.
 
     Among the tensors of its element size, the digest comes last.
     """
@@ -350,7 +364,10 @@ def _write(file: BinaryIO, tensors: dict[str, Array], metadata: dict[str, str], 
 
 
 def _flush_folder(folder: Path) -> None:
-    """Flush a folder's entries to disk, so that a renaming survives a power cut."""
+    """Flush a folder's entries to disk, so that a renaming survives a power cut.
+
+    An error of `fsync` is ignored, but failing to open the folder raises `OSError`.
+    """
     handle = os.open(folder, os.O_RDONLY)
     try:
         with contextlib.suppress(OSError):  # Some file systems cannot flush a folder. The file itself is complete.
@@ -361,6 +378,8 @@ def _flush_folder(folder: Path) -> None:
 
 def read_checkpoint(path: str | os.PathLike[str]) -> Checkpoint:
     """Read a whole checkpoint file and verify its digest. The arrays are new and writable.
+
+    The exception is the arrays of row-sparse keys, which are `Streamed` from the file on demand.
 
     Raises:
         CheckpointError: The file is missing, damaged, foreign or inconsistent. `error.path` names it.

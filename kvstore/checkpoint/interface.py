@@ -41,7 +41,10 @@ class Checkpoints:
     resumes_without_file = False
 
     def __init__(self, save: Callable[[Path], None] | None = None) -> None:
-        """Take the store's `save` function, which `save_servers` calls. A subclass that overrides it passes none."""
+        """Start with empty user state, an empty registry and a single-process group.
+
+        `save` is the store's function, which `save_servers` calls. A subclass that overrides that method passes none.
+        """
         self.user_state: UserState = {}
         self.registry = Registry()
         self.steps = StepCheckpoints()
@@ -60,12 +63,18 @@ class Checkpoints:
 
     @property
     def periodic_due(self) -> bool:
-        """Whether a periodic checkpoint is taken at the first push of the next step. Never under `LocalSteps`."""
+        """Whether a periodic checkpoint is taken at the first push of the next step. Never under `LocalSteps`.
+
+        This base class always returns False.
+        """
         return False
 
     @property
     def workers_replaceable(self) -> bool:
-        """Whether the job replaces lost workers. A replacement takes no part in broadcasts, `save` or `load`."""
+        """Whether the job replaces lost workers. A replacement takes no part in broadcasts, `save` or `load`.
+
+        This base class always returns False.
+        """
         return False
 
     def placement(self) -> MachinePlacement:
@@ -83,6 +92,9 @@ class Checkpoints:
 
     def forget_earlier_run(self) -> None:
         """Clear the flags about resuming, because the script begins another training run.
+
+        These are `resuming`, `was_finished`, `lacks_own_checkpoint` and `resumes_without_file`. The registry and
+        `user_state` stay as they are.
 
         That run gets nothing from the checkpoint that the job resumed from.
         """

@@ -29,6 +29,8 @@ MIN_RETENTION_SECONDS = 120.0
 def upload_rate(config: Config) -> float:
     """Return the rate, in MB/s, at which the checkpoint directory uploads, or 0 if closing a file stores it.
 
+    A joined machine, or a job without a checkpoint directory, assumes no rate, and gets 0 unless one is configured.
+
     A configured rate takes precedence. Otherwise it is `ASSUMED_RATE` for a mount that may upload in the background.
     """
     if config.checkpoint_upload_rate is not None:
@@ -44,6 +46,9 @@ def upload_seconds(size: int, rate: float) -> float:
 
 def spared(ages: Mapping[T, float], size: int, rate: float) -> set[T]:
     """Return the checkpoints that must not be deleted: the youngest that counts as uploaded, and the next younger.
+
+    A checkpoint counts as uploaded at `UPLOAD_TIME_MARGIN` times its assumed upload time, but not before
+    `MIN_RETENTION_SECONDS`. If none does yet, only the oldest is spared.
 
     `ages` has each checkpoint's age in seconds, `size` is a checkpoint's size in bytes, and `rate` is in MB/s.
     """

@@ -38,6 +38,8 @@ STAGED = ".new"
 class SavedFile:
     """A checkpoint that `save` wrote: the main file at `path`, and the workers' files beside it.
 
+    It holds only the path, which is not checked. Each method reads the files again.
+
     It has the same reading methods as `PeriodicCheckpoint`. They raise `CheckpointError`.
     """
 
@@ -55,7 +57,7 @@ class SavedFile:
         return max(read_header(self.path).rounds.values(), default=0)
 
     def read(self) -> Checkpoint:
-        """Return the servers' state and the replicated registered state."""
+        """Read and verify the main file, and return the servers' state and the replicated registered state."""
         return read_checkpoint(self.path)
 
     def header(self) -> Checkpoint:
@@ -92,7 +94,10 @@ class SavedFile:
         return Checkpoint()
 
     def ranks(self) -> set[int]:
-        """Return the ranks that have a file of this save, staged or not."""
+        """Return the ranks that have a file of this save, staged or not.
+
+        This reads the header of each PATH.rankN to compare its save id. Unreadable files are left out.
+        """
         files = self.path.parent.glob(f"{glob.escape(self.path.name)}.rank*")
         ranks = {file: file.name.removesuffix(STAGED).rpartition(".rank")[2] for file in files}
         return {int(rank) for file, rank in ranks.items() if rank.isdecimal() and self._belongs(file)}
@@ -179,6 +184,8 @@ def staged(path: Path) -> Path:
 def find_checkpoint(path: str | Path) -> Source:
     """Return the latest usable periodic checkpoint if `path` is a directory, and otherwise a `SavedFile` for it.
 
+    The file of a `SavedFile` is not opened here, so it need not exist.
+
     Raises `CheckpointError` if the directory has no usable checkpoint.
     """
     with suppress(OSError):  # Reading the file will report the error.
@@ -220,6 +227,9 @@ def read_for_resume(source: Source) -> Checkpoint:
 
 def resume_text_of(file: SavedFile) -> str:
     """Return the value of `KVSTORE_RESUME` for a file of `save`, in the format of `resume_text`.
+
+    The value is a JSON list: the path, the round, the run's name, 0 parts, the user state, and the lineage, which has
+    only that run. The whole file is read to verify its digest.
 
     The file begins a run, which is named by its digest. Raises `CheckpointError` if the file is damaged, is only part
     of a checkpoint, or holds no model.

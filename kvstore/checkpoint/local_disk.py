@@ -110,6 +110,8 @@ class LocalDisk:
     def files(self) -> list[WorkerFile]:
         """Return the workers' files on this machine that this job may use, the most suitable first.
 
+        The folders of all trainings in the state directory are searched, by file name only.
+
         This job's files come first, the latest first. Those of the job that it resumed from follow, by their distance
         from the resumed round: a machine that takes over may have written another last round than this one.
         """
@@ -122,7 +124,10 @@ class LocalDisk:
         return this_jobs + sorted(earlier, key=lambda file: (abs(file.round - resumed_from.round), file.round))
 
     def latest_copy(self) -> PeriodicCheckpoint | None:
-        """Return the latest local copy of the servers' part, from which this machine can take over, or None."""
+        """Return the latest local copy of the servers' part, from which this machine can take over, or None.
+
+        It is found by the file names in this training's folder, and is not verified. An unreadable folder gives None.
+        """
         with suppress(OSError):
             return max(parts_in(self._root / self._name), default=None) if self._root else None
         return None
@@ -155,7 +160,10 @@ class LocalDisk:
                 continuations.record(self.ensure_folder(), self._earlier_jobs)
 
     def resumed_files(self) -> dict[int, WorkerFile]:
-        """Return this machine's files of the checkpoint with which the job began, by the rank that wrote them."""
+        """Return this machine's files of the checkpoint with which the job began, by the rank that wrote them.
+
+        Only files with exactly that checkpoint's round and job count. The result is empty if the job did not resume.
+        """
         return {file.rank: file for file in self.files() if self._is_resumed(file)}
 
     def write(
@@ -220,7 +228,10 @@ class LocalDisk:
         self._remove_old_rounds()
 
     def remove(self) -> None:
-        """Remove this training's files and folder, whichever of this machine's workers wrote them."""
+        """Remove this training's files and folder, whichever of this machine's workers wrote them.
+
+        Unrelated files stay, and then so does the folder. Errors are ignored.
+        """
         if self._root is not None:
             _remove_training(self._root / self._name)
 
@@ -256,7 +267,10 @@ class LocalDisk:
         return file.job == self._job, self._is_resumed(file), file.round, file.job
 
     def _remove_old_rounds(self) -> None:
-        """Delete all but the best `KEPT_COPIES` copies, and the workers' files of all but `KEPT_ROUNDS` rounds."""
+        """Delete all but the best `KEPT_COPIES` copies, and the workers' files of all but `KEPT_ROUNDS` rounds.
+
+        `_priority` ranks both, within this training's folder. Errors in deleting are ignored.
+        """
         if self._root is None:
             return
 
@@ -275,6 +289,8 @@ class LocalDisk:
     def _remove_other_trainings(self) -> None:
         """Delete the folders of other idle trainings that are beyond `KEPT_TRAININGS`, or older than `KEPT_SECONDS`.
 
+        A folder is idle if it has not changed for an hour, and the most recently changed are kept.
+
         This machine is never told that a training was given up, so it can only judge by age.
         """
         ages = {folder: _age(folder) for folder in self._folders() if folder.name != self._name}
@@ -287,7 +303,10 @@ class LocalDisk:
 
 
 def disk_of(directory: str, job: str, resume: str) -> LocalDisk:
-    """Create the `LocalDisk` of a job from its checkpoint directory, its id and its value of `KVSTORE_RESUME`."""
+    """Create the `LocalDisk` of a job from its checkpoint directory, its id and its value of `KVSTORE_RESUME`.
+
+    No folder is created yet.
+    """
     return LocalDisk(directory, job_hash(job), jobs_resumed(resume), resumed(resume)[0] if resume else None)
 
 

@@ -25,6 +25,8 @@ class ReusedMemory:
     def take(self, size: int) -> NDArray:
         """Return an uninitialized array of `size` bytes, from an unused buffer if one is large enough.
 
+        Otherwise a new buffer is allocated, with `_SPARE_BYTES` to spare, and joins the pool. The call never waits.
+
         The buffer is reused once nothing refers to the result, or to a view of it. Buffers that are too small leave the
         pool.
         """

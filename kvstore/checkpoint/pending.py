@@ -76,6 +76,8 @@ So callers report what has happened, without knowing whether a checkpoint is pen
 class PendingCheckpointTracker:
     """Tracks the `PendingCheckpointState` of one worker's pending periodic checkpoint.
 
+    It holds only the state, which starts as `NONE`, and no checkpoint data or lock.
+
     The training thread changes it. The thread that saves on SIGTERM reads `is_awaited`.
     """
 
@@ -92,7 +94,10 @@ class PendingCheckpointTracker:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether a checkpoint has begun but is not settled, so that a newer one will soon be in reserve."""
+        """Whether a checkpoint has begun but is not settled, so that a newer one will soon be in reserve.
+
+        That is so in the states `ANNOUNCED`, `COPIED` and `COMPLETE`, but not in `UNSETTLED`.
+        """
         return self.state in (
             PendingCheckpointState.ANNOUNCED,
             PendingCheckpointState.COPIED,

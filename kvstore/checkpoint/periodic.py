@@ -97,7 +97,10 @@ class PeriodicCheckpoint(NamedTuple):
         return WorkerFile(self.folder, self.round, self.job, rank).path
 
     def ranks(self) -> set[int]:
-        """Return the ranks whose workers' files of this checkpoint exist in the folder."""
+        """Return the ranks whose workers' files of this checkpoint exist in the folder.
+
+        Only the file names are examined. An unreadable folder gives an empty set.
+        """
         return {file.rank for file in worker_files_in(self.folder) if (file.round, file.job) == (self.round, self.job)}
 
     def read(self) -> Checkpoint:
@@ -105,7 +108,11 @@ class PeriodicCheckpoint(NamedTuple):
         return read_parts(self)
 
     def header(self) -> Checkpoint:
-        """Read all parts, and return their content without the keys' arrays."""
+        """Read all parts, and return their content without the keys' arrays.
+
+        Unlike `SavedFile.header`, this reads and verifies everything, and only then drops the arrays. Registered state
+        is included.
+        """
         return replace(self.read(), arrays={})
 
     def read_worker(self, rank: int) -> Checkpoint:
@@ -234,6 +241,9 @@ def _needed_in_bucket(
 ) -> set[tuple[int, str]]:
     """Return the `(round, job)` of the checkpoints to keep because they may be the last to have reached the bucket.
 
+    These are the ones that `late_uploads.spared` picks by file age. The last `KEPT_CHECKPOINTS` complete checkpoints of
+    `earlier_jobs` are added, or without any, this job's first.
+
     Ages are measured against the files of `latest`. `found` is the result of `parts_in`, and `rate` is in MB/s.
     """
     # Find the time at which each checkpoint was last written, and the size of the largest.
@@ -265,6 +275,8 @@ def _needed_in_bucket(
 def parts_in(folder: Path) -> dict[PeriodicCheckpoint, set[int]]:
     """Return all checkpoints in `folder`, complete or not, each with the numbers of its existing parts.
 
+    Only the file names are examined, so a listed part may be damaged.
+
     Raises `OSError`.
     """
     found: defaultdict[PeriodicCheckpoint, set[int]] = defaultdict(set)
@@ -289,7 +301,10 @@ def complete(found: Mapping[PeriodicCheckpoint, set[int]]) -> list[PeriodicCheck
 
 
 def latest_round(folder: Path) -> int:
-    """Return the round of the latest complete checkpoint in `folder`, or 0 if there is none. Raises `OSError`."""
+    """Return the round of the latest complete checkpoint in `folder`, or 0 if there is none. Raises `OSError`.
+
+    Completeness is judged by the file names alone, and the checkpoints of all jobs count.
+    """
     return max((checkpoint.round for checkpoint in complete(parts_in(folder))), default=0)
 
 
@@ -386,7 +401,10 @@ def latest_whole(folder: Path) -> PeriodicCheckpoint:
 
 
 def _is_whole(periodic: PeriodicCheckpoint, parts: int) -> bool:
-    """Return whether a checkpoint with `parts` existing parts is complete and undamaged. If not, log a warning."""
+    """Return whether a checkpoint with `parts` existing parts is complete and undamaged. If not, log a warning.
+
+    Every part is read to verify its digest. The workers' files are not considered.
+    """
     if parts < periodic.parts:
         fault = f"only {parts} of its {periodic.parts} parts exist"
     else:
@@ -412,6 +430,9 @@ def _damage(path: Path) -> str:
 
 def read_parts(periodic: PeriodicCheckpoint) -> Checkpoint:
     """Read all parts of `periodic`, and join their chunks into one checkpoint, as `save` would have written it.
+
+    Each key's step count is the highest of its chunks, and its round count is the checkpoint's round. The workers' own
+    files are not read.
 
     Raises `CheckpointError` if a part is missing or damaged, or is not a part of a periodic checkpoint.
     """

@@ -45,7 +45,10 @@ class MachinePlacement:
         return _checkpoint_bytes(self.folder)
 
     def exports_through_memory(self) -> bool:
-        """Return whether the job saves its final model under TMPDIR, and that is on a RAM disk."""
+        """Return whether the job saves its final model under TMPDIR, and that is on a RAM disk.
+
+        A job counts as saving there whenever it has a checkpoint `folder`.
+        """
         with suppress(OSError):  # There is no usable TMPDIR.
             return self.folder is not None and _is_in_memory(Path(tempfile.gettempdir()))
         return False
@@ -57,7 +60,7 @@ def _is_in_memory(folder: Path) -> bool:
 
 
 def _checkpoint_bytes(folder: Path) -> int:
-    """Return the total size of the checkpoint files in `folder`, or 0 if they cannot be read."""
+    """Return the total size of the files round-* directly in `folder`, or 0 after any `OSError`."""
     with suppress(OSError):
         return sum(path.stat().st_size for path in folder.glob("round-*"))
     return 0

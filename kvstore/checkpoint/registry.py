@@ -77,6 +77,8 @@ class Registry:
     def add(self, name: str, entry: Entry) -> NDArray | None:
         """Register `entry` for as long as the caller holds it.
 
+        An earlier entry of that name is replaced silently. The state is not restored: that is left to the caller.
+
         Remove and return the unclaimed state of `name`, if any.
         """
         self._entries[name] = entry
@@ -113,6 +115,9 @@ class Registry:
     @contextlib.contextmanager
     def restoring(self, checkpoint: Checkpoint, source: str) -> Iterator[None]:
         """Restore the entries from `checkpoint`, and roll all of them back if that or the `with` block fails.
+
+        The entries are restored before the block runs, and each one's current state is serialized first, for the
+        rollback. Entries without `restore`, or without a state in the checkpoint, are skipped.
 
         `source` describes the checkpoint in error messages.
         """
@@ -155,7 +160,10 @@ class Registry:
                 method(checkpoint)
 
     def warn_of_unclaimed(self, source: str) -> None:
-        """Log a warning if the checkpoint `source` had the state of objects that are not registered."""
+        """Log a warning if the checkpoint `source` had the state of objects that are not registered.
+
+        The warning gives the number of states in `unclaimed`, which stay there.
+        """
         if self.unclaimed:
             log.warning(
                 "%s contains the state of %d more objects than are registered: call register_state as in the run that "

@@ -31,6 +31,9 @@ def file_to_load(path: str | os.PathLike[str], shard: int) -> Path:
 def keep_previous(path: str | os.PathLike[str]) -> None:
     """Link the existing shard files into the directory PATH.previous-shards. Call this before any job saves.
 
+    Nothing is created if there are no shard files. They are hard-linked, or else copied, and the directory appears
+    atomically.
+
     If that directory exists, it is kept as it is. Raises `CheckpointError`.
     """
     previous = _previous(path)
@@ -53,6 +56,8 @@ def keep_previous(path: str | os.PathLike[str]) -> None:
 
 def drop_previous(path: str | os.PathLike[str]) -> None:
     """Remove PATH.previous-shards, which commits the new files. Call this once all jobs have saved.
+
+    If the directory does not exist, nothing happens.
 
     Raises `CheckpointError`.
     """

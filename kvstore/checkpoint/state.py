@@ -46,6 +46,8 @@ def save_state(
 ) -> None:
     """Write `checkpoint` to `path` with the name of the optimizer `spec`, and with `dump_optimizer` its settings.
 
+    The optimizer's fields are set on `checkpoint` itself, unless `spec` is None.
+
     This warns if the keys are at different rounds.
 
     Raises:
@@ -141,6 +143,8 @@ def convert_global_weights(checkpoint: Checkpoint, keys: Mapping[Key, Extent]) -
 def share_of(checkpoint: Checkpoint, keys: Sequence[Key], own: bool = False) -> Checkpoint:
     """Return a checkpoint with only the arrays and steps of `keys`, and the name of their optimizer.
 
+    The arrays are shared with `checkpoint`, not copied.
+
     With `own`, that is the first key's own optimizer, if it has one.
     """
     table = checkpoint.tables.get(keys[0], SavedTable()) if own else SavedTable()
@@ -153,6 +157,8 @@ def share_of(checkpoint: Checkpoint, keys: Sequence[Key], own: bool = False) -> 
 
 def saved_table(spec: OptimizerSpec | None, dump_optimizer: bool = True) -> SavedTable:
     """Return the entry of `Checkpoint.tables` for a row-sparse key whose own optimizer is `spec`, or None.
+
+    If `spec` is None, the result is an empty `SavedTable`.
 
     Without `dump_optimizer`, the entry has only the optimizer's name.
     """
@@ -183,7 +189,11 @@ def make_dense(path: str, checkpoint: Checkpoint, key: Key) -> None:
 
 
 def optimizer_part(checkpoint: Checkpoint) -> Checkpoint:
-    """Return the part of `checkpoint` that `save_optimizer_states` keeps: the optimizer, its state and the steps."""
+    """Return the part of `checkpoint` that `save_optimizer_states` keeps: the optimizer, its state and the steps.
+
+    The result is a new `Checkpoint` that shares its data with the argument. It includes the table entries, and omits
+    the keys' values.
+    """
     states = {key: prefixed(OPTIMIZER, below(OPTIMIZER, arrays)) for key, arrays in checkpoint.arrays.items()}
     return Checkpoint(
         arrays={key: state for key, state in states.items() if state},

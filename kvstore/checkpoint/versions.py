@@ -21,6 +21,8 @@ _PREVIOUS = re.compile(r"(.+)\.previous-([0-9]+)(\.[^.]+)")
 def supersede(file: Path, path: Path) -> None:
     """Rename the complete `file` to `path`, after renaming any file there to its next previous version.
 
+    That is NAME.previous-N.EXT, with N one above the highest that exists. No version is deleted.
+
     Raises `CheckpointError`.
     """
     if path.is_file():

@@ -118,7 +118,7 @@ class Slot:
 
     @property
     def samples(self) -> int:
-        """The samples on which this slot's processes have trained: `earlier_samples` plus those of the latest report."""
+        """The samples on which this slot's processes have trained: `earlier_samples` plus the latest report's."""
         return self.earlier_samples + (self.report.samples if self.report else 0)
 
     @property
