@@ -57,7 +57,10 @@ def seed_globally(seed: int, device: torch.device) -> None:
 
 
 def gpu_generators(device: torch.device) -> tuple[torch.Generator, ...]:
-    """Return the global generators of all devices of this type. Using them allocates nothing on those devices."""
+    """Return the global generators of all devices of this type, or () if its backend lists none.
+
+    They are `torch.<type>.default_generators`, so the CPU gives (). Using them allocates nothing on those devices.
+    """
     return tuple(getattr(getattr(torch, device.type), "default_generators", ()))
 
 
@@ -73,7 +76,11 @@ def set_initial_seed(seed: int) -> None:
 
 @contextmanager
 def seeded_temporarily(owner: object, seed: int = 0) -> Iterator[None]:
-    """Seed the global generators and those found in `owner`'s attributes, and restore them after the block."""
+    """Seed the global generators and those found in `owner`'s attributes, and restore them after the block.
+
+    The global ones are those of Python, NumPy and PyTorch's CPU, and get `seed` modulo 2**32. Each generator within
+    `_DEPTH` levels of `owner` gets its own seed, which is derived from that.
+    """
     # NumPy accepts only seeds below 2**32. Each of the owner's generators gets its own seed, derived from this one.
     seed %= 2**32
     seeds = random.Random(seed)
@@ -104,6 +111,7 @@ def _seed(generator: Any, seed: int, restore: ExitStack) -> None:
 def _generators(value: object, depth: int, seen: set[int]) -> Iterator[Any]:
     """Yield the random generators that are reachable from `value` through `depth` levels of attributes and lists.
 
+    Only the first `_MAX_SEARCHED_ITEMS` items of a list or tuple are searched, and no dicts, classes or Python modules.
     `seen` collects the IDs of visited objects, so that each generator is yielded once.
     """
     if id(value) in seen:

@@ -133,11 +133,17 @@ class RegisteredState:
                 self._register(str(index), stateful, label, self._replicated, partial(self._serialize_periodic, index))
 
     def add_per_rank(self, name: str, stateful: Any) -> None:
-        """Register an object whose state differs between ranks. It is identified by `name`, not by its order."""
+        """Register an object whose state differs between ranks, and load its saved state if there is any.
+
+        It is identified by `name`, not by its order, and is not added to `objects`.
+        """
         self._register(name, stateful, name, False, partial(serialize, stateful))
 
     def add_frozen(self, frozen: FrozenState | Mapping[str, torch.Tensor]) -> None:
         """Register the untrained tensors of the binding's model, and load them if a checkpoint has them.
+
+        For replicated state in a resumed job, the saved values are broadcast, so all ranks must call it. A worker
+        without a checkpoint of its own takes them from the job's latest files.
 
         Call this before any other method that may register frozen tensors. Checkpoints have an entry for them only once
         a parameter is modified, so a missing entry causes no warning.
@@ -250,7 +256,11 @@ class RegisteredState:
         """Load serialized state into `stateful` as training resumes, and return whether it was loaded.
 
         If the script has switched to another kind of optimizer, the states of that optimizer (with a warning) and of
-        its schedulers are skipped. `label` and `source` name the object and the checkpoint in messages.
+        its schedulers are skipped. Only then is the result False. `label` and `source` name the object and the
+        checkpoint in messages.
+
+        The `lr` and `betas` that an optimizer loads from a checkpoint of gradkv 0.6.0 are remembered, and restored
+        after its scheduler has loaded.
         """
         unwrapped = represented(stateful)
 
@@ -282,7 +292,7 @@ class RegisteredState:
         return True
 
     def _entry_name(self, name: str) -> str:
-        """Return the name under which checkpoints store this binding's entry `name`."""
+        """Return the name under which checkpoints store this binding's entry: `<prefix>kept state <name>`."""
         return f"{self._prefix}kept state {name}"
 
     def add_to_save(self, name: str, state_dict: Callable[[], Any]) -> Any:
@@ -298,7 +308,8 @@ class RegisteredState:
     def add_to_periodic(self, name: str, state: Callable[[], NDArray | None]) -> NDArray | None:
         """Register a function that returns extra bytes of this worker for periodic checkpoints only.
 
-        Return the bytes that this rank has saved earlier, or None.
+        Return the bytes that this rank has saved earlier, or None. They come from the checkpoint that was read, or for
+        a replacement or joiner, from the latest file of its own rank.
         """
         self._entries.append(_BindingEntry(name, False, lambda: None))
         if self._checkpoints.periodic:
@@ -316,11 +327,11 @@ class RegisteredState:
         self._checkpoints.steps.copy_again([self._entry_name(name)])
 
     def saved_state(self, name: str, checkpoint: Checkpoint) -> Any:
-        """Return the state that `checkpoint` holds for the `add_to_save` entry `name`, or None."""
+        """Deserialize and return the state that `checkpoint` holds for the `add_to_save` entry `name`, or None."""
         return deserialize(checkpoint.registered.get(self._prefix + name), name)
 
     def after_load(self, method: Callable[[Checkpoint], None]) -> None:
-        """Register a method of the binding to be called at the end of each `load` of the store."""
+        """Have the store call a bound method, held weakly, with the checkpoint at the end of each `load`."""
         self._checkpoints.after_load(method)
 
     def _restore_replacement(self, stateful: Any, name: str, label: str) -> None:
@@ -353,7 +364,10 @@ class RegisteredState:
         return [self._checkpoints.latest_worker_state(ranks) for ranks in ([self._store.rank], others)]
 
     def release_checkpoints(self) -> None:
-        """Free the checkpoints that a replacement worker has read. Call this once training has begun."""
+        """Drop the cached `_latest_states` that a replacement worker has read, to free their memory.
+
+        Call this once training has begun.
+        """
         vars(self).pop("_latest_states", None)
 
     def copy_again(self, objects: Collection[Any]) -> None:
@@ -400,7 +414,8 @@ class NamedTensors:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Copy the saved values into the tensors in place. Raise ValueError if a shape differs.
 
-        A buffer is resized instead if it, or its saved value, has at most one element.
+        A buffer is resized instead if it, or its saved value, has at most one element. A tensor that the state lacks
+        raises KeyError, unless it is one of `others`. Saved values without a tensor are ignored.
         """
         saved = dict(state["tensors"])
         others = {name: tensor for name, tensor in self._others.items() if name in saved}
@@ -428,12 +443,15 @@ def is_shareable(stateful: Any) -> bool:
 
 
 def is_scheduler(stateful: Any) -> bool:
-    """Return whether the object is a learning-rate scheduler of any kind, or a framework's wrapper of one."""
+    """Return whether the object has `get_last_lr`, as learning-rate schedulers and their wrappers do."""
     return hasattr(stateful, "get_last_lr")
 
 
 def is_schedule(stateful: Any) -> bool:
-    """Return whether the object is a scheduler whose state depends only on the number of its steps."""
+    """Return whether the object is a scheduler whose state depends only on the number of its steps.
+
+    That is any `LRScheduler` with a `last_epoch`, except for `ReduceLROnPlateau`.
+    """
     return (
         isinstance(stateful, torch.optim.lr_scheduler.LRScheduler)
         and not isinstance(stateful, torch.optim.lr_scheduler.ReduceLROnPlateau)
@@ -460,7 +478,7 @@ def persistent_buffers(module: Source) -> dict[str, torch.Tensor]:
 def _scaled_settings(group: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings of a parameter group that `auto_scale` changes: `lr` and `betas`.
 
-    A setting that is a tensor is left out, because a scheduler fills it in place.
+    Only floats and tuples are included. A setting that is a tensor is left out, because a scheduler fills it in place.
     """
     return {name: group[name] for name in ("lr", "betas") if isinstance(group.get(name), float | tuple)}
 
@@ -480,7 +498,10 @@ def _serialize_frozen(frozen: FrozenState, steps: StepCheckpoints | None = None)
 
 
 def _buffers(module: torch.nn.Module, parameters: Parameters) -> dict[str, torch.Tensor]:
-    """Return the module's persistent buffers that the store's checkpoints hold: neither renamed nor excluded."""
+    """Return the module's persistent buffers that the store's checkpoints hold, by name.
+
+    A buffer is left out if the state dict has it under another name, or if it is in `parameters.excluded`.
+    """
     state = module.state_dict()
     excluded = set(map(id, parameters.excluded.values()))
     return {name: b for name, b in persistent_buffers(module).items() if name in state and id(b) not in excluded}

@@ -79,6 +79,7 @@ class StateDictWrapper:
     """
 
     def __init__(self, state_dict: Callable[[], Any] = dict) -> None:
+        """Use the given function as the `state_dict` method. By default, it returns an empty dict."""
         self.state_dict = state_dict
 
     def load_state_dict(self, state: Any) -> None:
@@ -188,7 +189,11 @@ def _moves_state(stateful: Any) -> bool:
 
 
 def other_optimizer(stateful: Any, data: NDArray) -> str | None:
-    """Return the kind of optimizer that saved `data`, if `stateful` is an optimizer of a different kind, or None."""
+    """Return the kind of optimizer that saved `data`, if `stateful` is an optimizer of a different kind, or None.
+
+    The kind is a result of `kind_of`, or "another optimizer" if the data records none and appears to be another's.
+    Unreadable data gives None.
+    """
     unwrapped = represented(stateful)
     if (optimizer := optimizer_in(unwrapped)) is None:
         return None
@@ -218,7 +223,10 @@ def records_optimizer_kind(data: NDArray) -> bool:
 
 
 def _header(data: NDArray | bytes) -> Any:
-    """Parse the JSON header of a safetensors file. The file begins with the header's length, in 8 bytes."""
+    """Return the parsed JSON header of a safetensors file, with its tensor entries and `__metadata__`.
+
+    The file begins with the header's length, in 8 bytes.
+    """
     header_length = int.from_bytes(bytes(data[:8]), "little")
     return json.loads(bytes(data[8 : 8 + header_length]))
 
@@ -237,7 +245,10 @@ def warn_of_other_replica(name: str) -> None:
 
 
 def _stands_for(saved_name: Any, plain: Mapping[str, Any]) -> Any:
-    """Return the name of the class that saved state belongs to, looking through a `PerProcess` wrapper."""
+    """Return the name of the class that saved state belongs to, looking through a `PerProcess` wrapper.
+
+    That is `saved_name`, unless it is "PerProcess" and the state in `plain` has the entry `PER_PROCESS_OF`.
+    """
     if saved_name == "PerProcess":
         return plain["state"].get(PER_PROCESS_OF, saved_name)
     return saved_name
@@ -357,7 +368,11 @@ class _Encoder:
         return {tag: content}
 
     def _tensor(self, tensor: Any, place: str) -> dict[str, Any]:
-        """Add a tensor of any kind to `tensors`, and return the tagged JSON data from which it can be rebuilt."""
+        """Add a tensor of any kind to `tensors`, and return the tagged JSON data from which it can be rebuilt.
+
+        Subclasses and special layouts are added as their parts, and a DTensor as its local shard. A plain tensor that
+        occurs again gets a new name for the same array.
+        """
         # A tensor that occurs again reuses the array that was collected for it, under a new name.
         if id(tensor) in self._plain:
             _, first_name = self._plain[id(tensor)]
@@ -391,7 +406,8 @@ class _Encoder:
     def _add(self, array: Any, place: str) -> str:
         """Add an array to `tensors` under a unique name derived from `place`, and return that name.
 
-        Raises CheckpointError if the array cannot be saved.
+        The name is `place`, with `#<number>` appended if that is taken. A tensor on a device stays there, and any other
+        array is kept as a NumPy view. Raises CheckpointError if the array cannot be saved.
         """
         # The keys 3 and "3" have the same place.
         name = f"{place}#{len(self.tensors)}" if place in self.tensors else place
@@ -406,7 +422,11 @@ class _Encoder:
 
 
 def _is_plain(tensor: torch.Tensor) -> bool:
-    """Return whether the tensor is an ordinary dense one, whose elements can be written to a file unchanged."""
+    """Return whether the tensor is an ordinary dense one, whose elements can be written to a file unchanged.
+
+    That is an exact `torch.Tensor` with a dtype in `STORED_DTYPES`, which is neither nested nor a negative view. A
+    `Parameter` is not plain.
+    """
     is_dense = type(tensor) is torch.Tensor and has_elements(tensor) and not tensor.is_nested
     return is_dense and tensor.dtype in STORED_DTYPES and not tensor.is_neg()
 
@@ -592,7 +612,10 @@ def _scheduled_groups(stateful: Any) -> Any:
 
 
 def stored_name(stateful: Any) -> str:
-    """Return the class name that serialized state records for this object."""
+    """Return the class name that serialized state records for this object.
+
+    That is the name of its class, or for a renamed class, the earlier name in `_STORED_NAMES`.
+    """
     return _STORED_NAMES.get(type(stateful).__name__, type(stateful).__name__)
 
 

@@ -13,7 +13,11 @@ _BY_COLUMN = (torch.sparse_csc, torch.sparse_bsc)
 
 
 def take_apart(tensor: torch.Tensor) -> list[Any] | None:
-    """Return `[kind, *parts]` for a nested, meta, sparse or quantized tensor, or None for any other tensor."""
+    """Return `[kind, *parts]` for a nested, meta, sparse or quantized tensor, or None for any other tensor.
+
+    `kind` is a string such as "coo", and the parts are the dense tensors and plain values that `rebuild` needs. Of the
+    quantized dtypes, only qint8, quint8 and qint32 are supported, and the others give None.
+    """
     if tensor.is_nested:
         return ["nested", list(tensor.unbind())]
 

@@ -121,7 +121,8 @@ def _check_layouts(summaries: Gathered[_Summary], own_rank: int, own: _Summary, 
 def _source(summaries: Gathered[_Summary], index: int) -> int:
     """Return the rank that supplies tensor `index`: the first that has no NaN in it, preferring values not stale.
 
-    Infinity is not a fault, because masks and observers contain it.
+    If all ranks have NaN in it, the same preference picks one of them. Infinity is not a fault, because masks and
+    observers contain it.
     """
     # False sorts before True, and `min` takes the first of equal ranks.
     return min(summaries, key=lambda rank: (index in summaries[rank].with_nan, index in summaries[rank].stale))
@@ -226,12 +227,18 @@ def _summarize(tensors: Mapping[str, Tensor], stale: Collection[str], any_precis
 
 
 def _may_grow(tensor: Tensor) -> bool:
-    """Return whether the tensor is a buffer, whose shape may depend on the rank's data, as an observer's does."""
+    """Return whether the tensor is a buffer, whose shape may depend on the rank's data, as an observer's does.
+
+    Any tensor counts that is not a `Parameter`, does not require gradients, and is not sharded.
+    """
     return not (isinstance(tensor, nn.Parameter) or tensor.requires_grad or is_sharded(tensor))
 
 
 def _batches(sizes: Mapping[str, int]) -> Iterator[list[str]]:
-    """Group the names, in order, into batches of at most `BATCH_BYTES`. A larger tensor gets a batch of its own."""
+    """Group the names, in order, into batches of at most `BATCH_BYTES`. A larger tensor gets a batch of its own.
+
+    Without any names, it yields one empty batch.
+    """
     batch: list[str] = []
     size = 0
     for name, nbytes in sizes.items():

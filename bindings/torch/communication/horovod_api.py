@@ -60,6 +60,9 @@ def broadcast_optimizer_state(
 ) -> None:
     """Give every rank the state and the settings of rank 0's optimizer. Every rank must call it.
 
+    The state is serialized and broadcast through the store. A rank that receives nothing, as when rank 0 is gone, keeps
+    its own state with a warning.
+
     Use it, for example, after only rank 0 has read a checkpoint.
 
     Args:
@@ -94,6 +97,8 @@ def equalize_workers(
     any_precision: bool = False,
 ) -> list[str]:
     """Make `tensors` equal, in place, among the store's current workers, and return the names that differed.
+
+    Only the tensors whose checksums differ are sent. Without tensors, or with a single worker, it returns [] at once.
 
     All these workers must call it at the same round.
 

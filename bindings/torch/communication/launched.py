@@ -11,7 +11,8 @@ from kvstore.launchers.guard import REMOTE_MARK
 def worker_name() -> str | None:
     """Return a string that identifies the launched worker, or None if gradkv did not launch this process.
 
-    The string is built from environment variables, so child processes inherit it.
+    The string joins the worker ID, the value of `REMOTE_MARK` and the local rank, and is None if the first two are
+    unset. They are environment variables, so child processes inherit it.
     """
     worker = os.environ.get(ENVIRONMENT["worker_id"])
     remote = os.environ.get(REMOTE_MARK)

@@ -19,7 +19,8 @@ log = logging.getLogger("kvstore")
 def warn_if_muon(optimizer: torch.optim.Optimizer, compression: Compression | None) -> bool:
     """Warn if a Muon optimizer is combined with the `auto` codec at its default bits. Return whether it warned.
 
-    A user who has set `bits` explicitly is not warned.
+    An optimizer counts as Muon if its class name contains "muon", in any case. A user who has set `bits` explicitly is
+    not warned.
     """
     fields = {} if compression is None else codec_fields(compression)
     if fields.get("type") != "auto" or "bits" in fields or "muon" not in type(optimizer).__name__.lower():
@@ -51,6 +52,6 @@ class MuonWatcher:
             self._handle.remove()
 
     def _check(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        """Record that an optimizer has stepped, and warn about it unless a warning has been given already."""
+        """Record that an optimizer has stepped, and run `warn_if_muon` on it unless that has already warned."""
         self._stepped = True
         self._warned = self._warned or warn_if_muon(optimizer, self._compression)

@@ -34,9 +34,9 @@ def through_host(outs: Mapping[Key, Tensor], start: Callable[[dict[Key, Tensor]]
 
 
 def host_buffers(tensors: Mapping[Key, Tensor]) -> dict[Key, Tensor]:
-    """Return a new contiguous host tensor with the shape and dtype of each given tensor.
+    """Return a new contiguous host tensor with the shape and dtype of each given tensor, by key.
 
-    The buffers for CUDA tensors are views of a few blocks of pinned memory.
+    No values are copied. The buffers for CUDA tensors are views of a few blocks of pinned memory.
     """
     buffers = {key: host_like(tensor) for key, tensor in tensors.items() if not tensor.is_cuda}
     for size, offsets in pack({key: tensor.nbytes for key, tensor in tensors.items() if tensor.is_cuda}):
