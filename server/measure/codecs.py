@@ -78,7 +78,7 @@ class CodecMeasurement:
 
     @property
     def usable(self) -> bool:
-        """Whether the codec worked and suits the arrays."""
+        """Whether the codec worked and suits the arrays: both `error` and `unfit` are empty."""
         return not self.error and not self.unfit
 
     @property
@@ -87,7 +87,10 @@ class CodecMeasurement:
         return self.nmse + (self.pull.nmse if self.pull else 0.0)
 
     def coding(self) -> CodecCost:
-        """Return the codec's `CodecCost`: its traits, with the size and times of a push per byte of the arrays."""
+        """Return the codec's `CodecCost`: its traits, with the size and times of a push per byte of the arrays.
+
+        If nothing was measured (`raw_bytes` is 0), `traits` is returned unchanged.
+        """
         if not self.raw_bytes:
             return self.traits
         amounts = self.sent_bytes, self.encode_seconds, self.decode_seconds
@@ -258,7 +261,11 @@ def _squares(arrays: Iterable[Floats]) -> float:
 
 
 def _unfit(arrays: Sequence[Floats], encoders: Sequence[KeyEncoder], params: Params) -> str:
-    """Return advice if a codec with a threshold sends unusually many or few elements, and otherwise ""."""
+    """Return advice if a codec with a threshold sends unusually many or few elements, and otherwise "".
+
+    The advice is given if the share that the `encoders` have sent is outside the codec's `usual_shares`. It suggests
+    the median of `thresholds`, and is omitted if the codec is already set to that. Codecs that mask momentum get none.
+    """
     codec = make_codec(params)
     share = share_of(encoder.sent for encoder in encoders)
     if not isinstance(codec, Scaled) or codec.masks_momentum:  # These codecs send a share that the user has asked for.
@@ -309,7 +316,10 @@ def _decode(encoders: Sequence[KeyEncoder], encoded: Sequence[Sequence[EncodedCh
 
 
 def default_codecs() -> list[Params]:
-    """Return the settings that are measured by default: `auto`, and every registered codec with its defaults."""
+    """Return the settings that are measured by default: `auto`, and every registered codec with its defaults.
+
+    They are parsed `Params`, with `auto` first.
+    """
     return list(map(parse_codec, ["auto", *known_names()]))
 
 
@@ -399,7 +409,11 @@ def bench_json(figures: Sequence[CodecMeasurement], bandwidth: float, workers: i
 
 
 def _json_row(figure: CodecMeasurement, bandwidth: float, workers: int) -> dict[str, object]:
-    """Return one codec's measurements as a dictionary for JSON, with its predicted pull and round time."""
+    """Return one codec's measurements as a dictionary for JSON, with its predicted pull and round time.
+
+    It has all fields of `figure` but `pull` and `traits`, and adds `pull_form`, `pull_bits`, `pulled_bytes`,
+    `pull_nmse` and `round_seconds`.
+    """
     measured = {name: value for name, value in vars(figure).items() if name not in ("pull", "traits")}
     pull = figure.predict_pull(bandwidth, workers)
     pulled_bytes = round(figure.raw_bytes * pull.share)

@@ -40,7 +40,10 @@ def measure_codec(text: str, workers: int) -> tuple[CodecCost, CodecCost]:
 
 @cache
 def measure_merge() -> float:
-    """Time the default outer step's merge on this CPU, and return the seconds per byte of a model. Cached."""
+    """Time the default outer step's merge on this CPU, and return the seconds per byte of a model. Cached.
+
+    It is the best of three calls of `scaled_merge` on a random chunk of 1 MiB.
+    """
     chunk = np.random.default_rng(0).standard_normal((256, 1024), np.float32)
     seconds = []
     for _ in range(3):
@@ -51,7 +54,10 @@ def measure_merge() -> float:
 
 
 def measure_copy() -> float:
-    """Time a copy between arrays that exceed most caches, and return the seconds per byte."""
+    """Time a copy between arrays that exceed most caches, and return the seconds per byte.
+
+    It is the best of three copies of 64 MiB, and is measured again on each call.
+    """
     source, target = np.ones((2, *_LARGE_SHAPE), np.float32)
     seconds = []
     for _ in range(3):

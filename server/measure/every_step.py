@@ -80,7 +80,7 @@ class EveryStepMethod:
 
     @property
     def title(self) -> str:
-        """The name as users see it."""
+        """The name as users see it: `name` with ', raw' replaced by ', uncompressed'."""
         return self.name.replace(", raw", ", uncompressed")
 
     def round_seconds(self, job: PlannedJob) -> float:
@@ -88,7 +88,10 @@ class EveryStepMethod:
         return self._transfer_seconds(job) + self.computing + self.gpu_computing
 
     def seconds(self, job: PlannedJob) -> float:
-        """Predict the seconds of a training step: its computation, plus the exchange that `backward` does not hide."""
+        """Predict the seconds of a training step: its computation, plus the exchange that `backward` does not hide.
+
+        `backward` never hides the last bucket's transfer, or the exchange's work on the processor that trains.
+        """
         hidden = job.step / job.accumulation * BACKWARD * (1 - self.gathered)  # Only the last batch sends gradients.
         never_hidden = self.gathered * self._transfer_seconds(job) + self._competing_seconds(job)
         return job.step + max(self.round_seconds(job) - hidden, never_hidden)
@@ -110,11 +113,11 @@ class EveryStepMethod:
         return self.computing + copied_bytes * job.copy_seconds
 
     def speedup(self, job: PlannedJob) -> float:
-        """Predict the throughput as a multiple of one machine's."""
+        """Predict the throughput as a multiple of one machine's: `job.machines * job.step / seconds(job)`."""
         return job.machines * job.step / self.seconds(job)
 
     def traffic(self, job: PlannedJob) -> str:
-        """Return the predicted data that each machine sends, as text in gigabytes per hour."""
+        """Return the gigabytes per hour that each machine sends, as text, if it sends `bytes` in every step."""
         return gigabytes_per_hour(self.bytes, self.seconds(job))
 
 
@@ -214,12 +217,16 @@ def servers(
 
 
 def _bucket_share(job: PlannedJob) -> float:
-    """Return the share of the gradients that fits into one of DDP's buckets."""
+    """Return `BUCKET` divided by the bytes of the job's float32 gradients, or 1 if they fit into one bucket."""
     return BUCKET / max(4 * job.elements, BUCKET)
 
 
 def _connections(job: PlannedJob) -> int:
-    """Return the number of connections of a machine under gradkv's methods, which open many to a distant host."""
+    """Return the number of connections that one machine opens to all others under gradkv's methods.
+
+    That is one for each other machine, or `MAX_CONNECTIONS` for each from a round-trip time of
+    `FAR_ROUND_TRIP_SECONDS`.
+    """
     return (job.machines - 1) * (MAX_CONNECTIONS if job.latency >= FAR_ROUND_TRIP_SECONDS else 1)
 
 

@@ -198,6 +198,9 @@ def simulate(
 def _exchange(speeds: NDArray[np.float64], size: float, taken: Sequence[float]) -> tuple[NDArray[np.bool_], float]:
     """Return a mask of the workers whose exchange times out in this round, and the round's seconds.
 
+    The round lasts as long as its longest exchange, including the ones that time out. `predict` decides both, with the
+    default timeouts.
+
     Args:
         speeds: Each worker's bytes per second to its peer, or NaN if it is idle.
         size: The bytes of an exchange.
@@ -280,6 +283,8 @@ def _distance(models: Matrix) -> float:
 
 def print_traces(traces: Sequence[SchemeResult], title: str) -> None:
     """Print a table with a row for each scheme, followed by remarks.
+
+    It prints to the console, and also explains the columns.
 
     A row has rho, the mean speed of the links used, the mean and harmonic mean of each round's slowest link, the share
     of reconnecting rounds, and the time to consensus.

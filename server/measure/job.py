@@ -50,7 +50,11 @@ class PlannedJob:
 
     @property
     def parts(self) -> float:
-        """The number of optimizer steps into which local steps divide a step, while the machines' updates agree."""
+        """The number of optimizer steps into which local steps divide a step, while the machines' updates agree.
+
+        It is the `parts` that `next_division` chooses for these machines and this accumulation, starting from a default
+        `Division`.
+        """
         return next_division(Division(), self.machines, self.accumulation).parts
 
     @property
@@ -61,6 +65,9 @@ class PlannedJob:
     def ring(self, size: float) -> tuple[float, float]:
         """Return the bytes on each link, and the round trips, of a ring all-reduce of `size` bytes.
 
+        Each link carries `2 * (workers - 1) / workers` times `size`. The trips are that factor times the number of
+        machines.
+
         The data goes twice around all workers, machine by machine.
         """
         laps = 2 * (self.workers - 1) / self.workers
@@ -68,7 +75,7 @@ class PlannedJob:
 
     @property
     def rate(self) -> float:
-        """The link's payload bytes per second, without headers.
+        """The link's payload bytes per second: the lower of `bandwidth` and `download`, divided by `HEADERS`.
 
         Every worker sends as much as it receives, so the slower direction decides.
         """
@@ -89,7 +96,10 @@ class PlannedJob:
         return min(PACKET * max(cubic, reno), MAX_WINDOW_BYTES)
 
     def throughput(self, connections: int) -> float:
-        """Return the payload bytes per second over `connections`, limited by the link and by TCP's window."""
+        """Return the payload bytes per second over `connections`, limited by the link and by TCP's window.
+
+        It is the lower of `rate` and `connections * window / latency`, or `rate` if there is no latency.
+        """
         return min(self.rate, connections * self.window / self.latency) if self.latency else self.rate
 
     def tcp_delay(self, size: float, connections: int) -> float:

@@ -113,7 +113,11 @@ def read_hostfile(path: str) -> list[Host]:
 
 
 def is_this_machine(host: Host) -> bool:
-    """Return whether a host needs no ssh: it has no user, and is `localhost` or this machine's name or address."""
+    """Return whether a host needs no ssh: it has no user, and is `localhost` or this machine's name or address.
+
+    A name is only compared with the full and the short hostname, and never resolved, since it may be an alias of ssh. A
+    numeric address is tested with `local_address`.
+    """
     if host.user:
         return False
     try:

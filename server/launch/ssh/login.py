@@ -125,6 +125,9 @@ class SshLogin:
     def diagnose(self, destination: str, code: int, cause: LoginFailure, line: str, attempts: LoginAttempts) -> str:
         """Return a message with the cause and the remedy, after ssh exited with `code` before a worker joined.
 
+        The first match counts: a missing directory, a missing Python, a dropped connection, another failure of ssh, and
+        otherwise a Python that cannot run gradkv.
+
         `line` is ssh's own error message, from which `cause` was derived.
         """
         if code == NO_DIRECTORY:
@@ -149,6 +152,6 @@ class SshLogin:
 
 
 def _path(text: str) -> str:
-    """Quote a path for `sh`, except for a leading `~`."""
+    """Quote a path for `sh`. A leading `~` or `~/` becomes "$HOME", which the host's shell expands."""
     first, slash, rest = text.partition("/")
     return '"$HOME"' + shlex.quote(slash + rest) if first == "~" else shlex.quote(text)

@@ -28,6 +28,8 @@ _FORWARDED = ("KVSTORE_KERNELS", "KVSTORE_THREADS", ENVIRONMENT["transport"], "P
 def placement_of(options: Mapping[str, Any]) -> HostPlacement | None:
     """Return the workers' placement on the hosts of `--hosts` or `--hostfile`, or None if neither is given.
 
+    A single `--hosts` value that names an existing file is read as a host file.
+
     Raises `ConfigError` if the options contradict each other, or if neither hosts nor `-n` are given.
     """
     hosts = options["hosts"]
@@ -63,7 +65,11 @@ def tunnels(options: Mapping[str, Any]) -> bool:
 
 
 def ssh_workers(options: Mapping[str, Any], slots: Sequence[HostSlot], config: Config, plan: LaunchPlan) -> SshWorkers:
-    """Return the `SshWorkers` for `slots`, not yet started. Raises `ConfigError` if ssh cannot be run."""
+    """Return the `SshWorkers` for `slots`, not yet started. Raises `ConfigError` if ssh cannot be run.
+
+    Creating it starts a guard process, but contacts no host. The workers get the `_FORWARDED` variables, overridden by
+    `--transport`, `--env` and `--worker-env`. Python and the working directory default to the launcher's own paths.
+    """
     # These imports are deferred so that other launches start faster.
     from kvstore.server.launch.ssh.login import SshLogin
     from kvstore.server.launch.ssh.workers import SshWorkers
@@ -96,9 +102,10 @@ def _ssh_command(text: str) -> tuple[str, ...]:
 
 
 def _working_directory() -> str:
-    """Return the working directory as the user's shell shows it in PWD, without resolving symbolic links.
+    """Return PWD if it is absolute and leads to the working directory, and otherwise `Path.cwd()`.
 
-    The links may have other targets on another machine.
+    PWD keeps symbolic links unresolved, as the user's shell shows them. The links may have other targets on another
+    machine.
     """
     shell_path = Path(os.environ.get("PWD", ""))
     return str(shell_path if shell_path.is_absolute() and shell_path.resolve() == Path.cwd() else Path.cwd())

@@ -71,7 +71,11 @@ def _send(data: bytes) -> None:
 
 
 def _run_join(task: SshTask) -> None:
-    """Run `remote_join.py` for `task` until it exits, and send its output and its exit code as frames."""
+    """Run `remote_join.py` for `task` until it exits, and send its output and its exit code as frames.
+
+    It starts a subprocess, writes the task to its stdin, and blocks until it exits. If the process cannot be started,
+    an error message and exit code 1 are sent instead.
+    """
     try:
         process = subprocess.Popen(
             [sys.executable, "-m", "kvstore.server.launch.ssh.remote_join"],

@@ -52,6 +52,9 @@ def main() -> int:
 def _environment(task: SshTask) -> dict[str, str]:
     """Return the worker's environment, made from the host's, the task's variables and the token.
 
+    The task's `variables` override the host's, which override the task's `defaults` and the thread limits.
+    `joined_environment` adds the token's settings and the ranks.
+
     ssh activates no virtual environment, so this Python's directory goes first in PATH. With a forwarded port, the
     worker connects to that port without a proxy.
     """

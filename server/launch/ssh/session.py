@@ -32,6 +32,7 @@ class TaskOutput:
     """Copies a remote worker's stdout and stderr to the two `sinks`, with the prefix of `worker` if one is given."""
 
     def __init__(self, worker: ProcessSlot | None, sinks: Sequence[Sink]) -> None:
+        """Create one `LinePrefixer` for each of the two sinks, with an empty prefix if `worker` is None."""
         self._sinks = sinks
         self._lines = [
             LinePrefixer(prefix(worker, colour=sink.colour) if worker else b"", sink.colour) for sink in sinks
@@ -68,11 +69,14 @@ class TaskChannel:
 
     @property
     def last_error(self) -> str:
-        """The last line that the task has written to stderr."""
+        """The last non-blank line of the task's stderr, taken from its last 4096 bytes, or '' if there is none."""
         return self._errors.strip().rpartition(b"\n")[2].decode(errors="replace")
 
     def take(self, frame: OutputFrame) -> None:
-        """Handle one of the task's frames: copy its output, or end the channel with its exit code."""
+        """Handle one of the task's frames: copy its output, or end the channel with its exit code.
+
+        The last 4096 bytes of stderr are also kept, for `last_error`.
+        """
         if frame.kind == EXIT:
             self.end(int(frame.data))
             return
@@ -148,6 +152,8 @@ class SshSession:
     def run(self, task: SshTask, output: TaskOutput) -> TaskChannel:
         """Send `task` to the host, and return the channel that receives its output and exit code.
 
+        The task is only queued for the writing thread, so this returns at once.
+
         The session must be ready, and no other task with this rank may be running.
         """
         self.has_task = True
@@ -156,7 +162,10 @@ class SshSession:
         return self._channels[task.rank]
 
     def hang_up(self) -> None:
-        """Close ssh's input, which ends the remote processes and then ssh."""
+        """Ask the writing thread to close ssh's input after the queued tasks, and return at once.
+
+        That ends the remote processes and then ssh.
+        """
         self._input.put(b"")
 
     def poll(self) -> int | None:
@@ -233,6 +242,9 @@ class SshSession:
 
     def _parse(self, line: str) -> bool:
         """Update the session's state from a line that belongs to no task. Return whether to hide it from the user.
+
+        The reports of the login, the version and the port are hidden, and so is `_GATEWAY_CLOSED`. A refusal to forward
+        is shown. It sets `problem`, as does a different version.
 
         The line may report the login, the remote version, the forwarded port, or a refusal to forward.
         """

@@ -160,6 +160,8 @@ class SshWorkers:
     def dismissed(self, supervision: Supervision, exit: Exit, now: float) -> list[Action]:
         """Handle the exit of a worker that is not restarted, and return the actions to perform.
 
+        The list is empty for a worker that ssh did not start, and after a normal exit.
+
         If ssh started it, it is marked as done. It counts as failed (`_fail`) if its code is nonzero, or if it exited
         before an elastic job had started.
         """
@@ -188,6 +190,8 @@ class SshWorkers:
     def close(self, code: int) -> int:
         """End all sessions of a job that ended with `code`, and return the launcher's exit code.
 
+        It also closes the `SshConnections`. `_is_awaited` selects the scripts that are waited for.
+
         After a success, this waits for the remote scripts for as long as they need, and a failure of one of them, or a
         signal, sets the exit code. After a failure, it waits only a few seconds.
         """
@@ -211,18 +215,28 @@ class SshWorkers:
         return code
 
     def _is_awaited(self, worker: _SshWorker, code: int) -> bool:
-        """Return whether the launcher waits for a worker's script after a job that ended with `code`."""
+        """Return whether the launcher waits for a worker's script after a job that ended with `code`.
+
+        After an elastic job has succeeded, it waits for a worker that is not done and that the roster lists as `LEFT`.
+        Otherwise it waits for any worker whose `join` has connected and whose slot is not `LOST`.
+        """
         if self._is_elastic and code == 0:
             return not worker.is_done and worker.rank in self._roster.workers(SlotState.LEFT)
         # A replacement that came too late must not hold the launcher.
         return worker.has_joined and worker.slot.rank not in self._roster.workers(SlotState.LOST)
 
     def _reserve_ranks(self, remote: RemoteWorkers) -> None:
-        """Reserve the ranks of the workers that have never had one and are not done, against any other `join`."""
+        """Reserve the ranks of the workers that have never had one and are not done, against any other `join`.
+
+        This replaces the set `remote.reserved`.
+        """
         remote.reserved = {rank for rank, worker in self._workers.items() if not (worker.had_rank or worker.is_done)}
 
     def _follow_join(self, worker: _SshWorker, channel: TaskChannel, remote: RemoteWorkers) -> None:
-        """If the task's `join` has connected, mark the worker as joined, and adopt its rank for the output prefix."""
+        """If the task's `join` has connected, mark the worker as joined, and adopt its rank for the output prefix.
+
+        It also copies the `join`'s rank to `worker.rank`, and reports the host as joined to the `SshConnections`.
+        """
         join = remote.started_by_ssh(worker.slot.rank)
         if join is None:
             return
