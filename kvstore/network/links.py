@@ -89,6 +89,8 @@ class Links:
     def open(self, name: str, advertised: str) -> None:
         """Choose the endpoint for the link `name` from the peer's `advertised` ones, replacing any link of that name.
 
+        A TCP link also remembers the peer's own gateway, if links may move. The old link's trial stream is closed.
+
         Nothing is connected yet. Raises AddressError if no endpoint is usable.
         """
         endpoint = choose_endpoint(advertised, self._config)
@@ -192,6 +194,9 @@ class Links:
     def listen(self, bound: str) -> int:
         """Open the listening socket of a gateway to this process's `bound` TCP endpoint, and return its port.
 
+        It takes the first free port of `gateway_port`, or any port by default, on the host of `bound`. The socket is
+        kept in `listener`, and nothing is relayed until `start_gateway`.
+
         Raises AddressError if every port of `gateway_port` is in use, and ParameterError if that setting is malformed.
         """
         host, port = split_tcp(bound)
@@ -214,7 +219,11 @@ class Links:
         )
 
     def start_gateway(self) -> None:
-        """Hand the listening socket to the tunnel, which from then on relays its streams to this process's endpoint."""
+        """Hand the listening socket to the tunnel, which from then on relays its streams to this process's endpoint.
+
+        The tunnel is started if necessary. This process's own handle of the socket is closed, and `listener` becomes
+        None.
+        """
         assert self.listener is not None
         with self.listener:
             self._relay().route(SERVER_ROUTE, self._target)
@@ -236,7 +245,10 @@ class Links:
         return self._tunnel
 
     def _tunnel_status(self, endpoint: str) -> LinkStatus:
-        """Return the status of the tunnel to a gateway endpoint, with the gateway's address in front of any problem."""
+        """Return the status of the tunnel to a gateway endpoint, with the gateway's address in front of any problem.
+
+        The tunnel is started if it is not running yet.
+        """
         status = self._relay().status(*split_gateway(endpoint))
         problem = status.problem and f"{endpoint.removeprefix(GATEWAY).rpartition('/')[0]}: {status.problem}"
         return structs.replace(status, problem=problem)
@@ -273,7 +285,9 @@ def _end_trial(link: _Link) -> None:
 def _diagnose(link: _Link) -> None:
     """Probe a link's TCP endpoint, and store in `link.cause` why no connection can be made, which ZeroMQ never says.
 
-    This blocks for several seconds, and runs in its own thread.
+    The cause comes from the error of a plain TCP connection. If that connects, the cause is a missing handshake, after
+    a wait for ZeroMQ to reconnect. It is '' if the link is up by then. This blocks for several seconds, and runs in its
+    own thread.
     """
     host, port = split_tcp(link.endpoint)
     try:

@@ -18,6 +18,8 @@ SYSTEM_FILE = Path("/etc/nccl.conf")
 def nccl_interface() -> str:
     """Return an interface that NCCL_SOCKET_IFNAME allows, or '' if it is not set or allows none.
 
+    The setting comes from the environment or from NCCL's configuration files. Only interfaces with an address count.
+
     Among several, it prefers the one on the route to MASTER_ADDR, since the other ranks are known to be reachable
     there. Loopback comes last.
     """
@@ -75,7 +77,10 @@ def _read_setting(environment: Mapping[str, str]) -> str:
 
 
 def _address_towards_master() -> str:
-    """Return this machine's address on the route to MASTER_ADDR, or '' if that cannot be determined."""
+    """Return this machine's address on the route to MASTER_ADDR, or '' if that cannot be determined.
+
+    Without MASTER_ADDR, the result is 127.0.0.1.
+    """
     with suppress(AddressError):
         # Without `insecure`, this machine's own name would resolve to loopback. No socket listens with this setting.
         return advertised_host(Config(root_uri=os.environ.get("MASTER_ADDR", ""), insecure=True))

@@ -37,7 +37,10 @@ class PackedTransport(WrappingTransport):
         return self._inner.send(to, frames)
 
     def receive(self, timeout: float) -> list[Arrived]:
-        """Return the messages that have arrived, with the packed ones unpacked."""
+        """Return the messages that arrive at the inner transport within `timeout`, with the packed ones unpacked.
+
+        Their senders get packed messages from then on. A corrupt packed message is returned unchanged.
+        """
         arrived = self._inner.receive(timeout)
         for position, (sender, frames) in enumerate(arrived):
             # A packed message always has exactly one frame.

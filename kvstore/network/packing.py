@@ -76,6 +76,9 @@ class Packer:
     def pack(self, message: Sequence[Frame]) -> Sequence[Frame]:
         """Compress a header and its payload frames into a message of one frame.
 
+        The header and the compressible prefix of each payload are deflated, and the rest is copied. The packed payloads
+        are cached, and reused if the next message has the very same frame objects.
+
         The message is returned unchanged if it is too small or too large, or if packing would save little.
         """
         size = sum(map(frame_bytes, message))

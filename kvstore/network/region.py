@@ -105,6 +105,8 @@ class Region:
     def put(self, frame: Frame, row: int) -> int | None:
         """Leave a frame for the reader of `row`, and return its slot, or None if it is too large or no slot is free.
 
+        The slot is marked `LEFT` in the reader's row. The caller sends the slot's number to the reader.
+
         The frame is copied, unless it already starts a slot that this reader is not still using.
         """
         data = np.frombuffer(frame, np.uint8)
@@ -167,6 +169,8 @@ class SharedView:
 
     def __init__(self, process: int, file: int, token: str) -> None:
         """Open and map the region at the descriptor `file` of `process`, and claim a free row of its table.
+
+        The row is cleared, which frees the slots that an earlier reader of it still held.
 
         Raises:
             OSError: The file is not a region with this `token`, has no row left, or belongs to another process

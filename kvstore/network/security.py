@@ -71,6 +71,8 @@ def secret_for(endpoint: str, config: Config) -> str:
 def user_secret() -> str:
     """Return this user's secret, creating its file if there is none yet.
 
+    Each call reads the file from the first of `_folders` that has one and belongs to this user.
+
     Raises ConfigError if it cannot be stored anywhere, or if its file is corrupt or readable by other users.
     """
     # An existing secret comes first, in any folder, so that all processes of the user find the same one.
@@ -259,7 +261,10 @@ class ConnectionMonitor:
         self._cut_surplus_connections()
 
     def received(self, descriptor: int, node: str) -> None:
-        """Record that a complete message from `node` has arrived on the connection `descriptor`."""
+        """Record that a complete message from `node` has arrived on the connection `descriptor`.
+
+        `inspect` then restarts the connection's byte count for the message limit, and knows which node is behind it.
+        """
         self._complete.add(descriptor)
         self._nodes[descriptor] = node
 

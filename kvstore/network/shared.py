@@ -159,6 +159,10 @@ class SharedTransport(WrappingTransport):
     def _handle(self, sender: str, frames: list[Frame]) -> list[Frame]:
         """Handle a `RegionOffer`, `Accept` or `Placed`. Return the frames of the message it carries, or [].
 
+        An offer opens the sender's region, and is answered with an `Accept` and, unless it is `returned`, with this
+        process's own offer. An `Accept` records the sender's row. A `Placed` is read from the sender's region, or
+        dropped if that is not open. A region that cannot be opened is only logged.
+
         A malformed or unexpected message is returned unchanged, so that `Wire.decode` refuses it.
         """
         try:
@@ -204,10 +208,10 @@ class SharedTransport(WrappingTransport):
         return []
 
     def _offer(self, to: str, returned: bool = False) -> None:
-        """Send a peer on this host a `RegionOffer`, creating the region on first use.
+        """Forget a peer's row, and send it a `RegionOffer` if it is on this host, creating the region on first use.
 
         No frames are left for the peer until it accepts. `returned` answers the peer's own offer, which proves that it
-        is on this host.
+        is on this host. Nothing is sent if the system cannot share memory.
         """
         self._rows.pop(to, None)
         if not (returned or to in self._on_host):

@@ -50,7 +50,10 @@ def tcp_info(connection: socket.socket) -> TcpInfo:
 
 
 def connection_of(descriptor: int) -> socket.socket:
-    """Return a socket object for a duplicate of one of ZeroMQ's descriptors. Raises OSError if it is gone."""
+    """Return a socket object for a duplicate of one of ZeroMQ's descriptors. Raises OSError if it is gone.
+
+    The caller closes it, which leaves ZeroMQ's descriptor open.
+    """
     copy = os.dup(descriptor)
     try:
         return socket.socket(fileno=copy)
@@ -68,6 +71,8 @@ def cut(connection: socket.socket) -> None:
 
 def tune(descriptor: int) -> None:
     """Set the congestion control and the send buffer of a new connection, according to its round-trip time.
+
+    Near means below `NEAR`, and far from `FAR_ROUND_TRIP_SECONDS` on. A connection in between is left as it is.
 
     A far connection uses BBR where the system allows it, since CUBIC treats every lost packet as congestion.
 

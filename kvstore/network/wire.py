@@ -52,6 +52,9 @@ class Wire:
     def encode(self, message: Message, frames: Sequence[Frame] = ()) -> list[Frame]:
         """Encode a message as a header frame, and return `[header, *frames]`. The payload frames are not copied.
 
+        The header carries the protocol version, the job id and, with `checksum`, each payload's CRC-32. Only the
+        header's size is checked.
+
         Raises:
             ProtocolError: The header is larger than a receiver accepts.
         """
@@ -65,6 +68,9 @@ class Wire:
 
     def decode(self, frames: Sequence[Frame]) -> tuple[Message, Sequence[Frame]]:
         """Validate received frames, and return the message and its payload frames.
+
+        The job id is not compared if `job` is '', or for the message types in `WITHOUT_JOB`. Checksums are verified
+        whenever the sender has included them, whatever `checksum` is.
 
         Raises:
             ProtocolError: A limit is exceeded, or the version, the job id, a checksum or the message's structure is
@@ -161,6 +167,8 @@ def batched(
     chunks: Iterable[tuple[str, Any, Frame]], message_bytes: int
 ) -> Iterator[tuple[str, list[Any], list[Frame]]]:
     """Group (receiver, entry, frame) triples by receiver, and yield each message as (receiver, entries, frames).
+
+    A receiver's message is yielded when its next frame does not fit, or else at the end.
 
     A message has at most `message_bytes` bytes of frames and `MAX_ENTRIES` entries. A larger frame gets a message of
     its own.

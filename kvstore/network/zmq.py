@@ -77,6 +77,8 @@ class ZmqTransport:
     def __init__(self, config: Config, node: str = "", watch: bool = False, longest_frame: int = 0) -> None:
         """Create the ZeroMQ context, without binding or connecting yet.
 
+        This also creates the `Links`, the poller and the socket pair for `wake`.
+
         Args:
             node: The node id, by default a random one.
             watch: Report broken outgoing connections in `broken`, and move far ones to a tunnel (see `links`).
@@ -161,7 +163,10 @@ class ZmqTransport:
         return port
 
     def link(self, name: str) -> LinkStatus:
-        """Return the state of the link to a name that was given to `connect`."""
+        """Return the state of the link to a name that was given to `connect`.
+
+        It comes from `Links.status`, which may start a thread that diagnoses a link that is down.
+        """
         return self._links.status(name)
 
     def connect(self, name: str, endpoint: str) -> None:
@@ -238,8 +243,9 @@ class ZmqTransport:
     def _poll(self, timeout: float, arrived: list[tuple[str, list[Frame]]]) -> bool:
         """Wait up to `timeout` seconds for events, handle them, and append the received messages to `arrived`.
 
-        This also inspects the connections. Return True if there were events and none was a wake, so that `receive` may
-        keep waiting.
+        This also inspects the connections: it cuts bad ones, sends heartbeats to the peers that need one, and keeps the
+        links that have moved to a tunnel for `broken`. The first connection to the gateway port starts the gateway.
+        Return True if there were events and none was a wake, so that `receive` may keep waiting.
         """
         events = self._poller.poll(timeout)
 
@@ -302,7 +308,10 @@ class ZmqTransport:
             shutil.rmtree(folder, ignore_errors=True)
 
     def _follow_link(self, monitor: zmq.Socket[bytes]) -> None:
-        """Read one event from a dealer's monitor, and record that its link has connected, authenticated or broken."""
+        """Read one event from a dealer's monitor, and record that its link has connected, authenticated or broken.
+
+        With `watch`, a broken link's name is also kept for `broken`.
+        """
         name = self._monitors[monitor]
         (event, descriptor, _) = read_event(monitor)
         if event == zmq.EVENT_CONNECTED:
@@ -316,6 +325,9 @@ class ZmqTransport:
 
     def _drain(self, socket: zmq.Socket[bytes], arrived: list[tuple[str, list[Frame]]]) -> None:
         """Receive up to `_BATCH` messages from a socket, and append them to `arrived`, except for heartbeats.
+
+        Each is appended as (sender, frames), with joined payloads separated again. The sender is a DEALER's name, or on
+        the ROUTER the peer's node id.
 
         The batch ends early after as many frames as one message may have, since each frame costs memory.
         """
@@ -388,9 +400,10 @@ class ZmqTransport:
         socket.setsockopt(zmq.MAXMSGSIZE, self._longest_frame + (_ENCRYPTION if encrypted else 0))
 
     def _dial(self, name: str) -> None:
-        """Create, authenticate and connect a new DEALER for the link `name`, with a monitor.
+        """Create and connect a new DEALER for the link `name`, with its secret, heartbeats and a monitor.
 
-        Any previous one is dropped.
+        Any previous one is dropped. This does not wait for the connection. On Linux TCP, it queues a first `HEARTBEAT`,
+        from which the listener learns this node's id.
         """
         endpoint, secret = self._links.destination(name)
         if name in self._dealers:

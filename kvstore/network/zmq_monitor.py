@@ -28,6 +28,8 @@ def watch(socket: Socket, events: int) -> Any:
 def read_event(monitor: Any) -> tuple[int, int, str]:
     """Receive one event from a monitor socket, and return its type, its value (such as a descriptor) and its endpoint.
 
+    This blocks until there is an event.
+
     pyzmq's own function would import asyncio into every process.
     """
     # The first frame holds a 16-bit event type and a 32-bit value.

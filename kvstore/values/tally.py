@@ -41,8 +41,9 @@ class Tally(Entry, frozen=True):
         return self.missed > TOLERATED_SHORTFALL * self.asked
 
     def __str__(self) -> str:
-        """Return a phrase with the amounts trained and asked for, and an early stop, or else any missed part or
-        repeats.
+        """Return a phrase with the amounts trained and asked for.
+
+        It says that the script stopped the job if it did, and otherwise adds any missed part and repeats.
         """
         text = f"{self.trained:,} {self.unit} trained, {self.asked:,} asked for"
         if self.is_stopped:

@@ -16,8 +16,7 @@ def _write_through(method: Callable[..., Any]) -> Any:
     """Wrap a mutating method of `dict` for `ScriptState`, so that its edit is also assigned to the store."""
 
     def edit(self: ScriptState, /, *arguments: Any, **keywords: Any) -> Any:
-        """Apply the method to a copy of the store's current entries, assign that to the store, and then update this
-        dict.
+        """Apply the method to a copy of the store's entries, assign that to the store, and then update this dict.
 
         Without a store, this dict's own entries are copied. Return the method's result, or this dict for `|=`.
         """
