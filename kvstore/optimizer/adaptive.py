@@ -62,6 +62,9 @@ class Adam(ElementwiseRule[AdamParams]):
     def direction(self, grad: Array, state: State, rates: Rates) -> Any:
         """Update both moments in `state` with `grad`, and return the step lr_t * mean / (sqrt(var) + epsilon).
 
+        The bias correction uses `rates.powers`, or computes the powers from `rates.step` if there are none. With
+        `bias_corrected_epsilon`, epsilon is multiplied by sqrt(1 - beta2^step).
+
         The step is written into the memory of `grad`.
         """
         scalar = grad.dtype.type
@@ -119,7 +122,11 @@ class AdaGrad(ElementwiseRule[AdaGradParams]):
     buffers = ("history",)
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
-        """Add the squared gradient to the state's `history`, and return the values after one AdaGrad step."""
+        """Add the squared gradient to the state's `history`, and return the values after one AdaGrad step.
+
+        `grad` is first rescaled and clipped, and is overwritten. The weight decay is added to the step, and so does not
+        enter `history`.
+        """
         scalar = value.dtype.type
         history = state["history"]
         grad = self.rescale(grad)
@@ -164,7 +171,10 @@ class RmsProp(ElementwiseRule[RmsPropParams]):
         return {name: np.zeros(n, dtype) for name in names}
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
-        """Return the values after one plain or centered RMSProp step, clipped to `clip_weights` if that is set."""
+        """Return the values after one plain or centered RMSProp step, clipped to `clip_weights` if that is set.
+
+        `grad` is first rescaled, given the weight decay and clipped, in place. The averages in `state` are updated.
+        """
         self.rescale_with_decay(value, grad, rates.wd)
         take_step = self.centered if self.params.centered else self.plain
         new_value = take_step(value, grad, state, rates)

@@ -47,7 +47,10 @@ def rule_to_json(rule: ElementwiseRule[Any]) -> str:
 
 @lru_cache(maxsize=4)
 def rule_from_json(text: str) -> ElementwiseRule[Any]:
-    """Build the rule that `rule_to_json` serialized. Raises ParameterError unless it is one of `REPLAYED`."""
+    """Build the rule that `rule_to_json` serialized. Raises ParameterError unless it is one of `REPLAYED`.
+
+    The four most recent rules are cached, so equal texts usually give the same object.
+    """
     spec = spec_from_json(text)
     if spec.name not in REPLAYED:
         raise ParameterError(f"optimizer {spec.name!r} is not one of {', '.join(REPLAYED)}", parameter="spec")
@@ -57,7 +60,7 @@ def rule_from_json(text: str) -> ElementwiseRule[Any]:
 
 
 def checksum(value: Array) -> int:
-    """Return a 62-bit hash of a contiguous array's bytes.
+    """Return a 62-bit hash of a contiguous array's bytes: their XXH3-64 without its two lowest bits.
 
     A sum of the bit patterns would not do: two elements that are rounded in opposite directions would cancel out.
     """

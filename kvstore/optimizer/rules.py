@@ -60,6 +60,8 @@ class ElementwiseRule(Optimizer[P]):
     def rates(self, key: Key, step: int) -> Rates:
         """Return the learning rate and weight decay of `key` at update `step`.
 
+        They include the schedule and the key's multipliers. `powers` is empty here; `Adam` fills it in.
+
         Their last bit may depend on the machine, so a server sends them to workers that repeat the update
         (`optimizer/replay`).
         """
@@ -113,7 +115,10 @@ class Sgd(MomentumRule[MomentumParams]):
     Params = MomentumParams
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
-        """Return the values after one SGD step, and update the momentum in `state` if there is one."""
+        """Return the values after one SGD step as a new array, and update the momentum in `state` if there is one.
+
+        The step includes rescaling, clipping and weight decay. `grad` is used as scratch space.
+        """
         scalar = value.dtype.type
         lr = scalar(rates.lr)
         wd = scalar(rates.wd)
@@ -192,7 +197,11 @@ class Signum(MomentumRule[SignumParams]):
     Params = SignumParams
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
-        """Return the decayed values, moved by lr against the sign of the gradient or of its running average."""
+        """Return the decayed values, moved by lr against the sign of the gradient or of its running average.
+
+        `grad` is rescaled and clipped in place. With momentum, that average is updated in `state` and includes `wd`,
+        and only `wd_lh` shrinks the values. Without momentum, both decays shrink them.
+        """
         scalar = value.dtype.type
         lr = scalar(rates.lr)
         one = scalar(1)

@@ -70,7 +70,10 @@ class Factor(_Schedule, frozen=True, kw_only=True, tag="factor"):
     stop_factor_lr: Rate = 1e-8
 
     def decayed(self, base: float, update: int) -> float:
-        """Return `base` times `factor` for each `step` completed updates, but not decayed below `stop_factor_lr`."""
+        """Return `base * factor ** ((update - 1) // step)`, but at least `stop_factor_lr`.
+
+        Before the first drop, `base` is returned even if it is below `stop_factor_lr`. The warm-up's updates count too.
+        """
         drops = max(0, update - 1) // self.step
         return max(base * self.factor**drops, self.stop_factor_lr) if drops else base
 
@@ -87,7 +90,7 @@ class MultiFactor(_Schedule, frozen=True, kw_only=True, tag="multi_factor"):
             raise self.refusal("step", "increasing update numbers")
 
     def decayed(self, base: float, update: int) -> float:
-        """Return `base`, multiplied by `factor` once for each milestone in `step` that `update` has passed."""
+        """Return `base`, multiplied by `factor` once for each milestone in `step` that is less than `update`."""
         milestones_passed = sum(update > step for step in self.step)
         for _ in range(milestones_passed):
             base *= self.factor
@@ -106,7 +109,10 @@ class _UntilMaximum(_Schedule, frozen=True, kw_only=True):
             raise self.refusal("max_update", f"more than warmup_steps ({self.warmup_steps})")
 
     def decayed(self, base: float, update: int) -> float:
-        """Return the rate between `base` and `final_lr` that `remaining` gives for the progress since the warm-up."""
+        """Return `final_lr + (base - final_lr) * remaining(progress)`.
+
+        The progress rises linearly from 0 at `warmup_steps` to 1 at `max_update`, and then stays there.
+        """
         updates_done = min(update, self.max_update) - self.warmup_steps
         progress = updates_done / (self.max_update - self.warmup_steps)
         return self.final_lr + (base - self.final_lr) * self.remaining(progress)

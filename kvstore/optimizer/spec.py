@@ -154,7 +154,10 @@ class Optimizer(ABC, Generic[P]):
 
     @property
     def resumes_without_state(self) -> bool:
-        """Whether the rule can continue from a checkpoint that has an update count, but none of the rule's state."""
+        """Whether the rule can continue from a checkpoint that has an update count, but none of the rule's state.
+
+        It is False unless a subclass overrides it.
+        """
         return False
 
     def for_round(self, pushes: Iterable[ChunkPushes]) -> Optimizer[P]:
@@ -341,6 +344,8 @@ def _registered(name: str) -> str:
 def find_optimizer(name: str) -> type[Optimizer[Any]]:
     """Return the class that is registered or has an entry point under `name`, importing it on first use.
 
+    `OPTIMIZERS` is searched first, and then the entry points. The name is case-insensitive.
+
     Raises UnknownNameError if there is none.
     """
     entry = OPTIMIZERS.get(_registered(name))
@@ -379,7 +384,10 @@ def find_optimizer(name: str) -> type[Optimizer[Any]]:
 
 
 def own_names(optimizer: str, params: Mapping[str, object]) -> dict[str, object]:
-    """Return the parameters that are not None, with PyTorch's names such as `lr` replaced by the optimizer's own."""
+    """Return the parameters that are not None, with PyTorch's names such as `lr` replaced by the optimizer's own.
+
+    Nothing is converted to its type, and no defaults are added. Raises UnknownNameError for an unknown optimizer.
+    """
     given = {name: value for name, value in params.items() if value is not None}
     return translate(_registered(optimizer), find_optimizer(optimizer).Params.__struct_fields__, given)
 
@@ -506,6 +514,9 @@ def with_learning_rate(
 ) -> OptimizerSpec:
     """Return `spec` with another learning rate, other multipliers, or both. None leaves a setting as it is.
 
+    The result is a new specification, validated by `make_spec`. A given `lr_mult` replaces all earlier multipliers of
+    the learning rate.
+
     Raises NotSupportedError if a learning rate is given and `spec` has a schedule.
     """
     if learning_rate is None:
@@ -534,7 +545,10 @@ def spec_to_json(spec: OptimizerSpec) -> str:
 
 
 def spec_from_json(text: str | bytes) -> OptimizerSpec:
-    """Parse a spec from the JSON of a message or a checkpoint. Raises ParameterError if it is malformed."""
+    """Parse a spec from the JSON of a message or a checkpoint. Raises ParameterError if it is malformed.
+
+    The rule's name and parameters are not checked against the rule here; `create_optimizer` does that.
+    """
     try:
         return msgspec.json.decode(text, type=OptimizerSpec)
     except (msgspec.MsgspecError, RecursionError, UnicodeError) as error:

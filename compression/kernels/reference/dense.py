@@ -47,7 +47,7 @@ class FloatFormat(NamedTuple):
 
     @property
     def dtype(self) -> np.dtype[Any]:
-        """The integer type of the codes."""
+        """The NumPy dtype of the codes: uint8 for one byte, and otherwise little-endian uint16."""
         return np.dtype(np.uint8 if self.nbytes == 1 else "<u2")
 
     @property
@@ -188,7 +188,10 @@ def lane_sums(rows: NDArray[Any], count: int = LANES) -> NDArray[Any]:
 
 
 def _mean(total: Floats, count: NDArray[np.int64]) -> Floats:
-    """Return the means of `count` magnitudes whose sums, scaled by `SHRINK`, are `total`, capped to stay finite."""
+    """Return the means of `count` magnitudes whose sums, scaled by `SHRINK`, are `total`.
+
+    The scaling is undone, and the results are capped to stay finite. A count of 0 is treated as 1.
+    """
     mean = total / np.maximum(count, 1).astype(np.float32)
     with np.errstate(over="ignore"):
         return np.minimum(mean * np.float32(1 / SHRINK), LARGEST)

@@ -43,6 +43,8 @@ _WHOLE_LEVELS = np.array([LOW * UNIT, HIGH * UNIT], np.float32)
 def levels_of(bits: int, whole: bool) -> Array:
     """Return the ascending float32 magnitudes to which elements are rounded with `bits` bits.
 
+    The array is a shared constant: the optimal magnitudes for N(0, 1) from `LEVELS`, unless `whole` applies.
+
     With `whole`, those of two bits are integer multiples of `UNIT`, up to 0.11 % below the optimal ones. Any sum of
     4,096 such levels is exact in float32, so a decoder may transform them as small integers.
     """
@@ -56,7 +58,10 @@ def bounds_of(levels: Array) -> Array:
 
 @cache
 def largest_scale(bits: int, block: int) -> float:
-    """Return the largest scale with which no decoded value can overflow float32."""
+    """Return the largest scale with which no decoded value can overflow float32.
+
+    It is just under `FLOAT32_MAX / (block * the largest level)`.
+    """
     return float(np.float32(0.99999 * FLOAT32_MAX / (block * float(LEVELS[bits][-1]))))
 
 

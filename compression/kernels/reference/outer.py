@@ -72,7 +72,10 @@ def keep_remainder(master: Array, rounded: Array, value: Array) -> Array:
 
 
 def copy(source: Array, target: Array) -> None:
-    """Copy `source` into a `target` of the same shape that will not be read soon."""
+    """Copy `source` into a `target` of the same shape, by a plain assignment.
+
+    Callers use it for targets that will not be read soon, for which the `cpu` backend bypasses the caches.
+    """
     target[...] = source
 
 

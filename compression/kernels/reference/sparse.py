@@ -38,6 +38,8 @@ def select_largest(x: Floats, k: int) -> Indices:
 def gaps_of(indices: Indices, largest: int) -> Indices:
     """Return how many elements are skipped between each index and the one before it.
 
+    The first gap is the first index itself.
+
     `largest` is an escape code for long gaps: it skips that many elements, and the next number continues the gap.
     """
     gaps = indices.copy()

@@ -104,5 +104,8 @@ def _values(data: Bytes, span: slice) -> NDArray[np.int32]:
 
 
 def spans(n: int) -> Iterator[slice]:
-    """Return an iterator of slices that divide `n` elements into blocks that stay in the cache."""
+    """Return an iterator of slices that divide `n` elements into blocks of 16,384, which stay in the cache.
+
+    The last block may be shorter.
+    """
     return (slice(start, min(start + _BLOCK, n)) for start in range(0, n, _BLOCK))

@@ -200,7 +200,11 @@ class EdenKernels:
             torch.index_select(items, 0, index, out=rows[self._full_rows :].view(-1))
 
     def _norms(self, rows: Tensor) -> Tensor:
-        """Return the L2 norm of each row, in float64 if the device has it, and otherwise in float32."""
+        """Return the L2 norm of each row, in float64 if the device has it, and otherwise in float32.
+
+        In float32, each row is measured relative to its peak so that no square overflows, and the norm is capped at
+        2**126.
+        """
         if has_float64(self._device):
             return torch.linalg.vector_norm(rows, dim=(1, 2), dtype=torch.float64)
 
@@ -231,10 +235,11 @@ class EdenKernels:
         return torch.copysign(numbers[:, None, None], shifted)
 
     def _transform(self, rows: Tensor) -> Tensor:
-        """Return the Walsh-Hadamard transform of each row, with one operation per stage. `rows` is overwritten.
+        """Return the unnormalized Walsh-Hadamard transform of each row, with one operation per stage.
 
-        A stage writes the sums of neighbours into the first half of the row and their differences into the second
-        (Pease 1968), so it adds the same pairs as the reference's. A product with 1 or -1 is exact, fused or not.
+        `rows` is overwritten, and the result is either `rows` or a new tensor. A stage writes the sums of neighbours
+        into the first half of the row and their differences into the second (Pease 1968), so it adds the same pairs as
+        the reference's. A product with 1 or -1 is exact, fused or not.
         """
         other = torch.empty_like(rows)
         half = self._width // 2
@@ -248,6 +253,8 @@ class EdenKernels:
 
     def _scales(self, y: Tensor, classes: Tensor, norms: Tensor, factors: Tensor) -> Tensor:
         """Return each block's float32 scale: the unbiased one, or with `scaled` the one of least error.
+
+        A scale is capped at `largest_scale`.
 
         Both need <y, c>, where c is the rotated block `y` rounded to its `classes`. It is built from the float32 sums
         of the magnitudes that reach each level. `factors` are the inverses of the blocks' `norms`.

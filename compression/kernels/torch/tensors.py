@@ -15,7 +15,11 @@ Fragments: TypeAlias = list[list[Tensor]]
 
 
 def upload(array: Any, device: torch.device, dtype: Any = None) -> Tensor:
-    """Return an array as a tensor on the device. On CUDA and ROCm the host does not wait for the copy."""
+    """Return an array as a tensor on the device, converted to the NumPy `dtype` if one is given.
+
+    On CUDA and ROCm it is copied through pinned memory, and the host does not wait. On the CPU it may share the array's
+    memory.
+    """
     tensor = torch.from_numpy(np.ascontiguousarray(array, dtype))
     if device.type == "cuda":
         return tensor.pin_memory().to(device, non_blocking=True)
@@ -24,7 +28,7 @@ def upload(array: Any, device: torch.device, dtype: Any = None) -> Tensor:
 
 @cache
 def has_float64(device: torch.device) -> bool:
-    """Return whether the device computes in float64. Apple's MPS does not."""
+    """Return whether the device computes in float64, by creating such a tensor on it once. Apple's MPS does not."""
     try:
         torch.ones(1, dtype=torch.float64, device=device)
     except (TypeError, RuntimeError):
@@ -43,7 +47,7 @@ def joined(parts: Sequence[Tensor]) -> Tensor:
 
 
 def flattened(fragments: Fragments) -> list[Tensor]:
-    """Return the fragments of all chunks in order."""
+    """Return the fragments of all chunks in order, as one flat list of the same tensors."""
     return [fragment for chunk in fragments for fragment in chunk]
 
 

@@ -89,6 +89,8 @@ class TwoBitKernels:
     def encode(self, lines: Tensor, thresholds: Tensor, least_share: float) -> tuple[Fragments, Fragments]:
         """Quantise the chunks in `lines` to 2-bit codes, and return each chunk's packed bytes and compression error.
 
+        `lines` is not modified: the errors are views of a new tensor, without the padding.
+
         An element is sent if its magnitude is at least `least_share` times its chunk's threshold.
         """
         lines = lines[1:]
@@ -118,6 +120,9 @@ class TwoBitKernels:
 
     def _sampled_lines(self, rounds: Sequence[int]) -> Tensor:
         """Return the flat indices of the lines from which each chunk's threshold is chosen in its round.
+
+        A chunk of up to `2 * SAMPLE` elements gives all its lines. A larger one gives evenly spaced lines, from an
+        offset that moves with the round. The result is an int32 tensor on the device.
 
         All chunks get equally many indices, padded with 0, the line of zeros.
         """
