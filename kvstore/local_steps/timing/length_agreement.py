@@ -112,11 +112,14 @@ class AgreementPiggyback(Piggyback):
 
     @property
     def is_saved(self) -> bool:
-        """Whether checkpoints hold the agreement. With a fixed length and no diversity, there is nothing to save."""
+        """Whether checkpoints hold the agreement: they do if the length adapts, or the diversity is measured."""
         return self.rule.pinned is None or self.diversity is not None
 
     def initial_table(self, kv: KVStore) -> NDArray:
         """Return the table that starts the job, with the checkpoint's agreement if there is one, or else the first one.
+
+        The agreement is in row 0 of a new array, and all other rows are 0. This also restores the diversity's direction
+        from the checkpoint, or clears it.
 
         The agreement goes through the servers, so that workers without that checkpoint get it too.
         """
@@ -160,9 +163,10 @@ class AgreementPiggyback(Piggyback):
         return self.agreement.grid == self.rule.first().grid and self.job_step % self.agreement.length_after == 0
 
     def assume(self, length: int) -> None:
-        """Use rounds of `length` steps until their costs are measured.
+        """Use rounds of `length` steps from the current step on, until their costs are measured.
 
-        All ranks call this just before the first round.
+        This moves the pivot of this worker's agreement to `job_step`, and sets `needed_delay` to `length`, without
+        communication. All ranks call it just before the first round.
         """
         self.agreement = replace(self.agreement, pivot=self.job_step, length_after=length)
         self.needed_delay = length
@@ -188,7 +192,10 @@ class AgreementPiggyback(Piggyback):
         return later._encoded()
 
     def load_state(self, state: str | None) -> None:
-        """Continue from a result of `state`. Its agreement takes effect when the loaded round completes."""
+        """Continue from a result of `state`. Its agreement takes effect when the loaded round completes.
+
+        The diversity's direction is restored at once. The text is ignored unless the job has fixed rounds.
+        """
         self._has_loaded = True
         self._loaded_decision = self._restore(state) if state and self._has_fixed_rounds else None
 
@@ -222,7 +229,11 @@ class AgreementPiggyback(Piggyback):
             self._beta1 = float(beta1)
 
     def start_division(self, machines: int, accumulation: int) -> None:
-        """Fit the parts to the workers that begin or resume the job, before their first step."""
+        """Fit the parts to the workers that begin or resume the job, before their first step.
+
+        `next_division` chooses them from the number of `machines` and their `accumulation`. A new division applies at
+        once, and not only from the pivot.
+        """
         current = self.agreement.division
         agreement = self.agreement.with_division(next_division(current, machines, accumulation))
 
@@ -248,7 +259,11 @@ class AgreementPiggyback(Piggyback):
         self._flight = max(self._flight, flight)
 
     def forget_rounds(self) -> None:
-        """Discard the measurements of earlier rounds, after the number of fragments has changed."""
+        """Discard the measurements of earlier rounds, after the number of fragments has changed.
+
+        These are this worker's recent costs and exchange time, the job's `costs`, and the diversity's last direction.
+        The agreement stays.
+        """
         self._set_direction(None)  # The first fragment now has other coordinates.
         self._recent.clear()
         self.costs = {}
@@ -343,7 +358,11 @@ class AgreementPiggyback(Piggyback):
         )
 
     def after_round(self) -> None:
-        """Read all workers' rows from the completed round's table, and advance to the next agreement."""
+        """Read all workers' rows from the completed round's table, and advance to the next agreement.
+
+        `next_agreement` starts from the latest agreement in those rows. This also updates `accumulations`, `costs` and
+        `needed_delay`. An empty table leaves them all unchanged.
+        """
         super().after_round()
 
         # The row of an absent worker is all zeros.
@@ -382,7 +401,12 @@ class AgreementPiggyback(Piggyback):
         )
 
     def _adopt_costs(self, reports: RoundReports) -> None:
-        """Update the delay, the costs for the advice and the balancer's exchange time, after a new agreement."""
+        """Update the delay, the costs for the advice and the balancer's exchange time, after a new agreement.
+
+        The rule takes the new parts, and `needed_delay` becomes `DELAY_MARGIN` times the longest recent exchange. Until
+        all workers have measured, the earlier costs are converted to the new parts, and the delay is the longest
+        allowed.
+        """
         parts = self.agreement.parts_after
         parts_ratio = parts / self.rule.parts
         self.rule = replace(self.rule, parts=parts)

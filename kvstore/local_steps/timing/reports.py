@@ -18,18 +18,23 @@ class ScheduleReporter:
     """Logs one worker's advice about its schedule, and publishes its timing figures for the dashboard."""
 
     def __init__(self, kv: KVStore, schedule: Schedule, settings: Settings) -> None:
+        """Create the `Advisor` of `schedule` and `settings`. The overhead is counted only from the first round."""
         self._kv = kv
         self._schedule = schedule
         self._advisor = Advisor(schedule, settings)
         self._laps: LapTimer | None = None
 
     def after_step(self) -> None:
-        """Log the factors of `auto_scale` if they are new, or a warning if it cannot apply."""
+        """Log the factors of `auto_scale` if they are new, or a warning if it cannot apply, through `log_for_job`."""
         auto_scale = self._schedule.auto_scale
         self.log_for_job(self._advisor.scaling_message(), is_routine=auto_scale is not None and not auto_scale.obstacle)
 
     def after_round(self, last_step: int | None) -> None:
-        """Publish this worker's timing figures, and log the hints and warnings that are due after a round."""
+        """Publish this worker's timing figures, and log the hints and warnings that are due after a round.
+
+        The figures are written to the store's `participation`, from which the scheduler gets them. The job's first
+        worker logs the advice, and a worker with a slow link or on standby also logs its own warning.
+        """
         kv = self._kv
         schedule = self._schedule
         advisor = self._advisor

@@ -80,7 +80,11 @@ class Schedule:
 
     @property
     def piggybacks(self) -> list[Piggyback]:
-        """The tables that the rounds have to carry, in order. Each may read the results of the earlier ones."""
+        """The tables that the rounds have to carry, in order. Each may read the results of the earlier ones.
+
+        The order is the balancer's `held`, the balancer, `auto_scale`, `diversity` and `auto`, as far as the job has
+        them. `auto` is included only if times affect a choice, or the diversity is measured.
+        """
         agreement_table = self.auto if self._is_timed or self.diversity else None
         tables = self.balancer and self.balancer.held, self.balancer, self.auto_scale, self.diversity, agreement_table
         return [table for table in tables if table is not None]
@@ -122,7 +126,11 @@ class Schedule:
 
     @property
     def stands_by(self) -> bool:
-        """Whether this worker should count an idle step now, instead of returning to its training loop."""
+        """Whether this worker should count an idle step now, instead of returning to its training loop.
+
+        It should if the balancer gives it no steps in this round, the job's end is known and still ahead, and the
+        current count is not a common step.
+        """
         balancer = self.balancer
         if balancer is None or balancer.end is None or self.own_steps:
             return False
@@ -214,7 +222,10 @@ class Schedule:
         return min(self.auto.needed_delay, longest) if self.delay_adapts else longest
 
     def set_delay(self, delay: Delay) -> None:
-        """Use a fixed delay from now on. Raise `ParameterError` if it is invalid, or if the length is not fixed."""
+        """Use a fixed delay from now on, and stop the job from splitting its model. The current value is ignored.
+
+        Raises `ParameterError` if `delay` is invalid or "auto", or if the length is not fixed.
+        """
         if delay == self._delay:
             return
 
@@ -228,11 +239,14 @@ class Schedule:
 
     @property
     def rounds_synchronize_all(self) -> bool:
-        """Whether all workers have the same weights after the step in which a round begins."""
+        """Whether all workers have the same weights after a round's first step: with no delay and one fragment."""
         return self.max_delay == 0 and self.fragments == 1
 
     def next_step(self, steps: int) -> int:
-        """Return the step count after one more step of this worker."""
+        """Return the step count after one more step of this worker, without advancing it.
+
+        That is `steps + 1`, unless the balancer lets a slow worker skip counts. Idle steps always count one by one.
+        """
         if self.balancer is None or self.is_idle:
             return steps + 1
         return self.balancer.next_step(steps, self.grid)
@@ -252,13 +266,20 @@ class Schedule:
             self.balancer.job_step = steps
 
     def common_step(self) -> int:
-        """Return the first step count, from the current one on, that no worker skips under `balance`."""
+        """Return a step count, from the current one on, that no worker skips under `balance`.
+
+        It is the current count if there is no balancer, or if the balancer knows the job's end. Otherwise it is the
+        first count, from the current one on, at which a round begins.
+        """
         if self.balancer is None or self.balancer.end is not None:  # No worker skips the end of the job.
             return self.steps
         return self.grid.next_start(self.steps - 1)
 
     def last_start(self, fragment: int, step: int) -> int:
-        """Return the last step count, up to `step`, at which a round of this fragment begins."""
+        """Return the last step count, up to `step`, at which a round of this fragment begins.
+
+        The fragments are staggered: fragment `i` begins `i * length // fragments` steps after fragment 0.
+        """
         grid = self.grid
 
         def within_round_of(step: int) -> int:
@@ -270,7 +291,11 @@ class Schedule:
         return start if start <= step else within_round_of(grid.last_start(step) - 1)
 
     def due(self, fragment: int, is_pending: bool) -> tuple[bool, bool]:
-        """Return whether a round of this fragment begins in the next step, and whether one ends in it."""
+        """Return whether a round of this fragment begins in the next step, and whether one ends in it.
+
+        A round can end only if it `is_pending` or begins in that step. It ends once its delay has passed, or at this
+        worker's last step before the fragment's next round.
+        """
         step = self.next_step(self.steps)
         start = self.last_start(fragment, step)
 
@@ -292,7 +317,11 @@ class Schedule:
         self.auto.note_round(flight)
 
     def update_fragments(self) -> bool:
-        """Set `fragments` to the agreed number for the next step, and return whether it has changed."""
+        """Set `fragments` to the agreed number for the next step, and return whether it has changed.
+
+        It changes only in a job that may split its model. A change also goes to the balancer, and discards the measured
+        costs of earlier rounds.
+        """
         if not self.auto.may_split:
             return False
         count = self.auto.fragments_at(self.next_step(self.steps))

@@ -25,7 +25,12 @@ class SlowLinks(NamedTuple):
 
 
 def harmful_links(rule: LengthRule, costs: Mapping[int, RoundCosts]) -> SlowLinks | None:
-    """Return the workers whose slow exchanges cost the job more than their steps add, or None if there are none."""
+    """Return the workers whose slow exchanges cost the job more than their steps add, or None if there are none.
+
+    The candidates are the workers whose uploads or transfers take at least `FAR_SLOWER` times as long as all others'.
+    The result has the set without which the job's estimated speed-up is highest, and the length that rounds would then
+    have.
+    """
     # All workers get their results only as fast as the slowest one uploads. A slow download delays only its own.
     uploads = {rank: cost.upload for rank, cost in costs.items()}
     transfers = {rank: min(cost.transfer, cost.flight) for rank, cost in costs.items()}

@@ -26,6 +26,7 @@ class Stopwatch:
     """
 
     def __init__(self, scale: float = 1.0, model: Callable[[], RoundTiming] | None = None) -> None:
+        """Keep the `scale` and the `model`. Timing begins only with `start`."""
         self._scale = scale
         self._model = model
         self._started = 0.0
@@ -119,7 +120,7 @@ class ModelledTimes(MeasuredTimes, Piggyback):
         return Stopwatch(model=arrive)
 
     def before_round(self) -> NDArray:
-        """Return the table with the time at which this rank's upload ends."""
+        """Return the table with the simulated time, in ticks, at which this rank's upload ends."""
         self.own[self._rank] = round(self._own_upload * _TICKS)
         return self.own
 

@@ -44,11 +44,15 @@ class Speeds(NamedTuple):
 
     @property
     def present(self) -> list[float]:
-        """The relative speeds of the ranks that are present."""
+        """The relative speeds that are not 0, which are those of the ranks that are present."""
         return [speed for speed in self.relative if speed]
 
     def shortest_round(self, speed: float) -> float:
-        """Return the time that a round must last for a worker of this speed to take part."""
+        """Return the time that a round must last for a worker of this speed to take part.
+
+        With several fragments, that is the time of one step for each. Otherwise it is one step plus the exchange, or
+        two steps if that is shorter.
+        """
         if self.fragments > 1:
             return self.fragments / speed
 
@@ -89,7 +93,10 @@ def steps_per_round(speeds: Speeds, length: int) -> tuple[int, ...]:
 
 
 def worth_of(machines: float, stretch: float) -> float:
-    """Estimate the speed-up that `machines` give if their rounds are `stretch` times as long as they could be."""
+    """Estimate the speed-up that `machines` give if their rounds are `stretch` times as long as they could be.
+
+    The first machine counts as 1, and each other one as `stretch ** -LENGTH_EXPONENT`.
+    """
     return 1 + (machines - 1) * math.pow(stretch, -LENGTH_EXPONENT)
 
 
