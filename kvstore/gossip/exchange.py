@@ -48,6 +48,8 @@ class PairExchange:
     def receive(self, message: Exchange, frames: Sequence[Frame] | None) -> Exchanged | None:
         """Store the peer's values, and return the answer: the promise to average, or a refusal.
 
+        A repeated message gets the same answer. Nothing is averaged here.
+
         Invalid values fail the exchange, and values from any other worker are refused. Without `frames`, the message
         announces the values or asks again. The result is then None while the values are still in flight.
         """

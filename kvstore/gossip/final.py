@@ -190,6 +190,9 @@ class FinalModelExchange:
     def receive_agreed(self, message: Agreed) -> list[Action]:
         """Adopt the final model and resolve the user's call with it, since all waiting workers have the same one.
 
+        A waiting call is resolved only if the agreed result is the one that this worker holds. That model then replaces
+        the trained one. A message with another sequence number is ignored, and the result is always empty.
+
         If no call is waiting here, the message only acknowledges this worker's `Finish`.
         """
         if message.sequence != self._sequence:
@@ -208,7 +211,10 @@ class FinalModelExchange:
         return []
 
     def tick(self, now: float) -> list[Action]:
-        """Repeat an unanswered `Finish` and stalled `Fetch` requests, and drop a final model that is outdated."""
+        """Repeat an unanswered `Finish` and stalled `Fetch` requests, and drop a final model that is outdated.
+
+        A final model is outdated once this worker has trained beyond its round. The messages to send are returned.
+        """
         actions = self.send_finish(now) if now >= self._again else []
         tree = self._tree
 
@@ -244,7 +250,11 @@ class FinalModelExchange:
         return self._model.answer(values, attempt=self._attempt, round=tree.gather.round, models=models)
 
     def _finish_summing(self, tree: _Tree, now: float) -> list[Action]:
-        """Continue once all children's sums have arrived: ask the parent, or as the root compute the final model."""
+        """Continue once all children's sums have arrived: ask the parent, or as the root compute the final model.
+
+        The root divides the sums by the number of finite models, stores the result with `_take`, and so returns a
+        `Finish`. Non-float arrays keep the root's values, as does everything if no model was finite.
+        """
         if tree.gather.parent is not None:
             tree.asked_at = now
             return self._ask(tree)

@@ -50,17 +50,26 @@ class MixingMonitor:
             self._groups |= dict.fromkeys(group, group)
 
     def failed(self, pair: tuple[int, int], round: int, reason: str) -> None:
-        """Record that the exchange of `pair` failed in `round`, and the latest `reason`."""
+        """Record that the exchange of `pair` failed in `round`, and the latest `reason`.
+
+        Only a pair's first `FAILED_ROUNDS` rounds are kept.
+        """
         failures = self._failures.setdefault(pair, _Failures([]))
         failures.rounds = [*failures.rounds, round][:FAILED_ROUNDS]
         failures.reason = reason
 
     def leave(self, rank: int) -> None:
-        """Forget the failures that involve `rank`, which has left the job."""
+        """Forget the failures that involve `rank`, which has left the job.
+
+        The groups, and the record of earlier warnings, stay as they are.
+        """
         self._failures = {pair: failures for pair, failures in self._failures.items() if rank not in pair}
 
     def warnings(self, round: int) -> list[str]:
         """Return a warning for each two groups whose exchanges keep failing. Call this at the end of a round.
+
+        The failures must cover `FAILED_ROUNDS` different rounds, the first of them at least `t_thres` rounds ago. The
+        texts are returned, not logged.
 
         Two groups are reported only once. Failures within one group are forgotten.
         """

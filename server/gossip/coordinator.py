@@ -112,7 +112,11 @@ class Coordinator(Membership):
         self.training.gathering.extend(now)
 
     def journal(self) -> Journal | None:
-        """Return the state that a restarted coordinator needs to continue, or None before the job has started."""
+        """Return the state that a restarted coordinator needs to continue, or None before the job has started.
+
+        It is built from memory: the job's id, settings, schema and round, the count of ranks, the live workers and the
+        last final model. `JournalFile` writes it.
+        """
         if not self.started:
             return None
         return Journal(
@@ -127,6 +131,9 @@ class Coordinator(Membership):
 
     def resume(self, journal: Journal, now: float) -> None:
         """Take over a running job from the coordinator that wrote `journal`.
+
+        This marks the job as started, and replaces `training` with one that has the journal's settings and round. If
+        the journal lists no worker, all slots are marked as lost. No messages result.
 
         Its workers are restored as suspect, and count as silent until they register again.
         """
@@ -196,7 +203,10 @@ class Coordinator(Membership):
             raise admission.rank_taken(register, holder.describe())
 
     def start_job(self, now: float) -> list[Action]:
-        """Start the job with rank 0's gossip settings, or refuse all waiting workers if their settings differ."""
+        """Start the job with rank 0's gossip settings, or refuse all waiting workers if their settings differ.
+
+        A refusal empties the rendezvous, and returns a `MismatchError` for each worker instead of `Start`.
+        """
         registers = {rank: process.register for process, rank in self.rendezvous.assignments()}
         settings = registers[0].settings
         for _, register in sorted(registers.items()):
@@ -207,13 +217,19 @@ class Coordinator(Membership):
         return super().start_job(now)
 
     def _send_away(self, error: KVStoreError) -> list[Action]:
-        """Clear the rendezvous, and send `error` to all workers that were waiting in it. They may try again."""
+        """Clear the rendezvous, and send `error` to all workers that were waiting in it. They may try again.
+
+        The `Failed` messages are returned.
+        """
         waiting = list(self.rendezvous.processes)
         self.rendezvous.processes.clear()
         return [failed(node, error) for node in waiting]
 
     def admit(self, process: RegisteredProcess, now: float) -> list[Action]:
-        """Give a returning worker its old slot, and a new worker the next unused rank, whichever it requests."""
+        """Give a returning worker its old slot, and a new worker the next unused rank, whichever it requests.
+
+        The worker enters the preparing phase, and the result has its `Start` message.
+        """
         register = process.register
         if register.job and register.rank is not None:
             return self.register_again(self.workers.slot(register.rank), process, now)
@@ -281,6 +297,9 @@ class Coordinator(Membership):
     def waiting(self) -> tuple[str, list[str]]:
         """Return a text that says what the job waits for, and the nodes to send it to.
 
+        That text goes to the workers that are ready to train. Before the start, the base class answers. Once rounds
+        have begun, or all workers are ready, text and list are empty.
+
         Between the start and the first round, it names the workers that have not initialized their model.
         """
         if not self.started:
@@ -297,7 +316,10 @@ class Coordinator(Membership):
     # --- running ---------------------------------------------------------------------------------------------------
 
     def beat(self, slot: Slot, message: Beat, now: float) -> list[Action]:
-        """Answer a heartbeat with the roster, and repeat any message that the worker has not confirmed."""
+        """Answer a heartbeat with the roster, and repeat any message that the worker has not confirmed.
+
+        A preparing worker that has already reported its schema gets only `Start` again.
+        """
         actions = super().beat(slot, message, now)
         worker = self.workers[slot.rank]
         if not worker.is_live:
@@ -324,7 +346,10 @@ class Coordinator(Membership):
         return actions + super().call(worker, structs.replace(message, turn=message.turn + worker.skipped_turns), now)
 
     def participants(self) -> Participants:
-        """Return the live workers as participants of collectives, without preparing ones once rounds have begun."""
+        """Return the live workers as participants of collectives, without preparing ones once rounds have begun.
+
+        All of them count as original workers, including late joiners, and none as gone.
+        """
         workers = self.workers.live()
         if self.training.round:
             workers = [worker for worker in workers if worker.phase is not GossipWorkerPhase.PREPARING]
@@ -386,7 +411,11 @@ class Coordinator(Membership):
         return [Send(slot.node, report) for slot in self.table.active()]
 
     def _ready(self, worker: GossipWorkerSlot, schema: str, now: float) -> list[Action]:
-        """Put `worker` into the training phase, and remove the workers whose schema differs from the job's."""
+        """Put `worker` into the training phase, and remove the workers whose schema differs from the job's.
+
+        The result has a `MismatchError` for each removed worker, which may be `worker` itself, and the announcement of
+        their removal.
+        """
         worker.phase = GossipWorkerPhase.TRAINING
         mismatched = self.training.ready(worker, schema)
 
@@ -440,7 +469,10 @@ class Coordinator(Membership):
     # --- inspection ------------------------------------------------------------------------------------------------
 
     def status(self, sequence: int, now: float) -> Status:
-        """Return the job's status with the gossip figures. The state of a live worker is its phase."""
+        """Return the job's status with the gossip figures. The state of a live worker is its phase.
+
+        Before the start, it is the base class's status. Afterwards, slots that no known process has held are left out.
+        """
         status = super().status(sequence, now)
         if not self.started:
             return status

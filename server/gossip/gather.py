@@ -92,13 +92,19 @@ class FinalModelCoordinator:
     def extend(self, now: float) -> None:
         """Postpone the deadline for the workers that still train, since the callers' timeouts were restarted.
 
+        It moves to `now` plus half of the callers' shortest timeout, if that is later. Without callers, nothing
+        changes.
+
         A deadline that has already passed stays.
         """
         if self.calls and now < self.deadline:
             self.deadline = max(self.deadline, now + min(call.timeout for call in self.calls.values()) / 2)
 
     def repeat(self, rank: int) -> list[Answer]:
-        """Return the worker's `Gather` message again if it has not confirmed it, since it may have been lost."""
+        """Return the worker's `Gather` message again if it has not confirmed it, since it may have been lost.
+
+        The result is a list with one `(rank, message)` pair, or empty if the rank has confirmed or is not in the tree.
+        """
         return [(rank, self.tree[rank])] if rank in self.tree and rank not in self.reached else []
 
     def leave(self, rank: int) -> None:

@@ -99,6 +99,8 @@ def fast_tree(speeds: NDArray[np.float64]) -> dict[int, int]:
 def blocks(vertices: NDArray[np.intp]) -> list[NDArray[np.intp]]:
     """Cut a list of vertices into blocks that are matched separately, because a matching takes cubic time.
 
+    The blocks are consecutive slices of `vertices`, each with at most about `_BLOCK` entries.
+
     The blocks have about the same length. Only the last may have an odd length, so at most one vertex is left over.
     """
     # The length is even, and just above an equal share.

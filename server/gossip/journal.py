@@ -94,6 +94,9 @@ def _decode(text: bytes) -> Journal:
 class JournalFile:
     """Periodically writes the coordinator's journal to the file `path`.
 
+    There is no timer or thread, and the constructor writes nothing: the scheduler's loop calls `update` after each
+    step.
+
     `note` returns the journal, or None if there is nothing to write yet. `final` returns the latest final model. A new
     one is written immediately, because users have seen it.
     """

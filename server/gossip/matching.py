@@ -57,6 +57,9 @@ class Pairing:
 class Matcher:
     """Chooses the pairs of each round, and remembers which workers have met recently.
 
+    It starts without workers. Each round is a maximum matching that prefers fast links, with ties broken by a shuffle
+    from `seed`. Workers that have not met within `t_thres` rounds are reconnected, as `variant` says.
+
     After a restart, `join` all workers again.
     """
 
@@ -75,6 +78,8 @@ class Matcher:
 
     def leave(self, rank: int) -> None:
         """Forget a worker that no longer takes part.
+
+        Its meetings are dropped too. A rank that has not joined raises `KeyError`.
 
         To skip a worker for some rounds, omit it from `members` instead.
         """
@@ -181,6 +186,8 @@ class Matcher:
 class PairingPlanner:
     """Plans the pairs and probes of each round for the workers in `ranks`, by feeding measured speeds to a `Matcher`.
 
+    It creates its own `SpeedBook` and `Matcher`, and starts without workers.
+
     Links are preferred if they are faster than `threshold`, in bytes per second.
     """
 
@@ -220,6 +227,8 @@ class PairingPlanner:
 
     def plan(self, round: int, members: Sequence[int]) -> Pairing:
         """Return the pairs and probes of `round`. Call this once for each round, in order.
+
+        The pairs are recorded as having met, and the probes as being in progress.
 
         `members` has the ranks in ascending order. The threshold for fast links is chosen again when it is due.
         """

@@ -77,6 +77,9 @@ class SpeedBook:
     def report(self, reporter: int, other: int, speed: float, round: int) -> None:
         """Record a measured `speed`, in bytes per second, from `reporter` to `other`. 0 means that it was unreachable.
 
+        Otherwise the link's speed moves part of the way towards the median of its last samples, and is valid for
+        `STALE_AFTER` rounds. Only this direction is updated. The report also ends the reporter's probe of that link.
+
         An unreachable link is retried after a wait that doubles with each failure. Reports about workers that have left
         are ignored.
         """
@@ -123,6 +126,8 @@ class SpeedBook:
 
     def probes(self, members: Sequence[int], round: int) -> dict[int, int]:
         """Choose the probes of this round, and return by rank the worker to which each prober measures its speed.
+
+        The chosen probes are recorded as being in progress.
 
         In most rounds there are none. Both ends of a link measure it. A new worker measures one link at a time, so that
         its probes do not compete. Later, each worker tries an unknown link every `PROBE_EVERY` rounds. A worker gets no

@@ -85,7 +85,11 @@ class GossipRoundCoordinator:
         self._failed = self._asymmetric = 0
 
     def resume(self, journal: Journal, now: float) -> None:
-        """Continue from another coordinator's `journal`. The next round waits up to `RETURN_BEATS` for its workers."""
+        """Continue from another coordinator's `journal`. The next round waits up to `RETURN_BEATS` for its workers.
+
+        The schema, the round and the last final model are adopted. The wait is set up as a round in progress, and the
+        call returns at once.
+        """
         self.schema = journal.schema
         self.round = journal.round
         self.gathering.final = journal.final
@@ -93,13 +97,20 @@ class GossipRoundCoordinator:
 
     @property
     def timeout(self) -> float:
-        """How many seconds the workers have to begin the next round, not counting the time for a slow link."""
+        """How many seconds the workers have to begin the next round, not counting the time for a slow link.
+
+        It is `round_timeout` of the last rounds' durations: a multiple of their median, or `config.timeout` while too
+        few have been timed.
+        """
         return round_timeout(self._config, self._taken)
 
     # --- workers join and leave ------------------------------------------------------------------------------------
 
     def ready(self, worker: GossipWorkerSlot, schema: str) -> list[GossipWorkerSlot]:
         """Record that `worker` has its model, with this `schema`, and add it to the pairings.
+
+        Once known, it stays fixed. The phase is the caller's to set, except that a worker with an unanswered earlier
+        round becomes suspect.
 
         The job's schema is that of the lowest live rank. Return the workers whose schema differs from it, which must
         leave.
@@ -143,7 +154,11 @@ class GossipRoundCoordinator:
         return self._answer(self.gathering.finish(message, now))
 
     def extend(self, worker: GossipWorkerSlot, message: Exchanging, now: float) -> None:
-        """Extend the deadline of a worker and its peer in this round, because their values are in flight."""
+        """Extend the deadline of a worker and its peer in this round, because their values are in flight.
+
+        The new deadline is the message's timeout, capped at `config.timeout`, plus one heartbeat from `now`. A message
+        about another round, or from a worker that is not awaited, is ignored.
+        """
         if message.round == self.round and worker.rank in self.waiting:
             self._extended[worker.rank] = now + min(message.timeout, self._config.timeout) + self._config.heartbeat
 
@@ -224,7 +239,11 @@ class GossipRoundCoordinator:
         return sends + self._answer(self.gathering.settle(any_training, now))
 
     def _wait(self, seconds: dict[int, float], now: float) -> None:
-        """Mark a round as in progress, and wait for each rank in `seconds` for its own number of seconds."""
+        """Mark a round as in progress, and wait for each rank in `seconds` for its own number of seconds.
+
+        This does not block. It only sets `waiting` and the deadlines, and clears the reports and extensions of the
+        previous round.
+        """
         self.in_progress = True
         self.waiting = set(seconds)
         self._ends = {}
@@ -333,7 +352,11 @@ class GossipRoundCoordinator:
     # --- inspection ------------------------------------------------------------------------------------------------
 
     def status(self) -> GossipStatus:
-        """Return the job's gossip figures: the round, its pairs, the link speeds (-1 if unknown) and failure counts."""
+        """Return the job's gossip figures: the round, its pairs, the link speeds (-1 if unknown) and failure counts.
+
+        The ranks are those of the training and suspect workers. With more than `SPEEDS_SHOWN` of them, the speeds are
+        left out.
+        """
         training = [worker.rank for worker in self._workers.live(GossipWorkerPhase.TRAINING, GossipWorkerPhase.SUSPECT)]
 
         # The other workers have yet to come back with a model.

@@ -82,6 +82,9 @@ class GossipWorkerSlots(dict[int, GossipWorkerSlot]):
     def candidates(self, worker: GossipWorkerSlot, source: GossipWorkerSlot) -> list[Peer]:
         """Return the peers from which `worker` may get its first model: `source`, and a limited number of others.
 
+        They are the highest `MAX_SOURCE_CANDIDATES` of those live ranks, and must have a model if `source` has one.
+        `source` comes first.
+
         The others have lower ranks than `worker`, so that no workers wait for each other in a cycle.
         """
         # If the source has a model, so must the others (the comparison is between booleans).
