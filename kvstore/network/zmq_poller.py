@@ -36,7 +36,10 @@ class Poller:
         """
 
     def register(self, source: Socket | int) -> None:
-        """Start polling a ZeroMQ socket or a file descriptor for input."""
+        """Start polling a ZeroMQ socket or a file descriptor for input.
+
+        A socket is also marked as `used`, so that the next `poll` queries it directly.
+        """
         if not isinstance(source, int):
             self._sockets[source.fileno()] = source
             self.used(source)
@@ -65,7 +68,11 @@ class Poller:
         return False
 
     def poll(self, timeout: float) -> list[Socket | int]:
-        """Return the sockets and descriptors that can be read, waiting up to `timeout` seconds for one."""
+        """Return the sockets and descriptors that can be read, waiting up to `timeout` seconds for one.
+
+        The sockets that were `used`, or that had a message when last asked, are queried first. The others are queried
+        only if their descriptors signal.
+        """
         deadline = time.monotonic() + timeout
         ready: list[Socket | int] = [socket for socket in list(self._to_ask) if self.has_message(socket)]
 

@@ -97,7 +97,8 @@ class PushEntry(Entry, frozen=True):
     def split(self, frame: Frame) -> list[tuple[PushEntry, Frame]]:
         """Return an (entry, frame) pair for each key of a bucket, with views of `frame`.
 
-        An entry without a bucket gives the single pair of itself and `frame`.
+        Each new entry is for chunk 0, with the key's own round and threshold, and this entry's `codec` and `terms`. Its
+        other fields have their defaults. An entry without a bucket gives the single pair of itself and `frame`.
         """
         if (bucket := self.bucket) is None:
             return [(self, frame)]

@@ -119,11 +119,17 @@ class Tunnel:
         self._command(Serve(), listener)
 
     def route(self, name: str, address: Address | None) -> None:
-        """Connect the streams that are opened to `name` to a local address. None removes the route."""
+        """Connect the streams that are opened to `name` to a local address. None removes the route.
+
+        This sends a `Route` command to the relay, and does not wait for it to take effect.
+        """
         self._command(Route(name, address))
 
     def accept(self, name: str) -> socket.socket:
-        """Add a route for a single incoming stream to `name`, and return the socket that is its local end."""
+        """Add a route for a single incoming stream to `name`, and return the socket that is its local end.
+
+        It returns at once, without waiting for the stream.
+        """
         return self._local_end(Route(name, None))
 
     def open(self, gateway: Address, name: str) -> socket.socket:
@@ -134,13 +140,20 @@ class Tunnel:
         return self._local_end(Dial(gateway, name, listens=False))
 
     def forward(self, gateway: Address, name: str) -> int:
-        """Listen on a new port of 127.0.0.1, and return it. Each connection becomes a stream to `name` at `gateway`."""
+        """Listen on a new port of 127.0.0.1, and return it. Each connection becomes a stream to `name` at `gateway`.
+
+        The listening socket is handed to the relay, which accepts the connections.
+        """
         with socket.create_server(("127.0.0.1", 0)) as listener:
             self._command(Dial(gateway, name, listens=True), listener)
             return int(listener.getsockname()[1])
 
     def status(self, gateway: Address, name: str) -> LinkStatus:
-        """Return the last reported state of the latest stream to `name` at `gateway`, without blocking."""
+        """Return the last reported state of the latest stream to `name` at `gateway`, without blocking.
+
+        This reads the reports that the relay has queued, and sends it no request. Without a report, the status is the
+        disconnected default. If the relay has exited, `problem` says so.
+        """
         if (code := self._process.poll()) is not None:
             return LinkStatus(problem=f"this process's relay (pid {self._process.pid}) has exited with code {code}")
 

@@ -82,7 +82,11 @@ class Dialer:
         return stream.connections_to_open(now) - len(self._attempts)
 
     def _status(self, now: float) -> LinkStatus:
-        """Return the link's current status. A long silence is recorded as its problem, and a connection clears that."""
+        """Return the link's current status.
+
+        While connected, this clears the recorded problem. After `_NO_RESPONSE` seconds without a connection, it records
+        a timeout as the problem, unless there is one already.
+        """
         stream = self._pump.stream
         if stream.is_connected(now):
             self._connected_at = now

@@ -39,7 +39,7 @@ class _AcceptedStream:
 
     @property
     def carries_values(self) -> bool:
-        """Whether this is an open stream to a server. A launcher names the route to each server by its port."""
+        """Whether the stream is open, and leads to a server: a launcher names such a route by the server's port number."""
         return self.route.isdecimal() and not self.pump.closed.is_set()
 
 
@@ -139,6 +139,9 @@ class Gateway:
 
     async def _stream_of(self, hello: Hello) -> Pump | HelloVerdict:
         """Return the pump of the stream that a hello belongs to, starting the stream on its first connection.
+
+        The connection's number is recorded, so that its replay is refused. A hello that `resumes` never starts a
+        stream. Closed streams are forgotten first.
 
         Return a refusing verdict instead if the route cannot be opened, the stream is unknown, or the hello is a
         replay.

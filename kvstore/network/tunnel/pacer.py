@@ -67,6 +67,8 @@ class Pacer:
     def allows(self, bytes_in_flight: int, now: float) -> bool:
         """Return whether both the pace and the limit on bytes in flight allow a waiting segment to be sent now.
 
+        The pace allows it from `ready_at` on. The limit is the bytes that `rate` carries in a round trip plus `QUEUE`.
+
         A refusal is recorded, as evidence that the sender could use a higher rate.
         """
         allowed = now >= self.ready_at and bytes_in_flight < self.rate * (self._round_trip + QUEUE)
@@ -74,11 +76,18 @@ class Pacer:
         return allowed
 
     def sent(self, size: int, now: float) -> None:
-        """Record that a segment of `size` bytes was sent, and move `ready_at` forward by its time at the pace."""
+        """Record that a segment of `size` bytes was sent, and move `ready_at` forward by its time at the pace.
+
+        The pace is `_GAIN` times `rate`. After a pause, at most `_BURST` seconds of unused pace are kept.
+        """
         self.ready_at = max(self.ready_at, now - _BURST) + size / (_GAIN * self.rate)
 
     def acknowledged(self, size: int, sent_at: float, now: float) -> None:
-        """Record the delay of an acknowledged segment, and adjust the boost once enough delays have been collected."""
+        """Record the delay of an acknowledged segment, and adjust the boost once enough delays have been collected.
+
+        Every delay counts toward the shortest round trip. For the boost, only large segments that were sent since the
+        last adjustment count, and only while the sender is held back or boosted.
+        """
         # Track the shortest delay over two periods, as the round trip without a queue.
         if now - self._period_began >= _PERIOD:
             self._previous_shortest = self._shortest

@@ -68,7 +68,10 @@ class Connection:
             self._set(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, 1 << (size.bit_length() - 2))
 
     def await_frame(self) -> None:
-        """Have the kernel report the socket as readable only once a frame, or `_MAX_BATCHED_BYTES`, arrived."""
+        """Set SO_RCVLOWAT, so that the socket is readable only once the rest of the next frame has arrived.
+
+        The threshold is at most `_MAX_BATCHED_BYTES`. This call does not wait.
+        """
         self._set(socket.SOL_SOCKET, socket.SO_RCVLOWAT, min(self.reader.missing, _MAX_BATCHED_BYTES))
 
     def _set(self, level: int, option: int, value: int) -> None:
@@ -108,13 +111,19 @@ class Pump:
 
     @property
     def is_flushed(self) -> bool:
-        """Whether the peer has received everything that the local process has written, or is gone."""
+        """Whether the peer has received everything that the local process has written, or is gone.
+
+        A closed pump counts as flushed. Otherwise the sender must be flushed, and the local socket empty or ended.
+        """
         sender = self.stream.sender
         is_gone = self.stream.receiver.ended and not self.stream.connections
         return self.closed.is_set() or is_gone or (sender.is_flushed and (sender.ended or self._local_is_empty))
 
     def add(self, tcp: socket.socket) -> None:
-        """Add a TCP connection to the stream after its handshake, or close it if the stream has been closed."""
+        """Add a TCP connection to the stream after its handshake, or close it if the stream has been closed.
+
+        The socket is made non-blocking and tuned, the event loop starts to read it, and sending resumes.
+        """
         if self.closed.is_set():
             tcp.close()
             return
@@ -208,14 +217,17 @@ class Pump:
                 self._watch_for_room(connection)
 
     def _waits_for_pacer(self, now: float) -> bool:
-        """Return whether the pacer holds back the next segment. If it is too early, set a timer to resume sending."""
+        """Return whether the pacer holds back the next segment: it is too early, or too many bytes are in flight.
+
+        If it is too early, a timer is set to resume sending, unless one is pending. The pacer records a refusal.
+        """
         sender = self.stream.sender
         if sender.pacer.ready_at > now and self._pace_timer is None:
             self._pace_timer = self._loop.call_later(until_tick(_PACE_EVERY), self._resume)
         return not sender.pacer.allows(sender.bytes_in_flight, now)
 
     def _resume(self) -> None:
-        """Continue sending when the pacer's timer fires."""
+        """Clear the pacer's timer, which has fired, and continue sending."""
         self._pace_timer = None
         self._send()
 
@@ -256,7 +268,10 @@ class Pump:
             self._watch_for_room(connection)
 
     def _watch_for_room(self, connection: Connection) -> None:
-        """Mark a connection as full, and have the event loop call `_writable` when it has room."""
+        """Mark a connection as full, and have the event loop call `_writable` when it has room.
+
+        It is also removed from the idle connections.
+        """
         connection.has_room = False
         if connection in self._idle:
             self._idle.remove(connection)
@@ -314,7 +329,11 @@ class Pump:
         self._send()
 
     def _deliver(self) -> None:
-        """Write the next segments in order to the local socket, while it has room, and schedule an acknowledgement."""
+        """Write the next segments in order to the local socket, while it has room, and schedule an acknowledgement.
+
+        The empty last segment shuts down the local socket for writing. If that socket is full, delivery resumes when it
+        is writable. If the local process has closed it, the data is discarded.
+        """
         while True:
             try:
                 # Finish the current segment before taking the next. An empty segment ends the stream.

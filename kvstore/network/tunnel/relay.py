@@ -118,7 +118,11 @@ class Relay:
             spawn(self._dial(pump, gateway, name))
 
     async def _dial(self, pump: Pump, gateway: Address, name: str) -> None:
-        """Run a `Dialer` that connects the pump's stream to the route `name` of `gateway`, and report its status."""
+        """Run a `Dialer` that connects the pump's stream to the route `name` of `gateway`, and report its status.
+
+        The pump becomes the route's latest stream, whose status changes are sent to the parent. This runs until the
+        stream is closed.
+        """
         key = gateway, name
         self._latest[key] = pump
 
@@ -133,7 +137,11 @@ class Relay:
 
 
 async def main(control: socket.socket) -> None:
-    """Set up the relay process, run a `Relay` with the settings read from `control`, and exit the process."""
+    """Set up the relay process, run a `Relay` with the settings read from `control`, and exit the process.
+
+    It ignores SIGTERM, SIGHUP, SIGUSR1 and SIGUSR2, so that the parent keeps its link for a last checkpoint. It also
+    sets the log level, and raises the limit on open files.
+    """
     # These signals may be sent to a whole job. The parent process then needs the link to save a checkpoint and to
     # leave.
     for signum in (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
