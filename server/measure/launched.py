@@ -57,7 +57,11 @@ class LocalStepsMethod:
 
     @property
     def code(self) -> str:
-        """The sentence that tells the user how to switch this method on."""
+        """The sentence that tells the user how to switch this method on.
+
+        It names both `gradkv launch --local-steps` and `LocalSteps`, with `compression_params` unless the codec is the
+        default.
+        """
         option = "" if self.codec == DEFAULT_CODEC else f" --local-steps-option compression_params={self.codec}"
         argument = "" if self.codec == DEFAULT_CODEC else f", compression_params={codec_fields(self.codec)}"
         return (
@@ -66,11 +70,17 @@ class LocalStepsMethod:
         )
 
     def round_seconds(self, job: PlannedJob) -> float:
-        """Predict the seconds of an exchange of the whole model."""
+        """Predict the seconds of an exchange of the whole model.
+
+        It is `launched_round` with this codec's push and pull costs.
+        """
         return launched_round(job, self.push, self.pull)
 
     def length(self, job: PlannedJob) -> int:
-        """Predict the number of optimizer steps in a round."""
+        """Predict the number of optimizer steps in a round.
+
+        It is the length that the rule of `sync_every="auto"` chooses for the predicted time of an exchange.
+        """
         return launched_length(job, self.round_seconds(job))
 
     def period(self, job: PlannedJob) -> float:
@@ -90,7 +100,10 @@ class LocalStepsMethod:
         )
 
     def seconds(self, job: PlannedJob) -> float:
-        """Predict the mean seconds of one step of the script, with its whole accumulation and its share of a round."""
+        """Predict the mean seconds of one step of the script, with its whole accumulation and its share of a round.
+
+        It is `period` divided by `length`, times the `job.parts` optimizer steps in one step of the script.
+        """
         return self.period(job) / self.length(job) * job.parts
 
     def speedup(self, job: PlannedJob) -> float:
@@ -98,7 +111,10 @@ class LocalStepsMethod:
         return sum(speedup_range(job.machines, self.length(job), job.parts)) / 2
 
     def traffic(self, job: PlannedJob) -> str:
-        """Return the predicted data that the first machine sends, as text in gigabytes per hour."""
+        """Return the predicted data that the first machine sends, as text in gigabytes per hour.
+
+        In each `period`, it sends one compressed pull of the model to every other machine.
+        """
         return gigabytes_per_hour((job.machines - 1) * 4 * job.elements * self.pull.share, self.period(job))
 
 
@@ -119,7 +135,11 @@ def launched_round(job: PlannedJob, push: CodecCost, pull: CodecCost) -> float:
     connections = MAX_CONNECTIONS if job.latency >= FAR_ROUND_TRIP_SECONDS else 1
 
     def transfer(share: float, rate: float) -> float:
-        """Predict the seconds to send `share` times the model's float32 size at `rate` bytes per second."""
+        """Predict the seconds to send `share` times the model's float32 size at `rate` bytes per second.
+
+        It is the round time of an `EveryStepMethod` with one trip, on the job's link with this rate. So it includes the
+        latency, TCP's window and TCP's delays.
+        """
         way = EveryStepMethod("", "", size * share, trips=1, connections=connections)
         return way.round_seconds(replace(job, bandwidth=rate, download=None))
 
@@ -163,7 +183,10 @@ def launch_verdict(job: PlannedJob, name: str, push: CodecCost, pull: CodecCost)
 
 
 def describe_needs(job: PlannedJob) -> str:
-    """Return a paragraph on the host memory and disk space that local steps with a checkpoint directory need."""
+    """Return a paragraph on the host memory and disk space that local steps with a checkpoint directory need.
+
+    It gives the `Footprint` of the first machine and that of a joined one, for AdamW in float32.
+    """
     # These are the placements of the first machine and of a joined one. An element has 4 bytes.
     places = (
         MachinePlacement(folder=Path()),

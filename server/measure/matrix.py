@@ -95,12 +95,19 @@ def _decoded(data: bytes) -> str:
 
 
 def _is_number(cell: str) -> bool:
-    """Return whether `cell` looks like a number, possibly with a unit. An IP address does not count."""
+    """Return whether `cell` looks like a number, possibly with a unit. An IP address does not count.
+
+    It only matches `_NUMERIC`, so a cell such as '~5' or '1,2,3' counts even if it cannot be parsed.
+    """
     return _NUMERIC.fullmatch(cell) is not None and (cell.count(".") < 2 or "," in cell)
 
 
 def _rows(text: str) -> list[_Row]:
-    """Split `text` into rows of cells and comments, using the delimiter that yields the most numbers."""
+    """Split `text` into rows of cells and comments, using the delimiter that yields the most numbers.
+
+    The candidates are comma, semicolon, tab, `|` and space. Spaces and apostrophes that separate thousands are removed
+    first. A `#` starts a comment only at the start of a line, or after nothing but numbers.
+    """
     # Remove thousands separators, and DOS's end-of-file character.
     text = re.sub(r"(?<=\d)[\u00a0\u202f'](?=\d{3})|\x1a", "", text)
 
@@ -239,7 +246,11 @@ def _names(rows: list[_Row], data: list[_Row], columns: list[int]) -> tuple[_Row
         return ["" if cell.lower() in ("", "-", "--") else cell.lower() for cell in cells]
 
     def over_columns(row: _Row) -> list[str]:
-        """Return the names that the text `row` gives to the block's columns."""
+        """Return the names that the text `row` gives to the block's columns.
+
+        They are its non-empty cells if there is exactly one for each column, and otherwise its cells at the block's
+        columns. They are in lower case, with '' for a dash.
+        """
         filled = [cell for cell in row.cells if cell]
         return names(filled if len(filled) == len(columns) else row.at(columns))  # R omits the corner's cell.
 

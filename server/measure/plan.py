@@ -153,7 +153,10 @@ def best_first(found: Sequence[Method], job: PlannedJob) -> list[Method]:
 
 
 def _best_for_every_step(methods: Sequence[Method], job: PlannedJob) -> EveryStepMethod:
-    """Return the fastest method that exchanges gradients in every step and may be recommended."""
+    """Return the fastest method that exchanges gradients in every step and may be recommended.
+
+    Methods marked `for_comparison` or `for_horovod` are excluded, and the others are compared by `seconds`.
+    """
     offered = (
         method
         for method in methods
@@ -163,9 +166,10 @@ def _best_for_every_step(methods: Sequence[Method], job: PlannedJob) -> EverySte
 
 
 def _candidates(methods: Sequence[Method], job: PlannedJob) -> list[Method]:
-    """Return the methods that may be recommended, simplest first: plain DDP, the fastest hook, and local steps.
+    """Return the methods that may be recommended, simplest first: plain DDP, a faster method, and local steps.
 
-    Among the codecs for local steps, the one with the shortest rounds wins, because workers drift apart in long ones.
+    Plain DDP is `methods[0]`. The second is `_best_for_every_step`, which is omitted if that is plain DDP. Among the
+    codecs for local steps, the one with the shortest rounds wins, because workers drift apart in long ones.
     """
     candidates = [methods[0]]
     if (every_step := _best_for_every_step(methods, job)) is not methods[0]:
@@ -177,6 +181,9 @@ def _candidates(methods: Sequence[Method], job: PlannedJob) -> list[Method]:
 
 def recommended(found: Sequence[Method], job: PlannedJob) -> Method:
     """Return the simplest method that is about as fast as any, as `THRESHOLDS` describes.
+
+    On a local network, it is the first of `_candidates` that reaches `ABOUT_AS_FAST` of the best speed-up. Distant
+    machines get local steps, unless plain DDP has a utilization of at least `BUSY`.
 
     Methods are compared by their speed-up over one machine, not by utilization: local steps keep machines busy, but
     need more steps to reach a loss. Distant machines do not get the hook, which would expose every step to a stall of
@@ -218,7 +225,10 @@ def verdict(found: Sequence[Method], job: PlannedJob) -> str:
 
 
 def _bottleneck(way: EveryStepMethod, job: PlannedJob) -> str:
-    """Return the name of a round's largest part: bandwidth, latency, or encoding and decoding."""
+    """Return the name of a round's largest part: 'bandwidth', 'latency', or 'encoding and decoding'.
+
+    On a lossy link, the second is called 'latency and packet loss'.
+    """
     sending = way.bytes / job.rate
     computing = way.computing + way.gpu_computing
 

@@ -31,6 +31,9 @@ MAX_TIMED_ROUND_STEPS = 30
 def speedup_range(machines: int, length: int, parts: float) -> tuple[float, float]:
     """Return the low and high estimates of how many times sooner than one machine `machines` reach a loss.
 
+    This is a formula, and runs nothing. The high end counts all machines, and the low end fewer if they share parts.
+    Longer rounds lower both. The range is widened by `SPREAD`, and the high end is at most `machines`.
+
     A round has `length` optimizer steps, and `parts` of them make up one step of the script.
     """
     # `worst_case_machines` is how many machines count at worst, and `relative_length` is the round's length over the

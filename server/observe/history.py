@@ -164,7 +164,11 @@ class JobHistory:
             self.curves.setdefault(name, Curve()).add(self.now - self.began, values)
 
     def _count_rounds(self, round: int) -> None:
-        """If the job has advanced to `round`, update the histogram, the window of samples and the pace curve."""
+        """If the job has advanced to `round`, update the histogram, the window of samples and the pace curve.
+
+        The time since the last sample is divided evenly among the rounds that have passed. The first round that is seen
+        adds no duration.
+        """
         if round <= self.round:
             return
 
@@ -188,7 +192,7 @@ class JobHistory:
 
     @property
     def workers(self) -> list[ProcessStatus]:
-        """All workers that have ever been in the job, in no order."""
+        """The workers of the latest status, in no order: all that have ever been in the job, also lost ones."""
         return [process for process in self.status.processes if process.role is Role.WORKER]
 
     @property
@@ -198,7 +202,11 @@ class JobHistory:
 
     @property
     def pace(self) -> float:
-        """The recent number of rounds per minute, or 0 until two rounds have been seen."""
+        """The recent number of rounds per minute, or 0 until two rounds have been seen.
+
+        It is the rounds within the window of samples, over the time from its first sample until the latest status. So
+        it falls while the job stalls.
+        """
         if len(self._samples) < 2:
             return 0.0
         first = self._samples[0]
@@ -224,7 +232,11 @@ class JobHistory:
         return max(LATE, ROUNDS * (last.now - first.now) / (last.round - first.round))
 
     def spent(self) -> dict[int, TimeShares]:
-        """Return how each live worker has divided its time during the recent window of rounds, by rank."""
+        """Return how each live worker has divided its time during the recent window of rounds, by rank.
+
+        It compares the reports of the oldest and the newest sample, and omits a worker whose report has not advanced
+        between them. The result is empty before the first round.
+        """
         if not self._samples:
             return {}
         live_ranks = {worker.rank for worker in self.workers if worker.state not in GONE_STATES}
@@ -245,7 +257,10 @@ class JobHistory:
         }
 
     def bytes_per_second(self, rank: int) -> tuple[float, float]:
-        """Return the bytes per second that worker `rank` has recently sent and received, or zeros if unknown."""
+        """Return the bytes per second that worker `rank` has recently sent and received, or zeros if unknown.
+
+        The rates are taken between its report in the window's oldest sample and its latest report.
+        """
         first = self._samples[0].reports.get(rank) if self._samples else None
         last = self.reports.get(rank)
         if first is None or last is None or last.seconds <= first.seconds:

@@ -50,6 +50,8 @@ class ProgressReporter:
     def lines(self, history: JobHistory) -> list[str]:
         """Return the lines to print now: new joiners, new warnings, and the progress line if it is due.
 
+        It prints nothing itself, but remembers the returned lines as shown.
+
         The first NaN under each logged name is announced immediately. So is a faulty worker, and again whenever the
         number of its faulty rounds has doubled. The notes on the shared link, the traffic and large pulls are included
         when due.
@@ -78,6 +80,8 @@ class ProgressReporter:
     def _joiners(self, history: JobHistory) -> list[str]:
         """Return a line for each joiner that has begun to train since the last call.
 
+        A live worker counts if its report has a `first_step` that differs from the one seen at the last call.
+
         A joiner prints that too, but only on its own machine.
         """
         before = self._first_steps
@@ -90,6 +94,9 @@ class ProgressReporter:
 
     def _periodic(self, history: JobHistory) -> list[str]:
         """Return the progress line and up to three new remarks about workers if they are due, or else [].
+
+        The first line is due `FIRST_PAUSE_SECONDS` after the first round is seen, and no pause exceeds
+        `MAX_PAUSE_SECONDS`. Further remarks are only counted, in a last line.
 
         The pause between lines doubles each time. A worker is named only once, until it has no remark any more.
         """

@@ -73,7 +73,11 @@ def _remote_pulls(first: Report, last: Report) -> tuple[int, int]:
 
 
 def _gains_from_lossy_pulls(first: Report, last: Report) -> bool:
-    """Return whether `"pull": "auto"` would have saved most of a worker's traffic between two reports."""
+    """Return whether `"pull": "auto"` would have saved most of a worker's traffic between two reports.
+
+    The worker must be remote, with compressed pushes and large pulls. Lossy pulls must then divide the size of push
+    plus pull by at least `MIN_GAIN`.
+    """
     pulled, raw_pulled = _remote_pulls(first, last)
     sent = last.sent_bytes - first.sent_bytes
     raw_sent = last.raw_bytes - first.raw_bytes

@@ -30,6 +30,8 @@ class HttpResponse(NamedTuple):
 def respond(history: JobHistory, path: str, token: str) -> HttpResponse:
     """Return the response to a request for `path`, which includes the query.
 
+    An unknown path gets status 404 if the token is right, and an invalid URL gets 400.
+
     `/` is the dashboard's page, `/data` the job's view as JSON, and `/metrics` is for Prometheus. Every path but
     `/metrics` needs `token` in the query, and gets status 403 without it.
     """
@@ -64,6 +66,7 @@ class Handler(BaseHTTPRequestHandler):
     """
 
     def __init__(self, connection: socket.socket, respond: Callable[[str], HttpResponse]) -> None:
+        """Read the request from `connection` and send the response, blocking until that is done."""
         self._respond = respond
         super().__init__(connection, connection.getpeername(), cast(Any, None))
 

@@ -71,6 +71,8 @@ def spent(before: Mapping[int, Report], now: Mapping[int, Report], *, together: 
 def find_stragglers(shares: Mapping[int, TimeShares]) -> dict[int, float]:
     """Return the stragglers' ranks, each with the mean fraction of their time that the other workers wait.
 
+    The result is empty with fewer than two workers, or if more than one worker and over a quarter of all would qualify.
+
     A straggler hardly waits itself, while the others wait for at least `NOTABLE_SHARE` of their time.
     """
     if len(shares) < 2:
@@ -89,6 +91,8 @@ def find_stragglers(shares: Mapping[int, TimeShares]) -> dict[int, float]:
 
 def has_slow_link(rank: int, shares: Mapping[int, TimeShares], lost: float, first: Report, last: Report) -> bool:
     """Return whether worker `rank`'s link explains most of `lost`, the time share that the others wait for it.
+
+    It does if the worker's network share exceeds the smallest one in `shares` by more than half of `lost`.
 
     A busy CPU makes transfers slow too. So between the worker's reports `first` and `last`, its pushes must also have
     needed most of their time at the link's best rate.

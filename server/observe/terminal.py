@@ -62,7 +62,11 @@ def screen(view: JobView) -> Group:
 
 
 def spark(points: Sequence[Point]) -> str:
-    """Return a sparkline of the points' finite means, of at most `SPARK_WIDTH` block characters."""
+    """Return a sparkline of the points' finite means, of at most `SPARK_WIDTH` block characters.
+
+    A longer curve is thinned to every n-th point, without averaging. The heights span the minimum to the maximum of the
+    shown values.
+    """
     # Take every `step`-th point, where `step` is rounded up so that the line fits.
     step = max(-(-len(points) // SPARK_WIDTH), 1)
     values = [point.mean for point in points[::step] if math.isfinite(point.mean)]

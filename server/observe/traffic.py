@@ -42,7 +42,12 @@ class TrafficNote:
         self._reported_rate: float | None = None
 
     def take(self, reports: Mapping[int, Report]) -> str | None:
-        """Process the live workers' latest reports, and return the note if it is due, or else None."""
+        """Process the live workers' latest reports, and return the note if it is due, or else None.
+
+        A measurement starts after a remote worker's `FIRST_EXCHANGES`, and ends after at least `MIN_MEASURED_EXCHANGES`
+        more and `MIN_MEASURED_SECONDS`. The note is due after the first measurement, and later if the traffic has risen
+        notably.
+        """
         # Only a remote worker reports a peak bandwidth.
         remote = {rank: report for rank, report in reports.items() if report.peak_bandwidth}
         counts_before = self._counts

@@ -91,6 +91,7 @@ class Observer:
     """
 
     def __init__(self, address: DashboardAddress | None = None, say: Callable[[str], None] | None = None) -> None:
+        """Create an empty `JobHistory` and a `ProgressReporter`. No thread runs until `start` is called."""
         self._address = address
         self._say = say
         self._progress = ProgressReporter()
@@ -121,7 +122,10 @@ class Observer:
             self._status = status(0, now)
 
     def close(self) -> None:
-        """Tell the background threads to stop, without waiting for them."""
+        """Tell the background threads to stop, without waiting for them.
+
+        The dashboard's listening socket stays open.
+        """
         self._closed.set()
 
     def _keep_history(self) -> None:
