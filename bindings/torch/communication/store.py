@@ -128,10 +128,10 @@ class BindingKeys:
 
     @property
     def failed(self) -> bool:
-        """Whether an exchange with other workers has failed.
+        """Whether an exchange with other workers has failed. An aborted round does not count.
 
         Some workers may have completed that step and others not, so their models may differ. Every later exchange
-        therefore fails with the same error.
+        therefore fails with the same error. It is always False with a single worker.
         """
         return self._failure is not None and self.store.num_workers > 1
 
@@ -165,6 +165,9 @@ class BindingKeys:
     def broadcast(self, tensors: Mapping[str, Tensor], sparse: Collection[str] = ()) -> None:
         """Copy rank 0's values to all ranks, in place, and create the keys. Names in `sparse` get row-sparse keys.
 
+        The keys are marked as averaged, and the dense ones are assigned to the hierarchy, if there is one. The store is
+        given the weights only if this binding has claimed its optimizer. Otherwise, the keys only hold sums.
+
         Raises:
             ConfigError: This worker replaces a lost one, but the weights and the optimizer's state are on the workers.
         """
@@ -197,7 +200,11 @@ class BindingKeys:
                 self._uses_nccl = self._hierarchy.connect_gpus([*dense.values()])
 
     def define_rows(self, tables: Mapping[str, Tensor]) -> None:
-        """Create row-sparse keys that sum the sparse gradients of these parameters. No values are sent."""
+        """Create row-sparse keys that sum the sparse gradients of these parameters. No values are sent.
+
+        Each key is named `rows/<prefix><name>`, starts as zeros, and is marked as averaged. A name that is defined
+        again gets a new key, with the suffix `#<count>`.
+        """
         for name, table in tables.items():
             count = self._definitions[name]  # A parameter whose shape has changed needs a new key.
             suffix = f"#{count}" if count else ""
@@ -209,7 +216,10 @@ class BindingKeys:
             )
 
     def define_flags(self, count: int) -> Piggyback:
-        """Define and return `count` booleans that this binding sends with its gradients, replacing any earlier ones."""
+        """Define and return a `Piggyback` of `count` booleans that this binding sends with its gradients.
+
+        It is defined in the store under the binding's number, and replaces any earlier one.
+        """
         flags = Piggyback(str(self.number), (count,), bool)
         flags.define(self.store)
         return flags
@@ -262,9 +272,10 @@ class BindingKeys:
         priority: int = 0,
         flags: Piggyback | None = None,
     ) -> Handle:
-        """Start an `exchange_rows`, and return its handle.
+        """Start an `exchange_rows`, and return its handle without waiting.
 
-        Its result is a list of the values, followed by the flags.
+        Dense gradients whose names are in `sparse` are converted to `RowSparse` first. The handle's result is a list of
+        the values, followed by the flags.
         """
         values: dict[str, Any] = {name: gradient.detach() for name, gradient in gradients.items()}
         values |= {name: RowSparse.from_dense(v) for name, v in values.items() if name in sparse and not v.is_sparse}
@@ -314,7 +325,11 @@ class BindingKeys:
         return handle
 
     def _all_reduce(self, values: Mapping[Key, Tensor], outs: Mapping[Key, Tensor], priority: int) -> Handle:
-        """Start summing dense tensors over all workers into `outs`, through the hierarchy or host buffers."""
+        """Start summing dense tensors over all workers into `outs`, and return the handle.
+
+        With a hierarchy, they are first summed within the machine, on its GPUs if NCCL is in use, and otherwise on the
+        host. Without one, this is a pushpull whose results reach device tensors through host buffers.
+        """
 
         def start(targets: dict[Key, Tensor]) -> Handle:
             """Start a pushpull of `values` whose results go to `targets`, and return its handle."""
@@ -347,14 +362,20 @@ class BindingKeys:
         return handle
 
     def _release_machine(self, keys: Sequence[Key]) -> None:
-        """Tell this machine's other workers to stop waiting for gradients that this worker will not send."""
+        """Tell this machine's other workers to stop waiting for gradients that this worker will not send.
+
+        It does nothing without a hierarchy.
+        """
         if self._hierarchy is not None and self._uses_nccl:
             self._hierarchy.leave_out_on_gpus(keys)
         elif self._hierarchy is not None:
             self._hierarchy.leave_out(keys)
 
     def _note_failure(self, handle: Handle) -> None:
-        """Record the error of a finished exchange for `failed`, unless it is only an aborted round."""
+        """Record the error of a finished exchange for `failed`, unless it is only an aborted round.
+
+        An exception of any other library is recorded as a `KVStoreError`. Nothing is raised.
+        """
         try:
             handle.wait(0)
         except KVStoreError as error:
@@ -364,7 +385,10 @@ class BindingKeys:
             self._failure = KVStoreError(f"{handle.what} failed: {type(error).__name__}: {error}")
 
     def claim_optimizer(self) -> None:
-        """Reserve the store's optimizer for this binding. Raises ConfigError if other bindings expect sums."""
+        """Record that this binding owns the store's optimizer, so that no further binding can be created.
+
+        It sets no optimizer itself. Raises ConfigError if the store has any other binding, which would expect sums.
+        """
         if len(self._sharing.compression) > 1:
             raise ConfigError(
                 f"{len(self._sharing.compression)} bindings share this {self.store.type!r} store, whose optimizer "
@@ -373,7 +397,11 @@ class BindingKeys:
         self._sharing.updates = True
 
     def release(self) -> None:
-        """Let the next `LocalSteps` take over the store's optimizer, and the keys without a prefix."""
+        """Let the next `LocalSteps` take over the store's optimizer, and the keys without a prefix.
+
+        This only resets the bindings' shared record in this process. The store keeps its keys and its optimizer, so any
+        other kind of binding is refused afterwards.
+        """
         self._sharing.compression.clear()
         self._sharing.updates = False
         self._sharing.released = True
@@ -390,6 +418,9 @@ def check_settings(store: KVStore, binding: str, compression: Compression | None
 
 def open_store(kvstore: Store, *, for_sums: bool = False) -> KVStore:
     """Return the store that `kvstore` is, wraps or names. A dist store that this process has joined is reused.
+
+    Otherwise, a name creates a store, and a dist store is then kept alive. It warns if the name is that of a
+    single-process store, but DMLC_NUM_WORKER is not 1.
 
     Args:
         kvstore: A store, or the name of a store type.
@@ -457,7 +488,11 @@ def broadcast_tensors(store: KVStore, tensors: Mapping[str, Tensor], prefix: str
 
 
 def broadcast_in_any_precision(store: KVStore, tensors: Mapping[str, Tensor]) -> None:
-    """Copy rank 0's values to all ranks, whose floating-point dtypes may differ. Each rank rounds to its own."""
+    """Copy rank 0's values to all ranks, whose floating-point dtypes may differ. Each rank rounds to its own.
+
+    This is a collective that works in place, and skips tensors without dense elements. A tensor whose dtype differs
+    between ranks is broadcast as a CPU copy in a common dtype.
+    """
     # Convert the tensors whose dtypes differ between ranks to a common one, broadcast all, and copy those back.
     stored = {BROADCAST + name: as_stored(tensor) for name, tensor in tensors.items() if has_elements(tensor)}
     dtypes = store.differing_dtypes(stored)

@@ -88,7 +88,8 @@ class ParameterNames:
     def name(self, parameter: Tensor) -> str:
         """Return a parameter's name, or the first name of a tied one.
 
-        Raises ConfigError if the model does not have it.
+        Without a model, a new parameter is assigned the next name of the form `ddp.<number>`. With a model, this raises
+        ConfigError if the model does not have the parameter.
         """
         if self.is_numbered:
             return self._names.setdefault(parameter, f"ddp.{len(self._names)}")

@@ -87,7 +87,7 @@ class _SingleRankBackend:
 def find_machines(group: Any, device: torch.device) -> list[list[int]]:
     """Return the ranks on each machine, for `group` or else the default process group. This is a collective.
 
-    Each agent of torchrun counts as a machine.
+    Ranks are grouped by their `node_name`, so each agent of torchrun counts as a machine.
     """
     if group is None:
         group = dist.group.WORLD
@@ -130,7 +130,12 @@ class _Connector:
         self._name = str(int(name))
 
     def connect(self) -> tuple[BaseChannel, Machine | None]:
-        """Open the channel among all ranks and, unless the layout is flat, the channels of this rank's `Machine`."""
+        """Open the channel among all ranks and, unless the layout is flat, the channels of this rank's `Machine`.
+
+        All the channels are over gloo, except that `sums` may use NCCL. Two ranks get a `PairChannel`. The channel that
+        crosses machines goes through `fastest_channel`: the one among all ranks in a flat layout, and otherwise this
+        rank's rail. The `Machine` is None for a flat layout.
+        """
         layout = RailLayout.of(self._machines)
         everyone = self._gloo("all", range(layout.world_size))
         if layout.world_size == 2:
@@ -152,7 +157,11 @@ class _Connector:
     def connect_within(
         self, ranks: Sequence[int], messages_timeout: timedelta
     ) -> tuple[CollectiveChannel, CollectiveChannel]:
-        """Open the `sums` and `messages` channels among these ranks. `sums` uses NCCL if the user's group does."""
+        """Open and return the `sums` and `messages` channels among these ranks.
+
+        `sums` is the group's shared NCCL channel if the user's group uses NCCL, and otherwise a new gloo channel.
+        `messages` is always a new gloo channel, with `messages_timeout`.
+        """
         if uses_nccl(self._group, self._device):
             sums = self._nccl(ranks)
         else:
@@ -160,13 +169,17 @@ class _Connector:
         return sums, self._gloo("messages", ranks, messages_timeout)
 
     def _place(self, purpose: str, ranks: Sequence[int]) -> tuple[Any, int, int]:
-        """Return the prefixed store, this process's rank and the size for a new backend among `ranks`."""
+        """Return the prefixed store, this process's index in `ranks` and their number, for a new backend."""
         parent = store_of(self._group)
         store = dist.PrefixStore(f"gradkv/{self._name}/{purpose}/{ranks[0]}/", parent)
         return store, ranks.index(self._group.rank()), len(ranks)
 
     def _gloo(self, purpose: str, ranks: Sequence[int], timeout: timedelta | None = None) -> CollectiveChannel:
-        """Open a channel over a new gloo backend among `ranks`. Raises PeerLostError if they cannot connect."""
+        """Open a channel over a new gloo backend among `ranks`. Raises PeerLostError if they cannot connect.
+
+        `timeout` defaults to the group's. If the user's group has no gloo backend, the new one listens on the address
+        from `_host`.
+        """
         timeout = timeout or self._timeout
         options: Any = timeout
         if "gloo" not in dist.get_backend_config(self._group):
@@ -186,7 +199,12 @@ class _Connector:
         return CollectiveChannel(backend, ranks=ranks)
 
     def _host(self) -> str:
-        """Return the address on which gloo should listen, avoiding a loopback address if there are several machines."""
+        """Return the address on which gloo should listen. Raises AddressError if there is none.
+
+        It is the address of gloo's or NCCL's chosen interface, or else that on the route to MASTER_ADDR or to the host
+        name. With several machines and no chosen interface, a loopback address is replaced by that of the default
+        route, if there is one.
+        """
         host = own_host(self._name)
         if is_loopback(host) and len(self._machines) > 1 and not chosen_interface():
             with suppress(AddressError):
@@ -204,7 +222,10 @@ class _Connector:
 def nccl_channel(
     store: Any, rank: int, ranks: Sequence[int], device: torch.device, timeout: timedelta
 ) -> CollectiveChannel:
-    """Return a channel over a new NCCL communicator, which lasts until exit. `rank` is an index into `ranks`."""
+    """Return a channel over a new NCCL communicator, and register an exit handler that aborts it.
+
+    `rank` is an index into `ranks`.
+    """
     # The backend of PyTorch 2.16 is bound to one GPU, which it would otherwise guess from the rank.
     device_argument = (
         {"device_id": device} if issubclass(dist.ProcessGroupNCCL, getattr(dist, "ProcessGroupNCCL2", ())) else {}

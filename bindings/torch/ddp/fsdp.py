@@ -245,15 +245,18 @@ class _ShardHook:
     def _can_add_later(self, shards: Tensor) -> bool:
         """Return whether the means may be added to the gradients at the end of backward.
 
-        That needs a running backward pass, in which FSDP2 neither divides the shards later nor shows them to a gradient
-        hook.
+        That needs a running backward pass, in which FSDP2 does not divide the shards after this hook, and no parameter
+        of the group has a post-accumulate-grad hook.
         """
         hooked = any(map(may_have_gradient_hook, self._group.parameters()))
         return is_in_backward() and not self._group.divides_after_hook(shards) and not hooked
 
 
 def _add_to_gradients(wait: Callable[[], None], means: Sequence[Tensor], parameters: Sequence[Any]) -> None:
-    """Wait for the means of the parameters' padded shards, and add them as FSDP2 would have."""
+    """Call `wait`, and add each mean in place to the local shard of its parameter's gradient, as FSDP2 would.
+
+    The means' padding is dropped. The device is synchronized before and after the additions.
+    """
     # The host runs ahead of backward's kernels, whose time must not count as communication.
     if means[0].is_cuda:
         torch.cuda.current_stream(means[0].device).synchronize()

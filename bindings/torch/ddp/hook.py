@@ -114,7 +114,8 @@ def codec_hook(
 def _warn_of_lightning_on_cpus() -> None:
     """Warn that Lightning ignores a DDP hook without CUDA, if this script appears to use Lightning on CPUs.
 
-    Lightning drops the hook without calling it, so the only chance to warn is when the hook is created.
+    That is the case if Lightning is imported, no process group exists yet, and CUDA is unavailable. Lightning drops the
+    hook without calling it, so the only chance to warn is when the hook is created.
     """
     imported = any(name in sys.modules for name in ("lightning.pytorch", "pytorch_lightning"))
     if imported and not dist.is_initialized() and not torch.cuda.is_available():
@@ -217,6 +218,8 @@ class CodecHook:
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the state, for `torch.save`. Call it between steps.
 
+        Until the hook is connected, this is the state that was loaded, or an empty one.
+
         With the default codec it is small, and any rank's state serves all ranks. With error feedback or `momentum`
         it holds tensors of the model's size, and each rank has to save its own.
         """
@@ -224,6 +227,8 @@ class CodecHook:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resume from a `state_dict`, bit for bit. Call it on every rank.
+
+        Until the hook is connected, the state is only validated, and kept for the reducer.
 
         If the ranks are grouped into machines differently now, they take over the residuals, but the bits differ.
 
@@ -261,7 +266,11 @@ class CodecHook:
         self._start_in_job(job, model)
 
     def _before_forward(self, ddp: DistributedDataParallel) -> None:
-        """If `ddp` is the wrapper that has this hook, join the job's other machines, if any, and stop watching."""
+        """If `ddp` is the wrapper that has this hook, join the job's other machines, if any, and stop watching.
+
+        The wrapper is recognized if this hook is registered on it, or if it has any hook and contains this hook's
+        `model`. Any other wrapper is ignored.
+        """
         # The script may have registered its own function that calls this hook. The wrapper is then known by its model.
         model = None if self._model is None else self._model()
         is_registered = any(hook is self for hook in comm_hooks(ddp))
@@ -294,7 +303,11 @@ class CodecHook:
         self._watcher = None
 
     def _start_in_job(self, job: MachineInJob, model: nn.Module) -> None:
-        """Begin averaging over the machines of `job`, which first gives `model` the first machine's weights."""
+        """Begin averaging over the machines of `job`, which first gives `model` the first machine's weights.
+
+        It creates and starts a `JobAverage` from the highest round of any loaded state, and adopts its reducer.
+        Parameters that were only numbered take their names from `model`.
+        """
         names = ParameterNames(model) if self._names.is_numbered else self._names
         average = JobAverage(job, model, self._policy, names)
         loaded_rounds = max((parameter.round for parameter in self._loaded.parameters.values()), default=0)
@@ -321,7 +334,10 @@ class CodecHook:
         return unchanged
 
     def _average_over_job(self) -> None:
-        """Average the model's gradients over all machines of the job, and add the wait to the statistics."""
+        """Average the model's gradients over all machines of the job, and add the wait to the statistics.
+
+        It blocks until the average is done, lets the next backward pass queue another, and notifies the Muon watcher.
+        """
         self._is_average_queued = False
         assert self._job_average is not None
         self._wait_seconds += self._job_average.average()
@@ -359,7 +375,11 @@ class CodecHook:
             self._muon_watcher = MuonWatcher(self._compression_params)
 
     def _finish_step(self, device: torch.device) -> None:
-        """Queue a wait for this step's all-reduces at the end of backward. It is called for the last bucket."""
+        """Queue a wait for this step's all-reduces at the end of backward. It is called for the last bucket.
+
+        It also empties the list of all-reduces, and notifies the Muon watcher. Outside a backward pass, no wait is
+        queued.
+        """
         jobs = self._jobs
         self._jobs = []
         if self._muon_watcher is not None:
@@ -409,8 +429,8 @@ class _ForwardWatcher:
 def _job_around(group: Any) -> MachineInJob | None:
     """Return the job over whose machines a hook on `group` has to average, or None if there is none.
 
-    Every rank of the group calls it. Raises NotSupportedError if `group` is only a part of a machine's own process
-    group.
+    Every rank of the group calls it. For a group of all ranks, this is `job_to_average_over()`. A smaller group gives
+    None, but raises NotSupportedError if the default group is only this machine (its size is LOCAL_WORLD_SIZE).
     """
     # A smaller group is an error if the default group is only this machine. Otherwise the hook keeps to that group.
     if group.size() < dist.get_world_size():

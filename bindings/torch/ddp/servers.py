@@ -91,7 +91,11 @@ def comm_hook(
     buckets = _PendingBuckets()
 
     def hook(state: Any, bucket: Any) -> Any:
-        """Start exchanging a DDP bucket through the store, and return a future of its mean."""
+        """Start exchanging a DDP bucket through the store, and return a future of its mean.
+
+        A sparse bucket is exchanged by rows, and a dense one in place. The sums are divided by the number of workers,
+        unless the store averages. For the last bucket, the call waits for all pending ones.
+        """
         # The store returns sums, unless it was created to average.
         divisor = 1 if store.average else store.num_workers
         buffer = bucket.buffer()
@@ -162,9 +166,11 @@ class _PendingBuckets:
         """For each bucket, oldest first: its handles, the function that returns its mean, and its future."""
 
     def future(self, handles: list[Handle], mean: Callable[[], Tensor], device: torch.device, last: bool) -> Any:
-        """Return a future that gets the result of `mean()` once the `handles` of a bucket are done.
+        """Queue a bucket, and return a future that gets the result of `mean()` once its `handles` are done.
 
-        For the `last` bucket of a step, wait until all pending buckets are complete.
+        For the `last` bucket of a step, or if no node of a backward pass is running, this waits until all pending
+        buckets are complete. Otherwise, it returns at once, and they are completed at the end of the pass at the
+        latest.
         """
         written: Any = Future(devices=[device] if device.type == "cuda" else None)
         result = written.then(lambda done: done.value())  # DDP sees only errors that are raised in `then`.

@@ -86,6 +86,9 @@ def without_broadcast(options: Mapping[str, Any]) -> dict[str, Any]:
 def synchronize(ddp: DistributedDataParallel, options: Mapping[str, Any], own: Collection[int] = ()) -> None:
     """Give a new DDP wrapper rank 0's weights, in place of the broadcast that `without_broadcast` turned off.
 
+    This is a collective, which sends only the tensors that differ. If the script has passed `init_sync=False`, only the
+    trained parameters are equalized, and other differences cause a warning.
+
     It does nothing if the script has passed `init_sync=True`. `wrap_in_ddp` lists the errors.
 
     Args:
@@ -125,6 +128,8 @@ def _shared_tensors(
 
 def _synchronize(tensors: Mapping[str, Tensor], group: Any, device: torch.device, with_untrained: bool) -> None:
     """Check that the ranks of `group` have the same model, and overwrite differing tensors with the first rank's.
+
+    A group of one rank returns at once. Timeouts and lost peers are re-raised with a message about the initial weights.
 
     Without `with_untrained`, tensors that need no gradient are only compared, with a warning if they differ.
     """
@@ -174,8 +179,9 @@ def _check_same_model(channel: BaseChannel, tensors: Mapping[str, Tensor]) -> No
 
 
 def _form(tensor: Tensor) -> str:
-    """Describe the properties of `tensor` that must be the same on all ranks, such as its dtype and shape.
+    """Return a text with the properties of `tensor` that must be the same on all ranks.
 
+    It says whether the tensor is trained, frozen or a buffer, and gives its dtype and, except for a buffer, its shape.
     Strides count for a trained tensor, because DDP's buckets hold gradients in their parameter's memory order.
     """
     if tensor.requires_grad:
@@ -186,7 +192,10 @@ def _form(tensor: Tensor) -> str:
 
 
 def _warn_if_different(group: Group, tensors: Mapping[str, Tensor]) -> None:
-    """Compare the checksums of `tensors` among the ranks, and warn on rank 0 if any differ. It is a collective."""
+    """Compare the checksums of `tensors` among the ranks, and warn on rank 0 if any differ. It is a collective.
+
+    Tensor subclasses other than `Parameter` are skipped.
+    """
     # Scripts also turn the broadcast off for quantized subclasses of Tensor, whose bytes cannot be read.
     checksums = {name: checksum(tensor) for name, tensor in tensors.items() if type(tensor) in (Tensor, nn.Parameter)}
     by_rank = group.all_gather(checksums, _TOPIC, dict[str, int]).values()
