@@ -895,6 +895,9 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
     def _refresh(self, model: Source | None = None, ends_run: bool = False) -> None:
         """Follow changes of the model's structure and of its DDP wrappers, or switch to another `model`.
 
+        A change of structure makes the worker rebind, which may overwrite new parameters with rank 0's, so every
+        process must call this. New DDP wrappers are narrowed to the replica. It raises `ClosedError` after `close`.
+
         `ends_run` is True for the calls from `finish` and `restart`.
         """
         self._link.check_open()

@@ -36,6 +36,8 @@ class CollectiveWatch:
     def step(self, is_round: bool) -> None:
         """Record whether a collective between replicas has run since the last step, and warn if that is frequent.
 
+        Frequent means `WARN_FROM` of the last `WINDOW` steps. Only rank 0 logs the warning, and the watch then stops.
+
         Call this in each step. Collectives just before or after a round do not count, since the replicas synchronize
         there anyway.
         """

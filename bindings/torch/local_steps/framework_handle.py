@@ -47,6 +47,7 @@ class FrameworkHandle:
         closing: LocalStepsCloser,
         group_spans_replicas: bool,
     ) -> None:
+        """Keep the components of one `LocalSteps`, and expose some of their parts. Nothing is started."""
         self.replica_group = layout.replica
         self.job_per_shard = layout.job_per_shard
         self.schedules = steps.schedules
@@ -71,6 +72,8 @@ class FrameworkHandle:
     def visit_multiples(self, steps: int) -> None:
         """Prevent stragglers from skipping a multiple of `steps`, at which the framework evaluates or saves.
 
+        It runs in the worker's engine through `WorkerLink.run`, so every process of the replica must call it.
+
         Unlike `add_interval`, this does not allow them to skip other step counts, at which the script's own code may
         still act.
         """
@@ -78,6 +81,8 @@ class FrameworkHandle:
 
     def allow_skipping(self) -> None:
         """Let stragglers skip the step counts that were not passed to `visit_multiples`.
+
+        It runs in the worker's engine through `WorkerLink.run`, so every process of the replica must call it.
 
         The callbacks of skipped steps are lost, unless the binding runs them.
         """
@@ -128,7 +133,10 @@ class FrameworkHandle:
         return PeriodicEntry(self._link, self.replica_group, name, collect)
 
     def add_hyperparameters(self, settings: Mapping[str, Any]) -> None:
-        """Add framework `settings` to those that the first step compares with the job's, to warn of differences."""
+        """Add framework `settings` to those that the first step compares with the job's, to warn of differences.
+
+        This only records them, without communication.
+        """
         self._steps.hyperparameters.add_settings(settings)
 
     def agree_on_optimizer_settings(self) -> None:

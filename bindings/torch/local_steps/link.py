@@ -169,7 +169,10 @@ class WorkerLink:
             raise ClosedError("this LocalSteps is closed: create a new one")
 
     def close(self) -> None:
-        """Drop the worker, the edit detectors and the requests, and mark the link as closed."""
+        """Drop the worker, the edit detectors and the requests, and mark the link as closed.
+
+        This only releases the references. It neither closes the worker's store nor communicates.
+        """
         if self.worker is not None:
             del self.edits  # It would keep the worker and its copy of the model alive.
         self.worker = self.process_edits = self._gathered = None

@@ -50,6 +50,9 @@ class LoadFinisher:
     def finish(self, loaded: Loaded) -> None:
         """Update followers, edit detection, weight copies, schedulers and data for the parts that were `loaded`.
 
+        The round check is always reset, and `OPTIMIZERS` only makes an agreement on their settings due. The schedulers,
+        the data and the store's view follow only if `STEPS` was loaded.
+
         The worker must already have the new state. Every process of the replica must call this.
         """
         link = self.link

@@ -92,7 +92,10 @@ class ReplicaSteps:
                     self.inner_scaling.add([unwrap(stateful)])
 
     def note_obstacle(self) -> None:
-        """Tell the worker why `auto_scale` cannot be applied to the optimizers known so far, or that it can."""
+        """Tell the worker's engine why `auto_scale` cannot be applied to the optimizers known so far, or that it can.
+
+        This does nothing in a follower, and involves no communication.
+        """
         if self._link.worker is not None:
             self._link.worker.engine.note_obstacle(self.inner_scaling.obstacle)
 
@@ -207,7 +210,11 @@ class ReplicaSteps:
         return self._round_step(worker)
 
     def _before_first_step(self) -> None:
-        """Run the one-time checks of the first step: optimizer settings, a resumed state, and unshared elastic data."""
+        """Run the one-time checks of the first step: optimizer settings, a resumed state, and unshared elastic data.
+
+        It sets `has_stepped` in every process. The checks run in the worker, within a call of the link, and compare the
+        optimizer's description with the job's.
+        """
         self.has_stepped = True
         self.hyperparameters.add(self._optimizers.given)
         with self._link.call() as worker:

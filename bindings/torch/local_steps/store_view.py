@@ -58,7 +58,11 @@ class StoreView:
 
     @property
     def workers(self) -> tuple[int, ...]:
-        """The ranks of the processes whose replicas were present at the last round."""
+        """The ranks of the processes whose replicas were present at the last round.
+
+        They are derived from the worker's last status in a nested layout, where each replica has its own process group.
+        In any other layout, they are all ranks.
+        """
         # In a nested layout, each replica has its own process group and is one worker of the job.
         if not self._layout.nested:
             return tuple(range(self.num_workers))

@@ -59,6 +59,10 @@ class CheckpointCheck:
     """
 
     def __init__(self, store: KVStore, facts: RoundFacts) -> None:
+        """Start with no checkpoint to check, and with the store's current workers as present.
+
+        `facts` carries the positions with the rounds. The check at exit is registered only by `note_checkpoint`.
+        """
         self._store = store
         self._facts = facts
         self._latest = _Position()
@@ -100,7 +104,11 @@ class CheckpointCheck:
             self._at_exit = AtExit(self._check_at_exit)
 
     def note_failure(self) -> None:
-        """Record a failed save, and announce it in place of the last checkpoint until a comparison has shown it."""
+        """Record a failed save, and announce it in place of the last checkpoint until a comparison has shown it.
+
+        It replaces this worker's position in the round's facts, and is sent with the next round. Nothing is logged or
+        raised.
+        """
         self._failures += 1
         self._failure = _Position(failures=self._failures)
         self._announce()

@@ -70,7 +70,10 @@ class SavedVersion(NamedTuple):
 
 
 def file_of(directory: Path, replica: int | str, position: int) -> Path:
-    """Return the path of the file of the process at `position` in `replica`, a replica's number or `OUTER`."""
+    """Return the path `directory/local_steps.REPLICA.POSITION.safetensors`, whether or not that file exists.
+
+    `replica` is a replica's number or `OUTER`, and `position` is the process's place in it.
+    """
     return directory / PATTERN.replace("*", f"{replica}.{position}")
 
 
@@ -147,7 +150,10 @@ class Retention:
         return complete + [save for save, _ in self._later]
 
     def note_saved(self, save: str, rounds: int) -> None:
-        """Record a new `save`, made after `rounds` rounds had begun. Keep it and the last save of an earlier round."""
+        """Record a new `save`, made after `rounds` rounds had begun. Keep it and the last save of an earlier round.
+
+        While no save counts as complete, the new one does. This only updates the record, and deletes no file.
+        """
         if self._complete is None:
             self._complete = save  # There is nothing better to keep.
         # The round in flight may yet show all replicas that the last save before it is complete.
@@ -156,6 +162,8 @@ class Retention:
 
     def note_outcome(self, save: str, is_complete: bool) -> None:
         """Record whether all replicas have saved their part of `save`, and stop keeping earlier unconfirmed saves.
+
+        A complete save becomes the one that `kept` always includes, and an incomplete one loses that place.
 
         The outcomes of those earlier saves will not arrive any more. A save that is not among the recent ones is
         ignored.

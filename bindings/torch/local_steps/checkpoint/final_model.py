@@ -109,12 +109,18 @@ class FinalModelUploader:
 
     @property
     def is_enabled(self) -> bool:
-        """Whether the job keeps a final model. With a job for each shard, no server has whole tensors."""
+        """Whether the job keeps a final model: it has periodic checkpoints, and is not one job for each shard.
+
+        With a job for each shard, no server has whole tensors.
+        """
         return self._link.has_periodic_checkpoints and not self._layout.job_per_shard
 
     @property
     def is_finished(self) -> bool:
-        """Whether `finish` has merged the replicas, and this process has taken no step since."""
+        """Whether `finish` has merged the replicas, and this process has taken no step since.
+
+        It compares this process's own steps with their count at the last `send`, and is False before the first.
+        """
         return self._steps.steps_taken == self._floor_steps
 
     def send(self) -> None:
