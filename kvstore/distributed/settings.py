@@ -66,6 +66,9 @@ class JobSettings:
     def set_optimizer(self, spec: OptimizerSpec, key: Key | None = None) -> None:
         """Install the optimizer of the store, or of one `key`, on all servers.
 
+        This blocks until all servers have answered. It then caches the properties of the store's optimizer, or adds
+        `key` to `with_own_optimizer`.
+
         Every rank calls this. Rank 0's `spec` is installed; the other ranks wait for that, and theirs is compared with
         it.
         """
@@ -85,6 +88,9 @@ class JobSettings:
 
     def needs_one_server(self, key: Key, template: Template, chunk_elements: int, trainable: bool) -> bool:
         """Return whether the optimizer or the codec needs all chunks of a new key on one server.
+
+        The answer comes from this worker's cached settings, without communication. A row-sparse key needs one server
+        only if the optimizer is not elementwise. The codec is ignored for a key that is not `trainable`.
 
         Errors of `CompressionPolicy.whole_codec` are passed on.
         """
@@ -114,7 +120,10 @@ class JobSettings:
     def set_learning_rate(
         self, learning_rate: float | None, multipliers: Mapping[str, float] | None, key: Key | None = None
     ) -> None:
-        """Set the learning rate and its multipliers on all servers, and wait until each has them."""
+        """Set the learning rate and its multipliers on all servers, and wait until each has them.
+
+        No other rank takes part. With `key`, this applies to that key's own optimizer.
+        """
         factors = None if multipliers is None else dict(multipliers)
         message = SetLearningRate(
             sequence=0, rank=self._rank, learning_rate=learning_rate, multipliers=factors, key=key
@@ -123,6 +132,9 @@ class JobSettings:
 
     def set_compression(self, policy: CompressionPolicy | None, flush: bool = True) -> None:
         """Check that all ranks pass the same `policy`, install it on the servers, and wait until they are ready.
+
+        The policy is then stored in `compression`. `flush` is passed on to the servers, which get
+        `COMPILE_TIMEOUT_SECONDS` more to answer.
 
         Every rank must call this. None turns compression off.
         """
@@ -135,7 +147,10 @@ class JobSettings:
         self.compression = policy
 
     def adopt_compression(self, wanted: CompressionPolicy | None) -> None:
-        """Adopt the servers' current compression without involving other ranks. Warn if it differs from `wanted`."""
+        """Adopt the servers' current compression without involving other ranks. Warn if it differs from `wanted`.
+
+        This asks server 0 for its status, and stores its policy in `compression`.
+        """
         current_json = self.status(server_address(0)).compression
         if current_json != (None if wanted is None else policy_to_json(wanted)):
             log.warning(
@@ -146,12 +161,14 @@ class JobSettings:
     def announce_overwrite(self) -> None:
         """Ask all servers to make the other workers drop their prefetched values, after a `set_value`.
 
+        This waits for the servers' answers.
+
         Each server notifies them before it sends them any other value.
         """
         self._calls.run("set_value", to_all_servers(self._num_servers, Overwritten(sequence=0, rank=self._rank)))
 
     def barrier(self) -> None:
-        """Block until every rank has called this method as often as this rank."""
+        """Send a numbered `Barrier` to the scheduler, and block until every rank has made as many such calls."""
         message = Barrier(sequence=0, rank=self._rank, turn=self._next_turn("barrier"), timeout=UNTIL_DEADLINE)
         self._calls.run("barrier", [Request(SCHEDULER, message)])
 
@@ -176,7 +193,7 @@ class JobSettings:
         self._cache_optimizer(self.optimizer())
 
     def optimizer(self) -> OptimizerSpec | None:
-        """Fetch the servers' optimizer with its current learning rate, or None if they have none."""
+        """Ask server 0 for its optimizer, with the current learning rate. Return None if it has none."""
         spec = self.status(server_address(0)).optimizer
         return None if spec is None else spec_from_json(spec)
 

@@ -210,7 +210,7 @@ class DistStore(KVStore):
 
     @property
     def _resumption(self) -> Resumption | None:
-        """The parts of the resumed checkpoint that are not restored yet, or None if this worker is not resuming."""
+        """The `Resumption` that restores the resumed checkpoint's state, or None if this worker is not resuming."""
         return self._checkpoints.resumption
 
     @property
@@ -283,6 +283,8 @@ class DistStore(KVStore):
     ) -> dict[Key, Any]:
         """Flush earlier pushes, assign rank 0's values to the keys, and return the pulled results by key.
 
+        All ranks call this, and it blocks until the values have arrived. It also clears the cached plans.
+
         Unless the servers need the values (`needed`), keys whose values are already equal on all ranks are left out.
         """
         with self._opened():
@@ -339,7 +341,11 @@ class DistStore(KVStore):
         return start_uninterrupted(lambda: self._traffic.pull(key, out, priority, row_ids))
 
     def leave_out(self, names: Sequence[Key], reason: str) -> KVStoreError:
-        """Abort the next round of these keys on all ranks, and return the error that their pulls will raise."""
+        """Abort the next round of these keys on all ranks, and return the error that their pulls will raise.
+
+        This does not wait for the servers' answer to the abort, and does not raise that error. A worker that has not
+        entered the rounds enters them first.
+        """
         with self._opened():
             keys = known(self._keys, names, "leave_out", self.rank)
             self._assigner.enter(self._keys.values())
@@ -539,7 +545,10 @@ class DistStore(KVStore):
             self._checkpoints.load(path, values=False)
 
     def keep(self, name: str, copy: Callable[[], Array], replicated: bool) -> Array:
-        """An alias of `checkpoints.register`, for an entry that stays as long as the store."""
+        """An alias of `checkpoints.register`, for an entry that stays as long as the store.
+
+        It returns the state that was already read for `name`, or None.
+        """
         self._kept.append(Entry(name, replicated, copy, serialize_periodic=copy))
         return self._checkpoints.register(name, self._kept[-1])
 
@@ -575,7 +584,7 @@ class DistStore(KVStore):
 
     @property
     def original_workers(self) -> list[int]:
-        """The ranks that are still held by the processes that began the job."""
+        """The ranks among `workers` that are still held by the processes that began the job, by the last roster."""
         return [rank for rank in self.workers if self._member.roster.worker(rank).incarnation == 0]
 
     def hosts_of_workers(self) -> dict[int, str]:
@@ -592,7 +601,7 @@ class DistStore(KVStore):
     def deadline_of_wait(self, started: float) -> float:
         """Return the monotonic deadline of a wait for other workers that began at `started`.
 
-        Progress in the job extends it.
+        It is the store's timeout after `started` or after the job's latest progress, whichever is later.
         """
         return max(started + self.timeout, self._calls.extended_until())
 
@@ -602,7 +611,11 @@ class DistStore(KVStore):
         return None if policy is None else self._keys[key].params(policy)
 
     def expect_pushes(self, names: Iterable[Key]) -> None:
-        """Give the next pushes of these keys one scheduled learning rate, although they come in several calls."""
+        """Give the next pushes of these keys one scheduled learning rate, although they come in several calls.
+
+        This counts the pushes as one step of the schedule in advance, and may read the update counts from the servers.
+        It does nothing if the optimizer has no schedule.
+        """
         if self._settings.has_schedule:
             with self._opened():
                 self._counts.before_push([self._keys[name] for name in names])

@@ -108,7 +108,11 @@ class PushPullFrontend:
         self.deliveries.write_arrived()
 
     def _finish_earlier_push(self) -> None:
-        """Wait for a push that is being encoded, or abort the rest of a failed one. The caller holds the lock."""
+        """Wait for a push that is being encoded, or abort the rest of a failed one. The caller holds the lock.
+
+        A push that is only waiting for queue space in another thread is left alone. Raise if the store has been closed
+        meanwhile.
+        """
         # Closing the store removes all keys, and it may have happened during the wait for the lock.
         if not self._keys:
             self._check_open()

@@ -53,12 +53,19 @@ class UpdateCounts:
         """
 
     def forget(self, names: Iterable[Key]) -> None:
-        """Mark the counts of these keys as outdated, because the keys are new or their optimizer state was replaced."""
+        """Mark the counts of these keys as outdated, because the keys are new or their optimizer state was replaced.
+
+        Nothing is read or deleted yet. The next `refresh` reads these keys' counts, and all counts are read once more
+        after the next round.
+        """
         self._outdated.update(names)
         self._is_provisional = True
 
     def refresh(self) -> None:
         """Read the outdated counts from the servers, and recompute `largest`.
+
+        After an aborted round, all counts are outdated. If none is, this returns without communication and keeps
+        `largest`.
 
         A count is outdated if something other than this worker's pushes may have changed it.
         """
@@ -115,7 +122,7 @@ class UpdateCounts:
         return is_behind and (has_stepped or self.largest > self._largest_read + 1)
 
     def _count(self, key: DistKey) -> int:
-        """Return the number of updates of `key` after this worker's pushes so far."""
+        """Return the number of updates of `key` after this worker's pushes: its round plus its cached offset."""
         return key.round + self._offsets[key.key]
 
     def _request(self, key: DistKey) -> Request:

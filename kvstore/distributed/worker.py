@@ -99,7 +99,7 @@ class WorkerStateMachine(MemberStateMachine):
         return []
 
     def end(self, error: KVStoreError) -> None:
-        """Fail all operations with `error`, because the network is closed."""
+        """Fail all of the session's operations with `error` when the network closes. Do nothing without a session."""
         if self.session is not None:
             self.session.fail_all(error)
 
@@ -151,7 +151,10 @@ class WorkerStateMachine(MemberStateMachine):
         return actions + self.member.report_progress(self.session.progressed_at, now) + self.session.tick(now)
 
     def _learn_from(self, failure: Failure) -> None:
-        """Mark a peer as lost if `failure` says so, because the user may ask before the scheduler's roster arrives."""
+        """Record a lost peer in the membership if `failure` is a PeerLostError with a valid role and rank.
+
+        The user may ask about that peer before the scheduler's roster arrives. Other failures are ignored.
+        """
         error = failure.to_error()
         if isinstance(error, PeerLostError) and error.role in tuple(Role) and isinstance(error.rank, int):
             self.member.learn_of(Gone(Role(error.role), error.rank, True, error.age or 0.0))
@@ -222,11 +225,11 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
 
     @property
     def extended_at(self) -> float:
-        """The monotonic time at which progress in the job last extended the deadlines."""
+        """The monotonic time at which the job's progress last extended the deadlines. It is -inf without a session."""
         return -math.inf if self.state_machine.session is None else self.state_machine.session.extended_at
 
     def close(self, leave: bool = True) -> None:
-        """Leave the job, end the thread, and write the trace."""
+        """End the thread, leaving the job cleanly only with `leave`, and write the trace if there is one."""
         super().close(leave)
         if self.trace is not None:
             self.trace.write(self.state_machine.member.job, Role.WORKER, self.state_machine.member.rank or 0)

@@ -53,7 +53,10 @@ class CheckpointCopy:
 
     @property
     def is_large(self) -> bool:
-        """Whether `own` has ever reached `LARGE_BYTES`. This stays true after the copy has given up its memory."""
+        """Whether `own` has `LARGE_BYTES` or more, or had at an earlier read of this property.
+
+        So it stays true after the copy has given up its memory.
+        """
         self._was_large |= sum(state.nbytes for state in (self.own or {}).values()) >= LARGE_BYTES
         return self._was_large
 
@@ -88,9 +91,9 @@ class CheckpointCopy:
                     previous._take_newer(states)
 
     def distrust(self) -> None:
-        """Discard the own state of the `previous` copy, because this copy's round has failed.
+        """Set the `previous` copy's `own` to None, if there is such a copy, because this copy's round has failed.
 
-        The cause may be a NaN in the optimizer's state, which the previous copy shares.
+        The cause may be a NaN in the optimizer's state, which the previous copy shares. This copy is unchanged.
         """
         if self.previous is not None:
             self.previous.own = None
@@ -128,7 +131,7 @@ class CheckpointCopy:
         self._add(None if states is None or any(state is None for state in combined.values()) else combined)
 
     def _forget(self, names: Collection[str]) -> None:
-        """Remove the states with these names from `own`."""
+        """Replace `own` by a new dict without the states of these names. If `own` is None, it stays None."""
         if self.own is not None:
             self.own = {name: state for name, state in self.own.items() if name not in names}
 

@@ -20,6 +20,7 @@ class CheckpointFailureCounter:
     """
 
     def __init__(self) -> None:
+        """Start with no failures recorded for any stage."""
         self._in_a_row: dict[Stage, tuple[int, int, str]] = {}
         """By stage: the number of consecutive failures, the round of the last one, and its cause."""
 

@@ -60,6 +60,8 @@ class FinalUpload:
     def send(self, values: Mapping[Key, NDArray], files: Files, manifest: Manifest) -> None:
         """Upload `files` with their `manifest`, and make them the job's final model.
 
+        This blocks until the servers have written the model, and clears the `before_leaving` callback.
+
         `values` are the servers' current values. Tensors that equal one of them are not sent, but referenced.
         `manifest` is filled in place. Raise OSError if a file cannot be read.
         """
@@ -95,17 +97,23 @@ class FinalUpload:
             self._stored = {digest: block for digest, block in stored.items() if block.pack in kept_packs}
 
     def report_problem(self, problem: str) -> None:
-        """Send server 0 the reason why the stored model is not the script's, for `gradkv export` to show."""
+        """Send server 0 the reason why the stored model is not the script's, for `gradkv export` to show.
+
+        This also forgets the uploaded blocks, and waits for the server's answer.
+        """
         self._stored = {}
         request = self._request("problem", problem.encode(errors="replace"))
         self._calls.run("completing the final model", [request], WRITE_TIMEOUT)
 
     def before_leaving(self, callback: Callable[[FinalUpload], None]) -> None:
-        """Register `callback` to run if this worker leaves the job cleanly, and no later upload has begun."""
+        """Register `callback` to run if this worker leaves the job cleanly, and no later upload has begun.
+
+        It is called with this object, and replaces any earlier callback.
+        """
         self._calls.before_leaving = lambda: callback(self)
 
     def _send_packs(self, packs: Mapping[str, list[Span]]) -> None:
-        """Send the blocks of each pack to server 0, followed by a request that completes the pack."""
+        """Send each pack's blocks to server 0, then a request that completes the pack, and await the answers."""
         what = "sending the model's files"
         with self._calls.reporting_progress(what, sum(len(block) for blocks in packs.values() for block in blocks)):
             # A pack is a file of blocks on the server. Its name is a number in hexadecimal.

@@ -130,7 +130,10 @@ class DistCheckpoints(Checkpoints):
 
     @property
     def periodic_due(self) -> bool:
-        """Whether a periodic checkpoint is due, according to the `PeriodicWriter`."""
+        """Whether a periodic checkpoint has been announced for the end of the current step.
+
+        It is always False under `LocalSteps`, which chooses the moment itself.
+        """
         return self._writer.due
 
     @property
@@ -197,7 +200,11 @@ class DistCheckpoints(Checkpoints):
         self._writer.unpin()
 
     def save_servers(self, path: Path) -> Checkpoint:
-        """Flush pushes, write the servers' state to `path` on the lowest live rank, and return the codec state."""
+        """Flush pushes, write the servers' state to `path` on the lowest live rank, and return the codec state.
+
+        Every caller flushes and gets its own codec state, but only the lowest live rank writes. This is not a
+        collective.
+        """
         with self._locked():
             self._calls.flush()
 
@@ -207,7 +214,10 @@ class DistCheckpoints(Checkpoints):
             return Saver(self._worker()).save_servers(path, writes=is_lowest)
 
     def latest_worker_state(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
-        """Return a description and the content of the latest periodic file of one of `ranks`, or None."""
+        """Return a description and the content of the latest periodic file of one of `ranks`, or None.
+
+        The search covers the checkpoint directory, then the local disk, and in an elastic job the resumed checkpoint.
+        """
         return self._own_files.latest(ranks)
 
     def before_push(self, pushed: Sequence[DistKey]) -> None:
@@ -219,6 +229,9 @@ class DistCheckpoints(Checkpoints):
     def close(self) -> None:
         """Stop watching for SIGTERM, and drop the checkpoint in reserve. Call this before the worker leaves the job.
 
+        It also releases the pinned registry entries. Files that are still being written are awaited by
+        `finish_writing`.
+
         It waits for a checkpoint that SIGTERM has already asked for.
         """
         if self._watch is not None:
@@ -227,11 +240,17 @@ class DistCheckpoints(Checkpoints):
         self._writer.unpin()
 
     def finish_writing(self) -> None:
-        """Wait until this worker's files are written, since a program may resume from them or copy them next."""
+        """Wait until this worker's files are written, since a program may resume from them or copy them next.
+
+        The writers skip their pauses meanwhile. The wait ends silently after the store's timeout.
+        """
         self._writer.finish(self._config.timeout)
 
     def skip_missed(self) -> None:
-        """Skip the periodic checkpoints that were announced for rounds which this worker has missed."""
+        """Skip the periodic checkpoints that were announced for rounds which this worker has missed.
+
+        This only advances the `PeriodicWriter`'s current step to the keys' rounds.
+        """
         self._writer.skip_missed()
 
     def save(self, path: str | os.PathLike[str]) -> None:

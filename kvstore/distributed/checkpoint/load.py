@@ -89,7 +89,10 @@ class CheckpointLoader:
         return self._header
 
     def _read(self) -> None:
-        """Read and validate the header, the servers' state on the leader, and this rank's file. Change nothing yet."""
+        """Read and validate the header, the servers' state on the leader, and with `values` this rank's file.
+
+        The results are kept in this loader. Neither the store nor the servers change yet.
+        """
         source = self._restorer.source
         if self._worker.leads:
             self._read_servers()
@@ -102,13 +105,16 @@ class CheckpointLoader:
             self._read_own()
 
     def _identity(self) -> str:
-        """Return a phrase that identifies the checkpoint by its digest or its round, for the ranks to compare."""
+        """Return a phrase for the ranks to compare, with the header's digest, or else the checkpoint's round."""
         if self._header.digest:
             return f"the file with digest {self._header.digest}"
         return f"round {self._restorer.source.round}"
 
     def _read_servers(self) -> None:
         """Read the values and optimizer state for the servers, and check them against the store's keys and optimizers.
+
+        The results are kept in `_servers` and `_optimizer`. The servers are asked for their current optimizers, but
+        nothing is written to them.
 
         Only the leader calls this. Raise CheckpointError if the saved optimizer needs whole arrays, but a key is
         sharded.

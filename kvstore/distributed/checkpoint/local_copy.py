@@ -56,7 +56,10 @@ class LocalCopy:
         self._optimizer = None
 
     def learn_optimizer(self) -> None:
-        """Fetch the servers' optimizer, once in each run. Call this before a round, when no push delays the answer."""
+        """Fetch the servers' optimizer, once in each run. Call this before a round, when no push delays the answer.
+
+        The result is cached. A KVStoreError is ignored, and the next call then asks again.
+        """
         if self._optimizer is None:
             with suppress(KVStoreError):  # The round reports the error.
                 self._optimizer = msgspec.to_builtins(self._settings.optimizer())

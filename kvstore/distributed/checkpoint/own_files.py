@@ -160,7 +160,11 @@ class OwnFiles:
         return None
 
     def _is_inherited(self, file: WorkerFile) -> bool:
-        """Return whether this joiner inherits `file` from a departed worker of this machine that had another rank."""
+        """Return whether this joiner inherits `file` from a departed worker of this machine that had another rank.
+
+        An original worker inherits nothing. A joiner inherits any file of an earlier job, and a file of this job if its
+        writer no longer holds that rank.
+        """
         if not self._member.incarnation:
             return False  # An original worker got its file in `match_resumed`.
 
@@ -174,6 +178,8 @@ class OwnFiles:
 
     def _resumed_in_elastic_job(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
         """Return the description and content of the first readable file of `ranks` in the resumed checkpoint.
+
+        The ranks are tried in ascending order.
 
         Return None if there is none, or if the job is not elastic or not resumed.
         """
@@ -189,8 +195,8 @@ class OwnFiles:
     def _is_confirmed_as_shared(self) -> bool:
         """Return whether this worker certainly sees the same checkpoint directory as the servers.
 
-        A worker of `gradkv join` may have a directory of the same name on its own disk, so it must also see this job's
-        files there.
+        It suffices that the directory exists, except for a worker of `gradkv join`. That may have a directory of the
+        same name on its own disk, so it must also see this job's files there. An OSError gives False.
         """
         try:
             if not self._config.gateway:

@@ -77,6 +77,9 @@ WRITE_TIMEOUT = 600.0
 def interval_for(size: int) -> float:
     """Return the seconds between two checkpoints of `size` bytes, unless the user sets a number of rounds.
 
+    It is a second for each MB up to 30 seconds, or 60 seconds for each GB if that is more, and always between 2 and 900
+    seconds.
+
     The interval grows with the size. A failure costs the rounds since the last checkpoint. A small model is cheap to
     write, while a large one would keep the disk busy all the time.
     """
@@ -167,7 +170,10 @@ class PeriodicWriter:
         state_machine.on_other_stops = self._on_other_stops
 
     def include(self, entry: Entry) -> None:
-        """Pin a new registry entry for periodic checkpoints, and note whether this worker then holds the model."""
+        """Pin a new registry entry for periodic checkpoints, and note whether this worker then holds the model.
+
+        This does nothing if periodic checkpoints are off. Under `LocalSteps`, an entry that ends with it is not pinned.
+        """
         if self.enabled:
             if self.follows_pushes or not entry._ends_with_local_steps:
                 self._pinned.append(entry)
@@ -179,11 +185,15 @@ class PeriodicWriter:
 
     @property
     def due(self) -> bool:
-        """Whether a checkpoint follows the current step. It is always False under `LocalSteps`."""
+        """Whether any worker has announced a checkpoint after the current step. Always False under `LocalSteps`."""
         return self.follows_pushes and self._round + 1 in (*self._announced, *self._state_machine.snapshot_rounds)
 
     def before_push(self, pushed: Sequence[DistKey], user_state: UserState) -> None:
-        """If a step begins with this push, take the checkpoint that was announced, and announce one that is due."""
+        """If a step begins with this push, take the checkpoint that was announced, and announce one that is due.
+
+        This does nothing if checkpoints are off, or under `LocalSteps`. After a fatal SIGTERM, it blocks forever once
+        it has taken a checkpoint. After the first step, rank 0 serializes the replicated state once as a trial.
+        """
         if not (self.enabled and self.follows_pushes and pushed):
             return
 
@@ -214,7 +224,10 @@ class PeriodicWriter:
         self.announce_if_due(round_number + 1, self._round + 1, has_just_led=copy is not None and copy.leads)
 
     def stop_if_ending(self) -> None:
-        """Block forever if a fatal SIGTERM has arrived. Call this where a push would take the job beyond `latest`."""
+        """Block forever if a fatal SIGTERM has arrived. Call this where a push would take the job beyond `latest`.
+
+        It sets `has_stopped` before it blocks, and otherwise returns at once.
+        """
         if is_ending():
             self.has_stopped = True
             threading.Event().wait()  # The saving thread ends the process within a bounded time.
@@ -297,6 +310,8 @@ class PeriodicWriter:
     def _warn_of_endless_step(self, key: Key) -> None:
         """Warn once if pushes continue for a minute while the highest round does not advance.
 
+        The warning needs a `key` that was already pushed in this step. Every call records `key` as pushed.
+
         A round has at most one checkpoint, so none would be written in that time.
         """
         if key in self._pushed_in_step and time.monotonic() > self._step_began + 2 * USUAL_INTERVAL_SECONDS:
@@ -310,7 +325,10 @@ class PeriodicWriter:
         self._pushed_in_step.add(key)
 
     def _is_busy(self) -> bool:
-        """Return whether the previous checkpoint is still being written, by this worker or by the servers."""
+        """Return whether the previous checkpoint is still being written, by this worker or by the servers.
+
+        This also drops the tasks that are not being written from `_writers`.
+        """
         self._writers = [writer for writer in self._writers if writer.is_being_written]
         return bool(self._writers) or (self._writing is not None and not self._writing.done())
 
@@ -333,7 +351,11 @@ class PeriodicWriter:
         return self._fill_copy(CheckpointCopy(number, leads, user_state))
 
     def copy_for_reserve(self, number: int, user_state: UserState) -> CheckpointCopy | None:
-        """Copy the state of a round that has no checkpoint due. Return None if no copy can be made now."""
+        """Copy the state of a round that has no checkpoint due. Return None if no copy can be made now.
+
+        That is the case if checkpoints are off, if the model's memory or a large previous copy is still being written,
+        or if the model cannot be serialized. The copy is marked `in_reserve`, and is not yet handed to `write`.
+        """
         member = self._state_machine.member
         if not self.enabled or (member.holds_model and self._is_busy()):  # The model's memory is being written.
             return None
@@ -368,7 +390,10 @@ class PeriodicWriter:
         return copy
 
     def copy_own(self, copy: CheckpointCopy, names: Collection[str] | None = None) -> None:
-        """Serialize this worker's own registered entries into `copy`: all of them, or those in `names`."""
+        """Serialize this worker's own registered entries into `copy`: all of them, or those in `names`.
+
+        This does nothing if `copy.own` is None. If serializing fails with a KVStoreError, `copy.own` becomes None.
+        """
         if copy.own is not None:
             serialize = partial(self._worker.registry.states, replicated=False, periodic=True, names=names)
             all_optimizers = self._worker.registry.optimizers()
@@ -517,7 +542,10 @@ class PeriodicWriter:
         return seconds >= MIN_INTERVAL_SECONDS and seconds >= self._interval(busy)
 
     def _interval(self, busy: bool) -> float:
-        """Return the seconds between checkpoints of this size, and at least `USUAL_INTERVAL_SECONDS` if `busy`."""
+        """Return the seconds between checkpoints, and at least `USUAL_INTERVAL_SECONDS` if `busy`.
+
+        It is `interval_for` of the bytes of all keys, or of the bytes of this worker's last copy if those are more.
+        """
         seconds = interval_for(max(sum(key.nbytes for key in self._worker.keys.values()), self._copied_bytes))
         return max(seconds, USUAL_INTERVAL_SECONDS) if busy else seconds
 

@@ -82,7 +82,10 @@ class Restorer:
         check_states(str(self.source), saved, extents(keys), optimizer)
 
     def write_keys(self, keys: Collection[DistKey], states: Iterable[KeyState]) -> None:
-        """Send the values and optimizer state of `keys` to the servers, and show the progress."""
+        """Send the values and optimizer state in `states` to the servers, and wait for their answers.
+
+        `keys` are the keys that they may belong to, whose size is the total for the progress log.
+        """
         with self._worker.calls.reporting_progress("restoring keys", sum(key.nbytes for key in keys)):
             write_states(self._worker.calls, list(keys), states)
 

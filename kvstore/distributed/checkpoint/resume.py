@@ -88,6 +88,9 @@ class Resumption:
     def values(self, keys: Sequence[DistKey]) -> dict[DistKey, Any]:
         """Return the saved value of each of the new `keys` that the checkpoint has.
 
+        The values come from the checkpoint in memory, which only rank 0 has read, so other ranks get an empty dict.
+        Saved values that the script now defines in another form are first converted in place.
+
         Raises:
             ArrayError: A key has another shape or dtype in the checkpoint.
         """
@@ -134,6 +137,8 @@ class Resumption:
 
     def _take_saved(self, key: DistKey) -> Arrays:
         """Remove a waiting key's arrays from the checkpoint, and return those that the servers still need.
+
+        That is only the optimizer's state if the key has nothing else but its value, and otherwise all arrays.
 
         Until the first push, the optimizer's state is also kept in `_restored`.
         """
@@ -186,7 +191,11 @@ class Resumption:
         self._restore_rate(spec, msgspec.convert(self._saved.optimizer, OptimizerSpec))
 
     def _set_own_optimizer(self, spec: OptimizerSpec, key: Key) -> None:
-        """Give the saved state and learning rate of one row-sparse key to its own new optimizer, `spec`."""
+        """Give the saved state and learning rate of one row-sparse key to its own new optimizer, `spec`.
+
+        This does nothing for a key without saved state, or if its state was already set and `spec` has another rule
+        than the saved optimizer.
+        """
         # This key no longer takes state from the store's optimizer.
         self._restored = [(waiting, state) for waiting, state in self._restored if waiting.key != key]
         if (waiting := self._waiting.pop(key, None)) is not None:  # It was saved with the store's optimizer.
@@ -224,7 +233,11 @@ class Resumption:
             self._settings.set_learning_rate(rate, saved.lr_mult, key)
 
     def restore_optimizer_settings(self) -> None:
-        """Install the saved optimizer in place of the script's, if both have the same rule. Call this before `init`."""
+        """Install the saved optimizer in place of the script's, if both have the same rule. Call this before `init`.
+
+        It logs a warning when it does so. Nothing happens if the settings are equal, before the script has set an
+        optimizer, or after the first push.
+        """
         if self._optimizer is None or self._has_pushed or self._optimizer.spec.name != self._saved.optimizer_name:
             return
 

@@ -41,6 +41,7 @@ class Saver:
     """
 
     def __init__(self, worker: WorkerState) -> None:
+        """Keep `worker`, and assume that no rank is gone. Nothing is read or written yet."""
         self._worker = worker
         self._alone = False
         """Whether a rank was found to be gone. No agreement is possible then, and only the leader continues."""
@@ -91,6 +92,8 @@ class Saver:
     def save_optimizer(self, path: str, dump_optimizer: bool) -> None:
         """Have the leader write the optimizer's name, state and update counts to `path`.
 
+        All ranks call this, and a failure of the leader is raised on all of them.
+
         With `dump_optimizer`, its settings are included. Raise ConfigError if no optimizer is set.
         """
 
@@ -136,7 +139,10 @@ class Saver:
             self._alone = True
 
     def _stage_shared(self, saved: SavedFile, user_state: UserState) -> None:
-        """On the leader, write the servers' state, user state and replicated state to the staged shared file."""
+        """On the leader, write the servers' state, user state and replicated state to the staged shared file.
+
+        Every rank first commits its own file that an interrupted earlier save has left staged.
+        """
         worker = self._worker
 
         # Every rank first completes an earlier save that was interrupted at its very end.

@@ -155,7 +155,10 @@ def write_states(calls: OperationRunner, keys: Sequence[DistKey], states: Iterab
 
 
 def set_values(calls: OperationRunner, values: Sequence[tuple[DistKey, Any]], reset_optimizer: bool) -> None:
-    """Replace the values of keys on the servers. With `reset_optimizer`, also reset their optimizer state."""
+    """Replace the values of keys on the servers. With `reset_optimizer`, also reset their optimizer state.
+
+    This sends host copies chunk by chunk, waits for the answers, and logs the progress if it takes long.
+    """
     keys = [key for key, _ in values]
     step = 0 if reset_optimizer else None
     states = (

@@ -102,6 +102,9 @@ class DistStepCheckpoints(StepCheckpoints):
     def copy(self, step: int, more: Callable[[], Mapping[str, NDArray]]) -> None:
         """Copy the state at `step`: for the announced checkpoint, or otherwise to keep in reserve.
 
+        The result becomes the pending copy. Nothing is sent or written, and there is no pending copy afterwards if none
+        could be made.
+
         `more` returns further arrays for this worker's own state.
         """
         # This reads no codec state and sends nothing. The store's lock would wait until the round is encoded.
@@ -140,7 +143,10 @@ class DistStepCheckpoints(StepCheckpoints):
             self._hand_over(PendingCheckpointEvent.SETTLE, in_reserve=True)
 
     def write(self) -> None:
-        """Hand the pending copy to the writer, which writes it if it is due and otherwise keeps it in reserve."""
+        """Hand the pending copy to the writer, which writes it if it is due and otherwise keeps it in reserve.
+
+        This does nothing without a pending copy, and does not wait for the files.
+        """
         if self._copy is None:
             return
 
@@ -185,7 +191,10 @@ class DistStepCheckpoints(StepCheckpoints):
             yield self._final
 
     def _advance(self, event: PendingCheckpointEvent) -> None:
-        """Apply `event` to the pending checkpoint's state, and drop the copy if it can no longer be written."""
+        """Apply `event` to the pending checkpoint's state, and drop the copy if it can no longer be written.
+
+        It also sets `has_copy` to whether the new state allows a write.
+        """
         self._pending.advance(event)
         self.has_copy = self._pending.allows(PendingCheckpointEvent.WRITE)
         if not self.has_copy:

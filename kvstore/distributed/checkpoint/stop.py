@@ -37,12 +37,16 @@ class StopCheckpoint:
     """
 
     def __init__(self, writer: PeriodicWriter, calls: OperationRunner, member: Member) -> None:
+        """Keep the arguments. This installs no signal handler: the owner passes `save` to a `SigtermWatch`."""
         self._writer = writer
         self._calls = calls
         self._member = member
 
     def save(self, stop: SigtermState) -> None:
         """Write the checkpoint in reserve, wait briefly for a newer one and write that too, and log the outcome.
+
+        Outside `LocalSteps`, it asks the job for a checkpoint after the next step. The wait for a newer copy ends
+        `SIGTERM_GRACE_SECONDS` after this call began.
 
         This returns when this worker's files are written, or after a timeout.
         """
@@ -93,7 +97,10 @@ class StopCheckpoint:
         return self._calls.start("the checkpoint on SIGTERM", to_all_servers(len(self._member.servers), message))
 
     def _report(self, taken: CheckpointWriteTask, request: Handle) -> None:
-        """Wait for the servers' files and this worker's, and log whether the checkpoint is complete."""
+        """Wait for the servers' files and this worker's, and log whether the checkpoint is complete.
+
+        Each of the two waits lasts up to the store's timeout. A failure is logged as a warning, and is not raised.
+        """
         name = self._member.name
         timeout = self._member.config.timeout
         problem = ""

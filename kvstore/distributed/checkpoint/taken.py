@@ -30,7 +30,10 @@ class CheckpointWriteTask:
         self._has_succeeded = write is None
 
     def start(self) -> None:
-        """Start writing the files, in a thread that the program's exit waits for. Only the first call has an effect."""
+        """Start writing the files, in a thread that the program's exit waits for. Only the first call has an effect.
+
+        If the interpreter is shutting down, the files are written in the calling thread instead.
+        """
         # Only one caller can take the function. Dropping it also frees the copied state once it is written.
         with self._guard:
             write = self._write

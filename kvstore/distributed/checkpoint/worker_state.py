@@ -37,7 +37,7 @@ class WorkerState:
 
     @property
     def all_live(self) -> bool:
-        """Whether all ranks of the job take part."""
+        """Whether all ranks of the job are in `live`, which was fixed when this object was created."""
         return len(self.live) == self.num_workers
 
     def rounds(self) -> dict[Key, int]:
@@ -64,7 +64,10 @@ def codec_state(key: DistKey, increments: bool) -> Arrays:
 
 
 def is_increment_state(name: str) -> bool:
-    """Return whether the array `name` of `KeyEncoder.state` belongs to a codec that sends increments."""
+    """Return whether the array `name` of `KeyEncoder.state` belongs to a codec that sends increments.
+
+    Such a name is "state/CODEC/...", for a codec that `accumulates`. An unknown codec gives False.
+    """
     if not name.startswith("state/"):
         return False
 
