@@ -86,6 +86,8 @@ class GpuPush:
     def reduce(self) -> dict[LocalKey, Any]:
         """Encode and decode the compressed keys, update the counters, and return the flat sum of each key in `keys`.
 
+        The residuals are updated, but the keys' values are not. The uncompressed sums come from the constructor.
+
         The sums are on a GPU, in the accumulator's dtype.
         """
         for local_key, flats in self._raw.items():

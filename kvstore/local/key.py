@@ -59,7 +59,10 @@ class LocalKey:
     """False for a key that holds the sum of its last push: no optimizer, updater or codec applies to it."""
 
     def __init__(self, key: Key, value: Any) -> None:
-        """Make a key with a copy of `value`, which is an array of any library."""
+        """Make a key from `value`, an array of any library, without optimizer state or encoders.
+
+        The key keeps a flat copy on the host, in the accumulator's dtype, and a template that describes the original.
+        """
         self.key = key
         self.counters = Counters()
         self.raw = SentShare()
@@ -87,7 +90,10 @@ class LocalKey:
         return int(self.master.size)
 
     def value(self) -> Any:
-        """Return the flat value in the key's type, on the master's device. Half precision may overflow to infinity."""
+        """Return the flat value in the key's type, on the master's device. Half precision may overflow to infinity.
+
+        If no cast is needed, this is `master` itself and not a copy.
+        """
         with device_context(self.master), np.errstate(over="ignore"):
             return self.master.astype(self.template.dtype, copy=False)
 
@@ -138,6 +144,9 @@ class LocalKey:
     def params(self, policy: CompressionPolicy | None) -> Params | None:
         """Return the codec parameters for the next push, or None if its arrays are summed without encoders.
 
+        They come from `policy`, or are `RAW` if there is none or the key is not `trainable`. A key that is not
+        floating-point always gives None.
+
         An uncompressed floating-point key still needs encoders if it has a momentum, or residuals to flush.
         """
         dtype = self.template.dtype
@@ -174,13 +183,15 @@ class LocalKey:
         self.counters.decode_seconds += decode_seconds
 
     def _count_push(self, positions: int) -> int:
-        """Count one push of `positions` arrays, and return its uncompressed size in bytes."""
+        """Add a push of `positions` arrays to the counters `pushes` and `raw_bytes`, and return its raw bytes."""
         self.counters.pushes += 1
         self.counters.raw_bytes += (size := positions * self.n * self.template.dtype.itemsize)
         return size
 
     def reduce(self, flats: Sequence[Any], prepared: Sequence[PreparedGradient]) -> Any:
         """Count a push and return the flat sum of its arrays, in list order and in the accumulator's dtype.
+
+        Encoding updates the residuals. The key's value is not changed.
 
         The arguments are the results of `prepare_push`. If `prepared` is not empty, every array is encoded and decoded
         first.
@@ -193,7 +204,10 @@ class LocalKey:
             return self._sum_encoded(flats, prepared)
 
     def set_value(self, value: NDArray) -> None:
-        """Overwrite the value with a flat copy of `value`, in the accumulator's dtype."""
+        """Replace `master` by a flat copy of `value`, in the accumulator's dtype.
+
+        Optimizer state and residuals are kept.
+        """
         self.master = value.reshape(-1).astype(accumulator(value.dtype))
 
     def replace(self, total: Any) -> None:
@@ -215,7 +229,11 @@ class LocalKey:
         self.step += 1
 
     def update_by(self, updater: Updater, total: Any) -> None:
-        """Apply a user's updater to a copy of the value on the host, and keep the result unless the updater raises."""
+        """Apply a user's updater to a copy of the value on the host, and keep the result unless the updater raises.
+
+        It is called as `updater(key, gradient, value)` with arrays of the key's shape, and changes `value` in place.
+        Its return value is ignored, and `step` does not advance.
+        """
         shape = self.template.shape
         value = on_host(self.master).copy()
         updater(self.key, on_host(total).reshape(shape), value.reshape(shape))
@@ -301,7 +319,10 @@ class LocalKey:
         return KeyEncoder(self.key, self.n, template.dtype, place=position, shape=template.shape, raw_on_error=True)
 
     def _forget_increments(self) -> None:
-        """Discard the running sum of an accumulating codec (ef21), if there is one, and the encoders' codec state."""
+        """Discard the running sum of an accumulating codec (ef21), and with it the encoders' codec state.
+
+        Without a running sum, nothing changes.
+        """
         if self.increments is not None:
             self.increments = None
             for encoder in self.encoders:

@@ -92,7 +92,10 @@ class LocalRowKey(LocalKey):
         self.step += 1
 
     def update_by(self, updater: Updater, total: Rows) -> None:
-        """Call a user's updater with the dense gradient and a copy of the whole value, and store the result."""
+        """Call a user's updater with the dense gradient and a copy of the whole value, and store that copy.
+
+        The updater changes the copy in place. All rows count as `touched`, and `step` does not advance.
+        """
         value = self.master.reshape(self.template.shape).copy()
         updater(self.key, dense_of(Template(value.shape, value.dtype), total), value)
         self.table.fill(value)

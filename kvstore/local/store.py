@@ -329,7 +329,10 @@ class LocalStore(KVStore):
         return [local for local in optimized if self._own_optimizer(local) is None]
 
     def _update_schedule_position(self) -> None:
-        """Recompute the schedule's position from the keys' update counts."""
+        """Set the schedule's position to the largest update count of the keys that follow the schedule.
+
+        It is 0 if there are none, as when the optimizer has no schedule.
+        """
         self._position = max((local.step for local in self._scheduled(self._keys.values())), default=0)
 
     def _own_optimizer(self, local: LocalKey) -> Optimizer[Any] | None:
@@ -361,6 +364,8 @@ class LocalStore(KVStore):
 
     def _restored(self, path: str, key: Key, checkpoint: Checkpoint) -> LocalKey:
         """Build and return a key from `checkpoint`, without adding it to the store.
+
+        It gets the saved value, optimizer state, residuals, update count and number of pushes.
 
         An existing key's template is kept, so that pulls continue to return arrays of the same library.
         """
@@ -398,6 +403,9 @@ class LocalStore(KVStore):
         self, key: Key, value: Any, template: Template | None = None, trainable: bool | None = None
     ) -> LocalKey:
         """Validate `value` and return a dense or row-sparse key with a copy of it, without adding it to the store.
+
+        The key is row-sparse if `template`, by default that of `value`, says so. It has no optimizer state or
+        residuals.
 
         If a key of this name exists, the new one inherits its counters, and its `trainable` unless that is given.
         """
@@ -476,7 +484,11 @@ class LocalStore(KVStore):
                 local.replace(total)
 
     def _gpu_push(self, pairs: Sequence[tuple[LocalKey, list[Any]]]) -> GpuPush | None:
-        """Return a `GpuPush` for the keys whose arrays are on GPUs, or None if there are none or memory is short."""
+        """Return a `GpuPush` for the keys whose arrays are CuPy arrays on GPUs, or None if there are none.
+
+        Creating it already sums the uncompressed keys and prepares the others. If that raises MemoryError, the result
+        is None too.
+        """
         if not (on_gpus := [(local, arrays) for local, arrays in pairs if on_one_or_more_gpus(arrays)]):
             return None
         from kvstore.local.gpu_push import GpuPush  # It needs CuPy.
@@ -494,6 +506,8 @@ class LocalStore(KVStore):
 
 def _read(outs: Sequence[tuple[LocalKey, list[Any]]]) -> dict[LocalKey, Any]:
     """Write each key's value into its output arrays, and return by key a new array, or None if it had outputs.
+
+    Each key counts one pull.
 
     Half-precision keys on a GPU are converted from their float32 master copies in one batch.
     """

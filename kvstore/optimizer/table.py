@@ -32,7 +32,10 @@ Selection: TypeAlias = NDArray | slice
 
 
 def is_elementwise(rule: type[Optimizer[Any]]) -> bool:
-    """Return whether a rule can update any subset of rows. Other rules need the whole table on one server."""
+    """Return whether a rule class can update any subset of rows: it is an `ElementwiseRule` without `whole`.
+
+    Other rules need the whole table on one server.
+    """
     return issubclass(rule, ElementwiseRule) and not rule.whole
 
 
@@ -85,7 +88,10 @@ class Table:
         return _cast(copy, name, self.template)
 
     def write(self, rows: Selection, values: NDArray, name: str = VALUE) -> None:
-        """Overwrite some rows of the array `name`, after saving their old content for any checkpoint in progress."""
+        """Overwrite some rows of the array `name`, after saving their old content for any checkpoint in progress.
+
+        All rows then count as possibly nonzero, so the next `replace` clears them all.
+        """
         self._set_aside(rows)
         put_rows(self.arrays()[name], rows, values)
 
@@ -169,7 +175,10 @@ class Table:
         return slice(0, self.rows)
 
     def _update_lazily(self, rule: Optimizer[Any], total: Rows, state: State, step: int) -> None:
-        """Apply `rule` to only the rows of `total`: gather their values and state, update them, and write them back."""
+        """Apply `rule` to only the rows of `total`: gather their values and state, update them, and write them back.
+
+        `state` is changed in place and becomes the table's state. Old rows are saved for any checkpoint in progress.
+        """
         ids = total.ids
         shape = total.values.shape
         state_tables = {name: array.reshape(self.master.shape) for name, array in state.items()}

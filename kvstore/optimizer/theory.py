@@ -36,6 +36,8 @@ def largest_learning_rate(smoothness: float, staleness: int) -> float:
 def updates_behind(config: Config) -> int | None:
     """Return the maximum age of a gradient in server updates, or None if `config` sets no bound on staleness.
 
+    It is `(2 * staleness + 1) * (num_workers - 1)` with `on_stale` block, and otherwise `staleness`.
+
     With `on_stale` block, the setting is S rounds. During one step of a worker, each other worker may get from S rounds
     behind to S rounds ahead of it, which makes up to 2 S + 1 updates. Otherwise the setting is already in updates.
     """

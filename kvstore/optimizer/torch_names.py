@@ -28,6 +28,9 @@ _DIFFERENT = {
 def translate(optimizer: str, fields: Collection[str], params: Mapping[str, object]) -> dict[str, object]:
     """Return `params` with PyTorch's argument names replaced by the optimizer's own. Unknown names are kept.
 
+    `betas` becomes `beta1` and `beta2`, and Adam's `eps` becomes `epsilon` with `bias_corrected_epsilon`. Arguments
+    without an equivalent are dropped if they are 0 or False, except RMSProp's `eps`. The result is a new dict.
+
     Args:
         optimizer: The registered name of the optimizer.
         fields: The names of its parameters.

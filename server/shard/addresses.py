@@ -73,7 +73,11 @@ class WorkerAddresses:
         return incarnation > 0
 
     def is_current(self, rank: int, sender: str) -> bool:
-        """Return whether the sender is the process that holds this rank now."""
+        """Return whether the sender is the process that holds this rank now.
+
+        The roster must not list the rank as gone, and the rank's recorded declaration must come from `sender`, with the
+        roster's incarnation.
+        """
         slot = self._roster.worker(rank)
         return slot.gone is None and self._declared.get(rank) == (slot.incarnation, sender)
 

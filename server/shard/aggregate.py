@@ -56,7 +56,7 @@ Smaller payloads share a receive buffer of ZeroMQ, and would keep the whole buff
 
 
 def widest_integer(dtype: np.dtype[Any]) -> np.dtype[Any]:
-    """Return the 64-bit type that holds all values of an integer or boolean type."""
+    """Return the 64-bit type that holds all values of an integer or boolean type: uint64 if unsigned, else int64."""
     return np.dtype(np.uint64 if dtype.kind == "u" else np.int64)
 
 
@@ -92,7 +92,12 @@ class KeptPushes:
         self._largest = 0
 
     def add(self, push: EncodedPush) -> None:
-        """Keep the payload of `push`, or drop all payloads if forwarding is no longer possible or worthwhile."""
+        """Keep the payload of `push` and reserve its size from `memory`, or drop all payloads of the round.
+
+        They are dropped if the push is uncompressed, workers cannot decode it, accumulating and other codecs are mixed,
+        all payloads but the largest reach `max_bytes`, or the reservation fails. Once they are dropped, this does
+        nothing.
+        """
         if self.pushed is None:
             return
 
@@ -167,6 +172,9 @@ class Aggregate(Attendance):
     def add(self, push: EncodedPush) -> None:
         """Validate and record one rank's push. Add the pending pushes to the sum if they are next in rank order.
 
+        Uncompressed pushes are added as early as possible, and encoded ones in batches of at least `DECODE_BATCH_SIZE`.
+        Those of linear or accumulating codecs, and possible outliers, stay pending. The push is also offered to `kept`.
+
         Raises:
             PayloadError: The payload violates the codec's format. The aggregate is unchanged.
         """
@@ -222,7 +230,10 @@ class Aggregate(Attendance):
         self.missing_gradients += 1
 
     def leave_out(self, ranks: frozenset[int]) -> None:
-        """Discard the pushes of `ranks` and mark them as absent. The pushes must not be in the sum yet."""
+        """Discard the pushes of `ranks` and mark them as absent. The pushes must not be in the sum yet.
+
+        Their norms and work are dropped too, and the same ranks are left out of `whole_key`.
+        """
         self.ranks -= ranks
         self.absent |= ranks
         for rank in ranks:

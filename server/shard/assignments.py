@@ -106,6 +106,8 @@ class Assignments:
     def _assign_chunk(self, entry: AssignEntry, frame: Frame, sequence: int) -> bool:
         """Set one chunk to its assigned value, and retry the requests that wait for it.
 
+        Only the rounds up to `entry.round` of a chunk of the previous epoch are awaited.
+
         A repeated or outdated assignment is ignored. Raises the round's error if an earlier round can never complete.
 
         Returns:
@@ -203,6 +205,8 @@ class Supplies:
 
     def value(self, entry: AssignEntry, frame: Frame, elements: int) -> Array:
         """Return the flat array of `elements` values that an assignment gives a chunk.
+
+        A supplied chunk is returned as a view, and stays in the cache.
 
         Without a digest in `entry`, the value is a copy of `frame`. Otherwise it is zeros, or the supplied chunk with
         that digest.

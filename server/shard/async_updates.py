@@ -46,7 +46,10 @@ class AsyncUpdates(KeyUpdater):
         return rank
 
     def _admit(self, rounds: Iterable[Aggregate], rank: int, entry: PushEntry) -> None:
-        """Refuse a push if no optimizer is set (`ConfigError`), or if it is a machine's sum (`ProtocolError`)."""
+        """Refuse a push if no optimizer is set (`ConfigError`), or if it is a machine's sum (`ProtocolError`).
+
+        `rounds` is ignored, and nothing is recorded.
+        """
         if self._rule() is None:
             raise ConfigError(
                 f"key {entry.key!r}: an asynchronous push requires an optimizer on the servers; call set_optimizer "
@@ -101,6 +104,8 @@ class AsyncUpdates(KeyUpdater):
     def lagging_ranks(self, chunk: StoredChunk, rank: int) -> dict[int, int]:
         """Return the ranks that `rank` must wait for under the staleness bound, each with its number of pushes.
 
+        These are the ranks with more than `staleness` fewer completed pushes to this chunk than `rank`.
+
         The result is empty unless the key has a bound and `on_stale` is "block". Workers that are out of the rounds are
         not awaited.
         """
@@ -123,7 +128,11 @@ class AsyncUpdates(KeyUpdater):
         return f"rank {rank} has pushed {number} times, {listed}, and the staleness bound is {self.stored.staleness}"
 
     def restart_at(self, chunk: StoredChunk, number: int) -> None:
-        """Count the first `number` pushes of rank 0 as done in a chunk that rank 0 has just assigned."""
+        """Count the first `number` pushes of rank 0 as done in a chunk that rank 0 has just assigned.
+
+        Those that have already arrived are discarded, and later ones that were waiting are applied. Other ranks' counts
+        stay.
+        """
         self._skip(chunk, 0, number)
 
     def declare(self, rank: int, number: int, enters: bool) -> int:
@@ -143,6 +152,8 @@ class AsyncUpdates(KeyUpdater):
 
     def _skip(self, chunk: StoredChunk, rank: int, number: int) -> None:
         """Count the first `number` pushes of `rank` as done without applying them, since an assignment replaces them.
+
+        Nothing happens if that many are done already.
 
         Those that have already arrived are discarded. Later pushes that were waiting for them are applied.
         """
