@@ -132,6 +132,9 @@ class JobAverage:
     def average(self) -> float:
         """Replace each gradient by its mean over all processes, and return the seconds that this took.
 
+        This is a blocking collective. A gradient that only this process lacks counts as zeros. It also counts the step,
+        and runs the check for drifting weights when that is due.
+
         A parameter for which no process has a gradient keeps None. Raises the errors of `Reducer.submit`'s futures and
         of the store.
         """
@@ -194,6 +197,9 @@ class JobAverage:
 
         Equal gradients keep the weights equal only if all optimizers take the same steps. Checks are collectives, and
         are due at steps 2, 4, 8, ... and at every `_MAX_DRIFT_CHECK_STEPS` steps.
+
+        A rank has drifted if its distance from rank 0 exceeds `_DRIFT` times the distance that rank 0 has moved since
+        the start. The leaders then warn, and no further checks are made.
         """
         is_power_of_two = self._steps & (self._steps - 1) == 0
         is_due = self._steps > 1 and (is_power_of_two or self._steps % _MAX_DRIFT_CHECK_STEPS == 0)
@@ -218,7 +224,10 @@ class JobAverage:
             )
 
     def _sample(self) -> list[float]:
-        """Return a fixed, evenly spaced sample of the weights. NaN and Inf are replaced, as JSON requires."""
+        """Return a fixed, evenly spaced sample of about `_SAMPLED_WEIGHTS` weights, as Python floats.
+
+        Each floating-point parameter contributes about equally many. NaN and Inf are replaced, as JSON requires.
+        """
         parameters = [p.detach() for p in self._parameters.values() if p.numel() and p.is_floating_point()]
 
         # Each parameter contributes about the same number of weights.
@@ -255,7 +264,10 @@ def check_same_step(everyone: JobChannel, step: int) -> None:
 
 
 def _check_store(job: MachineInJob) -> None:
-    """Raise NotSupportedError if the job's store writes periodic checkpoints, resumes, or averages."""
+    """Raise NotSupportedError if the job's store writes periodic checkpoints, resumes, or averages.
+
+    A follower has no store, and checks nothing.
+    """
     if job.store is None:
         return
     if job.store.checkpoints.periodic or job.store.checkpoints.resuming:

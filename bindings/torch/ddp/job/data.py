@@ -26,6 +26,9 @@ _OWN_SHARDS = "or leave share_data out, and shard the data by kvstore.bindings.t
 def shard_loader(job: MachineInJob, loader: Any, seed: int, shuffle: bool = False) -> Any:
     """Return a new loader for this process's share of the dataset. Every process of the job must call this.
 
+    It joins the job, and checks that all processes have the same data and settings. A map-style dataset gets a
+    `DistributedSampler`, and an iterable one is wrapped in a `_StreamShard`.
+
     Args:
         job: The job among whose processes the samples are divided.
         loader: A `DataLoader` over the whole dataset. Its options are kept.
@@ -71,7 +74,9 @@ def shard_loader(job: MachineInJob, loader: Any, seed: int, shuffle: bool = Fals
 def _shuffles(loader: Any) -> bool:
     """Return whether the loader's sampler shuffles.
 
-    Raises ConfigError unless the loader draws every sample once, in batches of one size.
+    A `SequentialSampler` does not, a `RandomSampler` does, and a `DistributedSampler` has a flag. Raises ConfigError
+    for any other sampler or a custom batch sampler, and unless the loader draws every sample once, in batches of one
+    size.
     """
     sampler = loader.sampler
     batch_sampler = loader.batch_sampler

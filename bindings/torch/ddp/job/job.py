@@ -81,7 +81,11 @@ def rank_in_job() -> RankInJob:
 
 
 def has_other_workers() -> bool:
-    """Return whether `gradkv launch` or `join` has started this process, in a job with room for several workers."""
+    """Return whether `gradkv launch` or `join` has started this process, in a job with room for several workers.
+
+    It reads only environment variables: the worker's name and the scheduler's address must be set, and the number of
+    workers must be given and not be 1.
+    """
     workers = os.environ.get(ENVIRONMENT["num_workers"], "").strip()
     is_launched = worker_name() is not None and bool(os.environ.get(ENVIRONMENT["root_uri"]))
     return is_launched and workers not in ("", "1")
@@ -89,6 +93,9 @@ def has_other_workers() -> bool:
 
 def find_job() -> MachineInJob | None:
     """Return the `gradkv launch` job in which this process group, or this lone process, is one of several workers.
+
+    The processes of a group first exchange their worker names. If all are equal, the group is one worker, and gets a
+    new gloo channel. Otherwise, the result is None.
 
     Returns None if there is no such job. Every process of the group calls it, and the result is cached. It does not
     wait for other machines. Raises JoinError.
@@ -175,6 +182,9 @@ class MachineInJob:
     def join(self) -> None:
         """Wait for the other machines, and set `layout` and `rank`. A second call does nothing.
 
+        All of the machine's processes must call it. The leader opens the job's `dist_sync` store, and gathers the
+        process count of each machine.
+
         Raises NotSupportedError if machines may join or leave the job, and the errors of `kvstore.create`.
         """
         if self._has_joined:
@@ -239,7 +249,11 @@ class JobChannel(BaseChannel):
         self._rail = rail
 
     def all_gather_tensor(self, message: Tensor) -> Steps[list[Tensor]]:
-        """Return each process's message. The first step sends this machine's, and waits for no other machine."""
+        """All-gather equally long messages, as a generator of `Steps` that returns each process's message.
+
+        The messages are gathered within the machine, exchanged between the leaders through the store, and passed on to
+        the followers. The first step sends this machine's, and waits for no other machine.
+        """
         local = self._local
         length = len(message)
         nothing = message[:0]

@@ -47,7 +47,10 @@ _BUSY_LANES: WeakKeyDictionary[KVStore, list[bool]] = WeakKeyDictionary()
 
 
 class _ByteTable:
-    """A row-sparse key that carries bytes. Each worker has its own range of rows, with `capacity` bytes."""
+    """The layout of a row-sparse key that carries bytes. Each worker has a range of rows of `capacity` bytes.
+
+    It only converts between bytes and rows, and neither holds data nor uses the store.
+    """
 
     def __init__(self, key: str, workers: int, least_bytes: int) -> None:
         """Compute the key's shape, with `least_bytes` rounded up to whole rows for each worker. No key is created."""
@@ -57,7 +60,11 @@ class _ByteTable:
         self.shape = (workers * self._rows, _WIDTH)
 
     def rows_of(self, sender: int, data: NDArray, turn: int) -> RowSparse:
-        """Return the rows in which `sender` pushes its part of `data` for round `turn` of an exchange."""
+        """Return the rows in which `sender` pushes its part of `data` for round `turn` of an exchange.
+
+        That part is slice number `turn` of `capacity` bytes, padded with zeros to whole rows of int64. It has no rows
+        once `data` has ended.
+        """
         part = data[turn * self.capacity : (turn + 1) * self.capacity]
         count = math.ceil(len(part) / _ROW_BYTES)
         padded = np.zeros(count * _ROW_BYTES, np.uint8)
@@ -161,7 +168,7 @@ class StoreChannel(BaseChannel):
     def _start_round(
         self, outgoing: dict[_ByteTable, NDArray], turn: int, common: _ByteTable, personal: list[_ByteTable]
     ) -> Callable[[], dict[_ByteTable, RowSparse]]:
-        """Push round `turn` of the outgoing bytes to all keys of a lane.
+        """Push round `turn` of the outgoing bytes to all keys of a lane, and add their size to `bytes_sent`.
 
         Return a function that waits for the rows of the keys that this worker reads: the common key and its own.
         """
@@ -207,9 +214,10 @@ class StoreChannel(BaseChannel):
         return lane
 
     def _tables(self, lane: int) -> tuple[_ByteTable, list[_ByteTable]]:
-        """Return a lane's common key, and the key of each receiver.
+        """Return new `_ByteTable`s for a lane's common key, and for the key of each receiver.
 
-        With two workers there are no receivers' keys, because every message has only one receiver.
+        No key is created in the store. With two workers there are no receivers' keys, because every message has only
+        one receiver.
         """
         common = _ByteTable(f"{KEY_PREFIX}{lane}", self.size, ROUND_BYTES)
         receivers = range(self.size if self.size > 2 else 0)

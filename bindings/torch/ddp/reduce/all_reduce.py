@@ -148,7 +148,9 @@ def _exchange(pieces: Pieces, coder: PieceCoder, channel: BaseChannel | None) ->
 def _write(rails: Sequence[Received], coder: PieceCoder) -> None:
     """Decode the final messages of a segment's rails, and write the means into the flat tensor.
 
-    All rails are decoded in one call, because on a device the number of launches does not depend on a call's size.
+    Rails without pieces are skipped. Pieces without an owner are averaged by `coder.write_mean`, and owners' means go
+    to `coder.write`. All rails are decoded in one call, because on a device the number of launches does not depend on a
+    call's size.
     """
     rails = [rail for rail in rails if rail.pieces]
     if rails[0].pieces[0].owner == EVERY_RANK:
@@ -196,5 +198,8 @@ def by_owner(pieces: Pieces, ranks: int) -> list[Pieces]:
 
 
 def _max_message_bytes(pieces: Pieces) -> int:
-    """Return the largest valid size of a message with these pieces, in bytes."""
+    """Return the largest valid size of a message with these pieces, in bytes.
+
+    That is `_MAX_BYTES_PER_ELEMENT` for each element, plus `_MAX_HEADER_BYTES` for each piece and once for the message.
+    """
     return _MAX_HEADER_BYTES + sum(_MAX_BYTES_PER_ELEMENT * piece.n + _MAX_HEADER_BYTES for piece in pieces)

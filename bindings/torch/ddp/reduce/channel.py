@@ -120,7 +120,7 @@ class BaseChannel(Group):
         return finish(self.exchange_numbers([numbers] * self.size))
 
     def all_gather_json(self, text: bytes, topic: str) -> Gathered[bytes]:
-        """All-gather a byte string of any length, and return the strings by rank.
+        """All-gather a byte string, and return the strings by rank. Raises PayloadError above `_MAX_TEXT_BYTES`.
 
         The beginning of a text is sent together with its length, so short texts take only one round trip.
         """
@@ -210,7 +210,10 @@ class CollectiveChannel(BaseChannel):
     def exchange(
         self, tag: int, messages: Sequence[Tensor], sizes: Sequence[int] | None, most: int
     ) -> Steps[list[Tensor]]:
-        """Exchange the messages in one all-to-all. If `sizes` is None, first exchange and validate the sizes."""
+        """Exchange the messages in one all-to-all, and yield once while it is in flight. `tag` is unused.
+
+        If `sizes` is None, the sizes are first exchanged, and one above `most` raises PayloadError.
+        """
         if sizes is None:
             sizes = [size for (size,) in (yield from self.exchange_numbers([[len(message)] for message in messages]))]
             for rank, size in enumerate(sizes):
@@ -224,7 +227,8 @@ class CollectiveChannel(BaseChannel):
     def all_to_all(self, sent: Tensor, sending: Sequence[int], receiving: Sequence[int]) -> Callable[[], Tensor]:
         """Start an all-to-all of the bytes in `sent`, split by rank into the sizes `sending` and `receiving`.
 
-        Return a function that waits for the received bytes, and returns them as one tensor on `device`.
+        The bytes for other ranks are added to `bytes_sent`. Return a function that waits for the received bytes, and
+        returns them as one tensor on `device`.
         """
         received = torch.empty(sum(receiving), dtype=torch.uint8, device=self.device)
         self.bytes_sent += sent.numel() - sending[self.rank]
@@ -261,7 +265,10 @@ class CollectiveChannel(BaseChannel):
         return self._round_trip
 
     def segment_elements(self) -> float:
-        """Return a segment size in proportion to the round-trip time. The first call measures it, as a collective."""
+        """Return a segment size in proportion to the round-trip time, but at least `_MIN_SEGMENT_ELEMENTS`.
+
+        The first call measures that time, as a collective.
+        """
         return max(_SEGMENT_PER_SECOND * (self._round_trip or self.round_trip()), _MIN_SEGMENT_ELEMENTS)
 
     def close(self) -> None:
@@ -272,7 +279,10 @@ class CollectiveChannel(BaseChannel):
             backend.abort()
 
     def _start(self, messages: Sequence[Tensor], sizes: Sequence[int]) -> Callable[[], list[Tensor]]:
-        """Start the all-to-all of `messages`, and return a function that waits for the message from each rank."""
+        """Start the all-to-all of `messages`, and return a function that waits for the message from each rank.
+
+        This rank's message to itself is not sent, but returned as it is. A channel of one rank runs no collective.
+        """
         own_message = messages[self.rank]
         if self.size == 1:
             return lambda: [own_message]
@@ -317,7 +327,10 @@ def too_large(rank: int, size: int, most: int) -> PayloadError:
 
 @contextmanager
 def translating_errors(rank: int) -> Iterator[None]:
-    """Convert a collective's RuntimeError in the block to OperationTimeoutError or PeerLostError."""
+    """Convert a collective's RuntimeError in the block to OperationTimeoutError or PeerLostError.
+
+    The first is raised if the message mentions a timeout, and the second in all other cases.
+    """
     try:
         yield
     except RuntimeError as error:
