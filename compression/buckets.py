@@ -57,7 +57,10 @@ def _allows_cut_buckets(codec: Codec) -> bool:
 
 
 def check_pulls(codec: Codec, key: Key, elements: int, chunk_elements: int) -> None:
-    """Raise ParameterError if the chunks in which a key is pulled would cut the buckets of the pull codec."""
+    """Raise ParameterError if the chunks in which a key is pulled would cut the buckets of the pull codec.
+
+    A built-in codec with its default bucket size only gets a warning, and a codec whose unit is the key is not checked.
+    """
     length = chunk_length(elements, chunk_elements)
     if codec.unit == "chunk" and is_encoded_whole(codec, elements, length):
         allowed = f"a divisor of {length} for pulls, because key {key!r} is pulled in chunks of that many elements"

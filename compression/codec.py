@@ -50,6 +50,9 @@ FIXED_META_BYTES = 40
 def chunk_length(elements: int, most: int = CHUNK_ELEMENTS) -> int:
     """Return the length of every chunk of a key but the last. It is a multiple of `BLOCK`, and at most `most`.
 
+    A key with fewer than `most` elements is still split evenly into up to `MAX_SMALL_KEY_CHUNKS` chunks, one for each
+    `MIN_CHUNK_ELEMENTS`.
+
     It depends on the key alone, so that results are equal for any number of servers. Large keys get as few chunks as
     possible, since a model with large keys has enough chunks to occupy all servers anyway.
     """
@@ -248,7 +251,7 @@ class Payload(msgspec.Struct, frozen=True, eq=False, gc=False):
 
     @property
     def nbytes(self) -> int:
-        """The number of bytes sent, excluding the header."""
+        """The size of `data` in bytes, which excludes `meta` and the header."""
         return int(self.data.nbytes) if hasattr(self.data, "nbytes") else len(self.data)
 
 
@@ -362,6 +365,7 @@ class Codec(ABC):
                 setattr(cls, name, False)
 
     def __init__(self, params: Params | None = None) -> None:
+        """Keep `params`, or the defaults of `params_type` if it is None. Its class is not checked."""
         self.params = params or self.params_type()
 
     @abstractmethod
@@ -456,6 +460,8 @@ class Codec(ABC):
 
     def write_all(self, opened: Sequence[Opened], out: Array) -> None:
         """Overwrite `out` with the sum of several decoded payloads of the same chunk.
+
+        By default, a single payload goes through `write`. Otherwise `out` is zeroed, and `add_all` is called.
 
         Args:
             opened: Results of `open`, in the order of summation.

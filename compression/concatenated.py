@@ -100,7 +100,11 @@ class PreparedBucket(msgspec.Struct, frozen=True, eq=False, gc=False):
 
 
 def is_compressed(encoder: KeyEncoder, params: Params) -> bool:
-    """Return whether a codec encodes this key's pushes once any warm-up is over."""
+    """Return whether a codec encodes this key's pushes once any warm-up is over.
+
+    They are if the encoder chooses a codec for the first round after the warm-up, and that codec accepts the key's
+    shape.
+    """
     codec = encoder.codec_for(params, params.warmup_rounds + 1 - encoder.earlier)
     return codec is not None and codec.compresses(encoder.shape)
 
@@ -221,7 +225,11 @@ class BucketEncoder:
         return payload
 
     def _quantise(self, prepared: PreparedBucket, codec: TwoBit) -> BucketPayload:
-        """Return the 2-bit payload of all keys, and update their residuals in place. Missing residuals start at 0."""
+        """Return the 2-bit payload of all keys, and update their residuals in place. Missing residuals start at 0.
+
+        Each encoder's `bound` is set to that of `prepared`. With the threshold "auto", the kernel chooses one for each
+        key.
+        """
         residuals = []
         for encoder in self.encoders:
             if encoder.residual is None:
@@ -257,7 +265,10 @@ def count_shares(
 
 
 def joined_payload(codec: str, frames: Sequence[Any], metas: Sequence[Mapping[str, Any]]) -> BucketPayload:
-    """Concatenate the received payloads of single keys into a `BucketPayload`, which must still pass `is_valid`."""
+    """Concatenate the received payloads of single keys into a `BucketPayload`, which must still pass `is_valid`.
+
+    For `2bit`, the thresholds come from `metas`, and a missing one becomes NaN.
+    """
     thresholds = [meta.get("threshold", math.nan) for meta in metas] if codec == _TWO_BIT else []
     return BucketPayload(codec, b"".join(frames), [memoryview(frame).nbytes for frame in frames], thresholds)
 

@@ -37,7 +37,7 @@ def saturated(x: Array, dtype: np.dtype[Any]) -> Array:
 
 
 def is_tensor(value: Any) -> bool:
-    """Return whether this is a plain PyTorch tensor, without importing PyTorch."""
+    """Return whether this is exactly a `torch.Tensor` or `Parameter`, not a subclass, without importing PyTorch."""
     if type(value).__module__.partition(".")[0] != "torch":
         return False
     torch = sys.modules["torch"]

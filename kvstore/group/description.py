@@ -51,7 +51,7 @@ class Subject(StrEnum):
 
     @property
     def topic(self) -> str:
-        """The topic of the all-gather that compares this subject."""
+        """The topic of the all-gather that compares this subject, such as 'the description of the data'."""
         return f"the description of the {self}"
 
 
@@ -108,7 +108,11 @@ def decode(text: str) -> dict[Subject, Part]:
 
 
 def as_text(value: Any) -> str:
-    """Return a setting as short text that does not depend on the order of a dict, or on the type of a number."""
+    """Return a setting as short text that does not depend on the order of a dict, or on the type of a number.
+
+    A float gets 9 significant digits. Any other value becomes JSON, abridged to `_CHARACTERS_KEPT` characters. Only the
+    keys of the outermost mapping are sorted.
+    """
     if isinstance(value, float):
         return f"{value:.9g}"
     if isinstance(value, Mapping):
@@ -141,6 +145,8 @@ def has_grown(data: Part, earlier: Part) -> bool:
 
 def report(subject: Subject, who: str, own: Part, whose: str, other: Part) -> str:
     """Return a sentence that lists the first few differences of `own` from `other`, or '' if there are none.
+
+    If their `LAST_STEP` settings differ, it adds the advice to set the same max_steps.
 
     `who` and `whose` name the owners of `own` and `other` in it, such as "rank 1" and "the job".
     """

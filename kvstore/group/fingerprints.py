@@ -132,6 +132,8 @@ class PushFingerprinter:
     def _finish(self) -> None:
         """End this attempt: turn the recorded sums into fingerprints, and publish them if some key has two.
 
+        The recorded sums are cleared in either case, and publishing ends all attempts.
+
         Otherwise another attempt follows, unless none is left or the sums were on a device.
         """
         sums: dict[str, Any] = {}

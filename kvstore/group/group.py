@@ -46,7 +46,7 @@ class Gathered(dict[int, T]):
 
     @property
     def root(self) -> int:
-        """The rank whose values take precedence: rank 0, unless the job has lost that worker."""
+        """The first rank in the result, whose values take precedence: rank 0, unless the job has lost that worker."""
         return next(iter(self))
 
 
@@ -151,6 +151,8 @@ class Group(ABC):
     def check_settings(self, owner: str, settings: Mapping[str, object]) -> None:
         """Raise MismatchError unless all ranks pass the same `settings` for `owner`, a class such as 'LocalSteps'.
 
+        This is a collective: `check_equal` compares the settings as JSON text.
+
         Workers that join later are checked against these settings too.
         """
         self.check_equal(json.dumps(settings), SETTINGS_TOPIC + owner)
@@ -158,7 +160,8 @@ class Group(ABC):
     def broadcast_bytes(self, data: NDArray | None, topic: str) -> NDArray | None:
         """Broadcast the root's array of uint8 and return it, or None if the root has none.
 
-        Sizes and checksums are compared first, so a rank that already has the same bytes receives nothing.
+        Sizes and checksums are all-gathered first, so a rank that already has the same bytes receives nothing, and
+        returns its own `data`. So does a worker that has joined a running job, if it gets no values.
         """
         summary = None
         if data is not None:

@@ -146,6 +146,9 @@ class IdenticalBatchDetector:
     def add(self, rank: int, fingerprints: Fingerprints, now: float) -> None:
         """Store a worker's fingerprints and set a deadline for their comparison, unless the job was warned.
 
+        They replace the rank's earlier ones, and each call moves the deadline to `FINGERPRINT_TIMEOUT_SECONDS` after
+        `now`.
+
         Empty fingerprints are ignored.
         """
         if fingerprints and not self._warned:

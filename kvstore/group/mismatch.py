@@ -34,7 +34,7 @@ def abridged(value: str, characters: int = _CHARACTERS_COMPARED) -> str:
 
 
 def is_abridged(text: str) -> bool:
-    """Return whether `abridged`, with its default limit, has cut off a part of this text."""
+    """Return whether this result of `abridged` was cut: whether it is longer than the default limit."""
     return len(text) > _CHARACTERS_COMPARED
 
 
@@ -73,6 +73,8 @@ def late_mismatch_error(topic: str, rank: int, value: str, job_value: str) -> Mi
 def differences(settings: Sequence[str]) -> list[str]:
     """Return, for each of several JSON objects, text such as 'bits=4' with the fields that not all of them share.
 
+    Nested fields get dotted paths. An object with only shared fields gives 'no additional settings'.
+
     If any text is not a JSON object, all are returned unchanged.
     """
     if not all(text.startswith("{") for text in settings):
@@ -93,6 +95,8 @@ def differences(settings: Sequence[str]) -> list[str]:
 
 def _fields(path: str, value: Any) -> list[tuple[str, str]]:
     """Flatten nested JSON into (path, text) pairs, with dotted paths such as 'per_key.*.bias.type'.
+
+    A list of pairs is treated as a mapping. Strings are kept as they are, and other leaves become JSON text.
 
     `path` is the path of `value` itself. A leading 'params.' is dropped.
     """

@@ -39,7 +39,7 @@ class _AcceptedStream:
 
     @property
     def carries_values(self) -> bool:
-        """Whether the stream is open, and leads to a server: a launcher names such a route by the server's port number."""
+        """Whether the stream is open and leads to a server, whose route a launcher names by its port number."""
         return self.route.isdecimal() and not self.pump.closed.is_set()
 
 

@@ -73,7 +73,8 @@ class SegmentSender:
     def send(self, data: bytes, connection: Hashable, now: float) -> StreamSegment:
         """Return `data` as the next numbered segment, and record it as in flight on `connection`.
 
-        Empty data ends the stream.
+        It is charged to the window and the pacer, but neither is checked here. The caller writes the segment. Empty
+        data ends the stream.
         """
         segment = StreamSegment(self._consumed + len(self._unconsumed), data)
         departure = self.link.depart(now, idle=not self._flights)
@@ -111,6 +112,9 @@ class SegmentSender:
     def acknowledge(self, ack: StreamAck, now: float) -> None:
         """Release the segments that `ack` covers and their part of the window, and update the link's estimates.
 
+        A received segment stops being in flight, but only a consumed one frees the window. Only segments that were sent
+        once give a delay for the pacer and for `find_overdue`.
+
         Raises ProtocolError if it acknowledges a segment that was never sent.
         """
         if ack.consumed > self._consumed + len(self._unconsumed):
@@ -144,6 +148,8 @@ class SegmentSender:
 
     def find_overdue(self, now: float) -> None:
         """Queue overdue segments to be resent on other connections.
+
+        The timeout is a multiple of the smoothed delay, at least `_MIN_OVERDUE_SECONDS`, and grows with each attempt.
 
         A segment that waits for TCP's retransmission timeout stalls the whole stream. Paced segments all take about the
         same time, so one is overdue much sooner if others have overtaken it, or if it is one of the last.
@@ -198,6 +204,8 @@ class SegmentReceiver:
 
     def consume(self) -> bytes | None:
         """Remove and return the data of the next segment in order, or None if it has not arrived.
+
+        This advances `consumed`, frees the segment's part of the window, and sets `ended` at the last segment.
 
         The data is empty at the end of the stream.
         """

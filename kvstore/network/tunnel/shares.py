@@ -50,6 +50,9 @@ class Shares(Generic[S]):
     def update(self, delivered: Mapping[S, int], now: float) -> dict[S, int]:
         """Take a sample from the total bytes that each stream has `delivered`, and return each stream's share.
 
+        A share is the `fair_share` of the estimated bandwidth, with each stream's peak rate as its demand. A steadily
+        active stream shares only with the recently active ones. A stream that has carried no bulk data gets 0.
+
         A share of 0 means no limit. All streams get that until there are enough samples and at least two bulk streams.
         """
         self._sample(delivered, now)
@@ -67,9 +70,10 @@ class Shares(Generic[S]):
         return shares | limits
 
     def _sample(self, delivered: Mapping[S, int], now: float) -> None:
-        """Record the streams' rates since the last sample.
+        """Record the rates of the bulk streams since the last sample, and update the estimates if the link was busy.
 
-        If the link was busy, update its bandwidth and their peaks.
+        The bandwidth is the upper quartile of the busy samples' totals, and a stream's peak is its highest rate in
+        them. The earlier busy samples are dropped if the link `_has_grown`.
         """
         seconds = now - self._updated_at
         rates = {stream: (total - self._delivered.get(stream, total)) / seconds for stream, total in delivered.items()}
@@ -87,7 +91,10 @@ class Shares(Generic[S]):
             self._peaks = {stream: max(busy.get(stream, 0.0) for busy in self._busy) for stream in streams}
 
     def _has_grown(self) -> bool:
-        """Return whether the link carries much more than the estimate, so that earlier samples did not fill it."""
+        """Return whether the link carries much more than the estimate, so that earlier samples did not fill it.
+
+        It does if the last sample's total is over twice the estimate, or the last two are both over 1.2 times it.
+        """
         totals = [sum(sample.values()) for sample in self._recent]
 
         # The last sample is twice the estimate, or the last two are both 20 % above it.
@@ -110,6 +117,8 @@ def fair_share(bandwidth: float, demands: Collection[float]) -> float:
 
 def _upper_quartile(rates: Iterable[float]) -> float:
     """Return the upper quartile of the rates.
+
+    It is the sorted rate at three quarters of their number, without interpolation.
 
     The maximum would be too high, because bytes that were held up count in the next sample.
     """

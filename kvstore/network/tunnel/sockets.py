@@ -23,7 +23,10 @@ def spawn(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
 
 
 async def connect(address: Address) -> socket.socket:
-    """Return a non-blocking TCP connection to `address`, preferring IPv4. Raises OSError on failure."""
+    """Return a non-blocking TCP connection to `address`, preferring IPv4. Raises OSError on failure.
+
+    Only one of the host's addresses is tried, and there is no timeout.
+    """
     loop = asyncio.get_running_loop()
 
     # A numeric address needs no lookup. Only a name is resolved in the event loop's thread pool.

@@ -84,7 +84,7 @@ class StreamEnd(Generic[C]):
         return self.sender.ended and self.sender.is_flushed and self.receiver.ended
 
     def is_connected(self, now: float) -> bool:
-        """Return whether the stream has a connection, and has heard from its peer recently."""
+        """Return whether the stream has a connection, and has heard from its peer within `_silence_limit`."""
         return bool(self.connections) and now - self._last_seen <= self._silence_limit
 
     def is_expired(self, now: float) -> bool:
@@ -95,9 +95,9 @@ class StreamEnd(Generic[C]):
         return now - self._last_seen > self._timeout + self._silence_limit + self.heartbeat
 
     def connections_to_open(self, now: float) -> int:
-        """Return how many connections the dialer should add, to meet the needs of both ends.
+        """Return how many connections the dialer should add, to reach the larger of the two ends' needs.
 
-        After silence that is one, since the dialer's address may have changed.
+        While the stream is not connected, that is one, since the dialer's address may have changed.
         """
         if not self.is_connected(now):
             return 1
@@ -125,6 +125,10 @@ class StreamEnd(Generic[C]):
 
     def segment_size(self) -> int:
         """Return the size of the next segment in bytes, or 0 while none may be sent.
+
+        None may be sent while the sender has no room, or has three times the bandwidth-delay product plus
+        `_MIN_IN_FLIGHT` in flight. The size is at most `MAX_SEGMENT`, and its minimum follows the pacer's rate if that
+        is limited.
 
         The size is a quarter of a connection's share of the link, so that the end of a transfer does not wait for a
         slow connection. The bytes in flight are limited, so that they fill neither a router's nor a proxy's buffer.
@@ -165,7 +169,10 @@ class StreamEnd(Generic[C]):
             self.sender.acknowledge(frame, now)
 
     def ack(self) -> StreamAck:
-        """Return the next acknowledgement. The segments that it lists are not listed again."""
+        """Return the next acknowledgement. The segments that it lists are not listed again.
+
+        It holds the receiver's `consumed`, this end's `needs`, the newly received segments, and `peer_share`.
+        """
         return StreamAck(self.receiver.consumed, self.needs, self.receiver.take_received(), self.peer_share)
 
     def heartbeat_due(self, now: float) -> bool:
@@ -179,6 +186,9 @@ class StreamEnd(Generic[C]):
 
     def tick(self, now: float) -> list[C]:
         """Queue overdue segments to be resent, and return the dead connections, which the caller must close.
+
+        Overdue segments are looked for only while the stream is connected by several connections. A pause of this
+        process between two ticks does not count as silence.
 
         A connection is dead only if it is silent while another is not. One that is merely slow is never closed.
         """
