@@ -121,7 +121,11 @@ def _configuration(model: Any) -> Contents:
 
 
 def _adapter_contents(model: Any, state: Mapping[str, Tensor], with_frozen: bool) -> Contents:
-    """Return the configuration and weights of each adapter, at the paths where `save_pretrained` puts them."""
+    """Return the configuration and weights of each adapter, at the paths where `save_pretrained` puts them.
+
+    A PEFT model gives all its adapters, and one of transformers only the first active one. PEFT picks the tensors from
+    `state`, and may include the embeddings only if `with_frozen`.
+    """
     is_peft = is_peft_model(model)
     contents: Contents = {}
 

@@ -40,7 +40,10 @@ class LateChanges(StepObserver):
         """Whether the teachers changed late at the previous checkpoint, or None before the first."""
 
     def watch(self) -> None:
-        """Record the state of the schedulers and teachers, and hook the optimizers to compare it at their next step."""
+        """Record the state of the schedulers and teachers, and hook the optimizers to compare it at their next step.
+
+        It keeps the schedulers' serialized states and the teachers' checksums. No hook is added if there are neither.
+        """
         self._has_compared = self._are_teachers_late = False
         self._copied_schedulers = self._schedulers()
         self._copied_teachers = self._teacher_checksums()

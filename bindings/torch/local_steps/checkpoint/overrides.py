@@ -17,7 +17,11 @@ _LIBRARIES = frozenset(
 
 
 def is_overridden(owner: Any, name: str) -> bool:
-    """Return whether the script has its own version of the method `name`, in a subclass or by assignment."""
+    """Return whether the script has its own version of the method `name`, in a subclass or by assignment.
+
+    It has if any definition of `name`, on `owner` or its classes, comes from outside the `_LIBRARIES`. A missing method
+    is not overridden.
+    """
     return not all(map(_is_of_library, _definitions(owner, name)))
 
 

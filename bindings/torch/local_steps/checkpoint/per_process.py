@@ -62,7 +62,10 @@ class ExcludedState:
         self._modified = _MODIFIED_EXCLUDED[parameters]
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the excluded tensors that are trained, modified, or persistent buffers."""
+        """Return the state, in the format of `NamedTensors`, of the excluded tensors that have to be saved.
+
+        These are the trained ones, the persistent buffers, and the frozen ones that are now found to be modified.
+        """
         untrained = {*persistent_buffers(self._parameters.source), *self._modified.find()}
         tensors = {
             name: tensor
@@ -198,7 +201,11 @@ def is_equal_in_replica(stateful: Any, parameters: Parameters) -> bool:
 
 
 def needs_all_processes(stateful: Any, parameters: Parameters) -> bool:
-    """Return whether the leader has to register a `PerProcess` for `stateful`, because its state differs by process."""
+    """Return whether the leader has to register a `PerProcess` for `stateful`, because its state differs by process.
+
+    It never has to for the model itself, or for an object without `state_dict`. For a module with shards, it has to
+    only if the module has none of the trained parameters. Any other object needs one unless it `is_equal_in_replica`.
+    """
     if stateful is parameters.source or not hasattr(stateful, "state_dict"):  # The worker refuses the latter.
         return False
     if isinstance(stateful, torch.nn.Module) and holds_shards(stateful):

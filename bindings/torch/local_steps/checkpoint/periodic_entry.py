@@ -27,6 +27,8 @@ class PeriodicEntry:
     def register(self, source: str) -> NDArray | None:
         """Add the entry to future checkpoints, and return its bytes in the checkpoint that the replica resumes from.
 
+        The leader reads those bytes, and broadcasts them to all processes of the replica.
+
         The result is None if there are none. `source` names the entry in errors.
         """
         self._link.requests.add(self._name, self._run_collect)

@@ -55,7 +55,11 @@ class ReplicaCheckpoints:
             self._register_with_worker([per_process.ExcludedState(parameters)], is_excluded_state=True)
 
     def register(self, stateful_objects: Sequence[Any]) -> None:
-        """Register objects for the store's checkpoints. They load their state if the job has a checkpoint for them."""
+        """Register objects for the store's checkpoints. They load their state if the job has a checkpoint for them.
+
+        They are also appended to `registered`. In a replica with followers, an object whose state differs by process is
+        saved from every process, and the others only from the leader.
+        """
         self._register_with_worker(stateful_objects, is_excluded_state=False)
         self.registered += stateful_objects
 
@@ -136,5 +140,5 @@ class ReplicaCheckpoints:
 
 
 def _accelerator_of(parameters: Parameters) -> torch.device | None:
-    """Return the device of the first trained parameter that is not on the CPU."""
+    """Return the device of the first trained parameter that is not on the CPU, or None if there is none."""
     return next((tensor.device for tensor in parameters.tensors.values() if not tensor.is_cpu), None)

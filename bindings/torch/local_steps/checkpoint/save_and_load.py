@@ -62,7 +62,10 @@ EXCLUDED = "excluded"
 
 
 def saved_steps(directory: Path) -> int:
-    """Return the step count of the checkpoint in a directory, or 0 if this machine has no readable file of it."""
+    """Return the step count of the checkpoint in a directory, or 0 if this machine has no readable file of it.
+
+    It is read from the progress in the leader's file of the lowest replica that has a readable one here.
+    """
     for replica in replicas_in(directory, 0):
         with contextlib.suppress(CheckpointError):
             progress = read_header(file_of(directory, replica, 0), registered=True).registered.get(PROGRESS)
@@ -505,9 +508,9 @@ class CheckpointReader(_Participant):
             self._own = self._read_file_with_advice()
 
     def _read_file_with_advice(self) -> Checkpoint:
-        """Read and return this process's own file.
+        """Read and return this process's own file, and check that it belongs to replica 0's checkpoint.
 
-        An error gets advice to save in every process, or pass strict=False.
+        A `CheckpointError` is raised again with the advice to save in every process, or to pass strict=False.
         """
         try:
             return self._read_file(self._own_file)

@@ -34,6 +34,7 @@ class WatchedWeights:
     """Detects whether the script has changed the weights since they were uploaded. A cast or a move is no change."""
 
     def __init__(self) -> None:
+        """Start without any tensors, so that `have_changed` is False until `watch` has set a baseline."""
         self._tensors: dict[str, Tensor] = {}
         self._have_changed = False
         self._finalizer: weakref.finalize[[], object] | None = None

@@ -139,7 +139,7 @@ class WorkerCheckpoints:
     def find_mismatch(self, trained_names: list[str]) -> str | None:
         """Return a parameter that is trained now but not in `trained_names`, or one of those that the model lacks.
 
-        The result is None if there is no such name.
+        A saved name that is only frozen now is no mismatch. The result is the alphabetically first such name, or None.
         """
         lacking = set(trained_names) - self._parameters.tensors.keys() - self._parameters.frozen.keys()
         return min(lacking | (self._parameters.tensors.keys() - set(trained_names)), default=None)
@@ -187,7 +187,10 @@ class WorkerCheckpoints:
         self._engine.convert_restored(self._tensors(), dict(progress["weights"]["tensors"]))
 
     def restore_saved(self, checkpoint: Checkpoint) -> None:
-        """Restore this worker's saved progress from the store's `checkpoint`, or else the end of its last round."""
+        """Restore this worker's saved progress from the store's `checkpoint`, or else the end of its last round.
+
+        This also sets `has_loaded_state`. The second case pulls the weights from the servers.
+        """
         self.restore(self.registered.saved_state(PROGRESS, checkpoint) or self._progress_at_last_round(checkpoint))
         self.has_loaded_state = True
 

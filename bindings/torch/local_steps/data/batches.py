@@ -65,10 +65,10 @@ class SharedBatches:
         return msgpack.decode(batches[position % len(batches)])
 
     def read(self, positions: Iterator[tuple[int, int]], begun: Fraction) -> Iterator[Any]:
-        """Return an iterator over the batches at these (epoch, position) pairs.
+        """Return a lazy iterator over the batches at these (epoch, position) pairs, as lists of sample indices.
 
-        `begun` is the share of the first batch that this process has already trained on. Only `DivisibleBatches` uses
-        it.
+        No sample is loaded. `begun` is the share of the first batch that this process has already trained on. Only
+        `DivisibleBatches` uses it.
         """
         return starmap(self.at, positions)
 
@@ -121,7 +121,10 @@ class SharedBatches:
 
 
 class InOrder(BatchSampler):  # type: ignore[misc]  # torch is not read by mypy
-    """Marks a framework's batch sampler whose order matters, but whose batch size may differ between machines."""
+    """Marks a framework's batch sampler whose order matters, but whose batch size may differ between machines.
+
+    It adds no behaviour to `BatchSampler`.
+    """
 
 
 class DivisibleBatches(SharedBatches):
@@ -137,10 +140,10 @@ class DivisibleBatches(SharedBatches):
         self._own_size = own_sampler.batch_size
 
     def read(self, positions: Iterator[tuple[int, int]], begun: Fraction) -> Iterator[Any]:
-        """Return an iterator over the samples of the batches at `positions`, regrouped to this process's batch size.
+        """Return an iterator over the sample indices of the batches at `positions`, in lists of this process's size.
 
-        If the sizes differ, a short batch is filled by repeating it, and the share `begun` of the first batch is
-        skipped.
+        If that size differs from the job's, a short batch is filled by repeating it, and the share `begun` of the first
+        batch is skipped. No sample is loaded.
         """
         batches = super().read(positions, begun)
         job_size = self.size.parts

@@ -77,7 +77,10 @@ def check_stream(dataset: Any) -> str:
 
 
 def files_mixed(dataset: Any) -> int:
-    """Return how many files the dataset's `shuffle` reads at a time, or 1 if it does not shuffle."""
+    """Return how many files the dataset's `shuffle` reads at a time, or 1 if it does not shuffle.
+
+    That is the largest `max_input_shards` among the stream's iterables, where a missing one counts as 1.
+    """
     chain = _chain(getattr(dataset, "_ex_iterable", None))
     return max((getattr(iterable, "max_input_shards", 1) for iterable in chain), default=1)
 
