@@ -605,6 +605,9 @@ for _command in COMMANDS:
 def _run_scheduler(config: Config, ready_fd: int | None = None, journal: Path | None = None) -> int:
     """Run the scheduler and its dashboard in this process until the job ends, and return the exit code.
 
+    It also sets up logging. The dashboard listens at the address that the supervisor has handed over, or else on the
+    configured port, and is off without either.
+
     Args:
         config: The job's settings.
         ready_fd: The supervisor's pipe, which receives the scheduler's endpoint. If None, the endpoint is printed.
@@ -686,7 +689,10 @@ def _guard_against_log_file_errors() -> None:
 
 
 def _read_token() -> str:
-    """Return the join token from `KVSTORE_TOKEN`, or else from stdin, with a hidden prompt on a terminal."""
+    """Return the join token from `KVSTORE_TOKEN`, or else from stdin, with a hidden prompt on a terminal.
+
+    Without a terminal, all of stdin is read. The text is returned as it is, neither stripped nor parsed.
+    """
     if TOKEN in os.environ:
         return os.environ[TOKEN]
     return getpass.getpass("token: ") if sys.stdin.isatty() else sys.stdin.read()
@@ -702,7 +708,11 @@ def _report_unless_interrupt(unraisable: sys.UnraisableHookArgs) -> None:
 
 
 def main() -> None:
-    """Run the `gradkv` command line and exit with its code. This is the console script's entry point."""
+    """Run the `gradkv` command line and exit with its code. This is the console script's entry point.
+
+    It first installs a hook that hides a `KeyboardInterrupt` in finalizers, and opens the null device on any closed
+    standard stream. Ctrl-C exits with 130.
+    """
     sys.unraisablehook = _report_unless_interrupt
 
     # Fill any closed standard streams (descriptors 0 to 2, closed as by `<&-`) with the null device. Otherwise the next

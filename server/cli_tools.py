@@ -57,7 +57,10 @@ class Amount(click.ParamType):  # type: ignore[type-arg,unused-ignore]  # generi
         self._limits = limits
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """Parse `value` into a float in this type's unit. Fail with a usage error if it is invalid or out of range."""
+        """Parse `value` into a float in this type's unit. Fail with a usage error if it is invalid or out of range.
+
+        The text "inf" gives infinity for a duration in seconds that has no limits.
+        """
         if self._unit is SECONDS and self._limits is None and str(value).lower() in ("inf", "infinity"):
             return math.inf
 
@@ -331,6 +334,8 @@ def bench_codec(array: Path | None, bandwidth: str, chosen: tuple[str, ...], wor
 def _parameter_count(text: str) -> float:
     """Parse `--params` into a number of parameters.
 
+    Text that cannot be parsed, or a count outside 1 to 1e13, raises `click.BadParameter`.
+
     A bare number below a million, without an exponent, counts millions. From 100,000 on, a note on stderr says so.
     """
     try:
@@ -352,6 +357,9 @@ def _parameter_count(text: str) -> float:
 
 def _packet_loss(text: str) -> float:
     """Parse `--loss`, a percentage such as "0.1%", and return it as a fraction.
+
+    Any other bare number counts as a percentage. Invalid text, or a value that is not at least 0% and below 100%,
+    raises `click.BadParameter`.
 
     A bare number between 0 and 1 could be a percentage or a fraction, so it is rejected.
     """

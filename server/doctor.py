@@ -354,7 +354,11 @@ def run_cupy_job(environment: Mapping[str, str], timeout: float) -> tuple[Doctor
 
 
 def time_codec(environment: Mapping[str, str], timeout: float) -> list[str]:
-    """Time the default codec on the GPU, and return the report's lines. A failure does not change the verdict."""
+    """Time the default codec on the GPU, and return the report's lines. A failure does not change the verdict.
+
+    The timing runs in a subprocess, in a temporary directory. If it fails, the lines have the error and the end of its
+    output.
+    """
     with tempfile.TemporaryDirectory(prefix="gradkv-doctor-", ignore_cleanup_errors=True) as name:
         folder = Path(name)
         if error := _run(CODEC_TIMER, environment, folder, timeout):

@@ -46,6 +46,8 @@ class CodecRates(msgspec.Struct):
 def measure_rates(device: str, chunks: int = CHUNKS) -> CodecRates:
     """Measure how fast `device` encodes and decodes a random gradient of `chunks` chunks with the codec `auto`.
 
+    Each rate is the gradient's bytes over the shortest of `REPEATS` timings.
+
     It times the batches that the hook uses, including the payloads' copies to and from the host.
     """
     # The doctor's own process imports this module, and must not load PyTorch.

@@ -116,7 +116,10 @@ def check(store: kvstore.KVStore) -> CupyReport:
 
 
 def _why_no_compiler(cupy: Any, devices: range) -> str:
-    """Return why gradkv's kernels or CuPy's own cannot be compiled, or ''. Only CuPy's need CUDA's headers."""
+    """Return why gradkv's kernels or CuPy's own cannot be compiled, or ''. Only CuPy's need CUDA's headers.
+
+    It tries gradkv's kernels on each of `devices`, and then a small CuPy operation. An exception is returned as text.
+    """
     from kvstore.compression.kernels.cuda.device import why_no_kernels
 
     try:
@@ -129,7 +132,10 @@ def _why_no_compiler(cupy: Any, devices: range) -> str:
 
 
 def _pip_command(cupy_version: str, cuda_major: int) -> str:
-    """Return the command that installs NVRTC and CUDA's headers, as the extras `cuda12` and `cuda13` do."""
+    """Return the command that installs NVRTC and CUDA's headers, as the extras `cuda12` and `cuda13` do.
+
+    For a CuPy older than 14, the command also upgrades CuPy.
+    """
     # Before CUDA 13, the major version is a part of the packages' names.
     suffix = f"-cu{cuda_major}" if cuda_major < 13 else f"=={cuda_major}.*"
     packages = [f"nvidia-cuda-nvrtc{suffix}", f"nvidia-cuda-runtime{suffix}"]

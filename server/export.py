@@ -86,6 +86,9 @@ def export(directory: Path, output: Path, strict: bool = False) -> str:
 def describe_final(directory: Path, job: str) -> str:
     """Return the sentence of a job's closing line that says whether and how its model can be exported.
 
+    It reads the latest manifest, and names the `gradkv export` command. If the stored model is only the last round's
+    weights, or has a problem, the sentence advises keeping the script's own copy.
+
     Return "" if the checkpoint directory has no final model of the job with the id `job`.
     """
     found = latest_model(directory / FOLDER)
@@ -213,6 +216,8 @@ def _write_tensors(path: Path, tensors: Mapping[str, NDArray]) -> None:
 
 def _model_in(directory: Path) -> tuple[PeriodicCheckpoint, Manifest]:
     """Return the latest final model in a checkpoint directory, with its manifest.
+
+    The current folder is tried first, and then that of gradkv 0.8.0.
 
     If there is none, raise `CheckpointError` with advice that depends on what the directory holds.
     """

@@ -37,7 +37,7 @@ def masks(seed: int, round: int, sizes: Sequence[int], c: int, dense_below: int 
 
 
 def round_seed(seed: int, round: int) -> int:
-    """Derive the 64-bit seed of one round from the job's `seed`."""
+    """Derive the 64-bit seed of one round, by mixing the job's `seed` and the round with SplitMix64."""
     return splitmix64(seed ^ splitmix64(round))
 
 

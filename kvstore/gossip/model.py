@@ -51,7 +51,10 @@ class LocalModel:
         return [ModelEntry(key, self.entries[key].shape, value.dtype.name) for key, value in values.items()]
 
     def answer(self, values: Values, **fields: Any) -> tuple[Model, list[Frame]]:
-        """Return a `Model` message with `fields` that sends `values` to another worker, and its uncopied frames."""
+        """Return a `Model` message with `fields` that sends `values` to another worker, and its uncopied frames.
+
+        Nothing is sent here. The message has this worker's rank, and describes each of the `values`.
+        """
         frames: list[Frame] = [as_bytes_view(value) for value in values.values()]
         return Model(rank=self.rank, entries=self.entries_of(values), **fields), frames
 
@@ -77,6 +80,8 @@ class GossipCall:
 
 class Schema:
     """The complete list of a model's arrays, and the selection and averaging of the elements that are exchanged.
+
+    It holds no values: its methods are given the model's arrays.
 
     Only floating-point arrays are exchanged.
 

@@ -17,6 +17,8 @@ from kvstore.network.messages.gossip import Unreachable
 class Outage:
     """The latest confirmed report that one worker cannot reach another.
 
+    Only its time and a text for the user are kept. Nothing is logged or sent here.
+
     The report is repeated while the outage lasts, and is forgotten soon afterwards.
     """
 

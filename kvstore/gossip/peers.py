@@ -48,7 +48,10 @@ class PeerConnections:
         self._checked_at = -math.inf
 
     def send(self, peer: Peer, message: Message, frames: Sequence[Frame] = ()) -> list[Action]:
-        """Return the actions that send `message` to `peer`, connecting to its endpoint first if necessary."""
+        """Return the actions that send `message` to `peer`, connecting to its endpoint first if necessary.
+
+        The peer then counts as owing an answer, so `tick` probes it if it stays silent.
+        """
         name, actions = self._connect(peer)
         return [*actions, Send(name, message, frames)]
 
@@ -66,7 +69,10 @@ class PeerConnections:
         self._silent.pop(sender, None)
 
     def lost(self, ranks: Sequence[int]) -> None:
-        """Stop expecting answers from the workers `ranks`, which are gone."""
+        """Stop expecting answers from the workers `ranks`, which are gone.
+
+        Their connections stay open, and their transfers are not cancelled.
+        """
         self._silent = {name: (peer, checks) for name, (peer, checks) in self._silent.items() if peer.rank not in ranks}
 
     def tick(self, rank: int, now: float) -> list[Action]:
@@ -177,7 +183,10 @@ class Probes:
         return actions
 
     def note(self, outflow: Outflow) -> None:
-        """Record the speed of the transfer `outflow`, if it is complete and not empty."""
+        """Record the speed of the transfer `outflow`, if it is complete and not empty.
+
+        It is the size over the duration, and replaces any unreported speed to that rank.
+        """
         if outflow.seconds is not None and outflow.head.size:
             self._found[outflow.rank] = outflow.head.size / max(outflow.seconds, 1e-6)
 
@@ -186,7 +195,10 @@ class Probes:
         self._found[rank] = 0.0
 
     def tick(self, now: float) -> list[Action]:
-        """Ask about a probe that makes no progress. If it has stalled, cancel it and record its peer as unreachable."""
+        """Ask about a probe that makes no progress. If it has stalled, cancel it and record its peer as unreachable.
+
+        A completed probe's speed is recorded first. The result has the messages that ask about the probe, or cancel it.
+        """
         self._collect()
         if self._open is None:
             return []

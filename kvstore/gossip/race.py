@@ -28,6 +28,8 @@ TRIPS = 8
 class SourceRace:
     """A race of probes by which worker `rank` picks the fastest of the `candidates` as the source of its model.
 
+    The constructor sends nothing. `advance` starts and continues the probes, until `winner` is known.
+
     `size` is the model's size in bytes. All probes together have at most an eighth of that.
     """
 

@@ -114,7 +114,10 @@ class GossipRounds:
         return interrupted + self._start(now)
 
     def give_up(self) -> None:
-        """Forget the user's waiting call, unless its exchange is already in progress."""
+        """Forget the user's waiting call, unless its exchange is already in progress.
+
+        The call's handle is neither resolved nor failed.
+        """
         if self.exchange is None:
             self._call = None
 
@@ -130,7 +133,10 @@ class GossipRounds:
         return self._send_round_end(Outcome.IDLE, reason) + self._answer_early()
 
     def undo(self, values: Values) -> None:
-        """Revert the last exchange's change in `values`, in place, because the peer did not complete that exchange."""
+        """Revert the last exchange's change in `values`, in place, because the peer did not complete that exchange.
+
+        This also counts it as "undone" if there was a change, forgets the change, and clears `must_undo`.
+        """
         undo(self._change, values)
         self.counters["undone"] += bool(self._change)
         self._change = {}
@@ -215,7 +221,11 @@ class GossipRounds:
         return self._complete_exchange()
 
     def lost(self, ranks: Sequence[int]) -> list[Action]:
-        """Fail the exchange in progress if its peer is among the lost `ranks`."""
+        """Fail the exchange in progress if its peer is among the lost `ranks`.
+
+        The round is then reported as failed, and the user's call is resolved without averaging. Otherwise the result is
+        empty.
+        """
         return self._end_exchange("the peer was lost") if self.exchange and self.exchange.peer.rank in ranks else []
 
     def tick(self, now: float) -> list[Action]:
@@ -315,7 +325,11 @@ class GossipRounds:
         return [action for sender, values in early.items() for action in self.receive_exchange(sender, *values)]
 
     def _end_exchange(self, reason: str) -> list[Action]:
-        """Fail the exchange in progress, if there is one, with `reason`, and end its round."""
+        """Fail the exchange in progress, if there is one, with `reason`, and end its round.
+
+        Its transfer is cancelled, the round is reported as failed, and the user's call is resolved without averaging.
+        The messages are returned.
+        """
         if self.exchange is not None:
             self.exchange.fail(reason)
         return self._complete_exchange()
@@ -352,6 +366,8 @@ class GossipRounds:
 
     def _send_round_end(self, outcome: Outcome, reason: str, distance: float | None = None) -> list[Action]:
         """Count the round's `outcome`, and store and return its report to the coordinator.
+
+        A closed worker does not count the outcome. The user's call is left waiting.
 
         The report also carries the measured speeds, the call's loss, and the `distance` between the two models.
         """

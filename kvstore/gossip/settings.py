@@ -16,6 +16,8 @@ from kvstore.validation import convert_parameters
 class GossipSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The settings of a gossip job. They must be the same on all workers.
 
+    The limits in the annotations are checked when settings are read or decoded, and not by the constructor.
+
     Attributes:
         c: the compression ratio: on average, one element in c is exchanged per round.
         b_thres: the bandwidth in MB/s that a link must exceed to be preferred when workers are paired.

@@ -79,7 +79,10 @@ class ModelSources:
         return self._begin(now)
 
     def give_up(self) -> None:
-        """Forget the user's pending `init`, and any race between sources."""
+        """Forget the user's pending `init`, and any race between sources.
+
+        The call's handle is neither resolved nor failed.
+        """
         self._init = self._race = None
 
     def advance_race(self, now: float) -> list[Action]:
@@ -114,7 +117,10 @@ class ModelSources:
         return f"worker {source.rank} has not sent its values yet" if source else ""
 
     def lost(self, ranks: Sequence[int]) -> list[Action]:
-        """Ask the coordinator for another source if the current one is among `ranks`, which are lost or unusable."""
+        """Ask the coordinator for another source if the current one is among `ranks`, which are lost or unusable.
+
+        This applies only while an `init` is pending. Otherwise the result is empty.
+        """
         source = self._task.source if self._init else None
         if source is None or source.rank not in ranks:
             return []
@@ -256,7 +262,10 @@ def _read(message: Model, frames: Sequence[Frame], local_values: Values) -> dict
 
 
 def _difference(entry: ModelEntry, expected: ModelEntry | None) -> KVStoreError | None:
-    """Return the error for `init` if the user's `entry` is missing from the job's model or differs, or else None."""
+    """Return the error for `init` if the user's `entry` is missing from the job's model or differs, or else None.
+
+    That is a `KeyNotInitializedError` if `expected` is None, and an `ArrayError` for another shape or dtype.
+    """
     if expected is None:
         return KeyNotInitializedError(f"init of {entry.key!r}: the model of this job has no such key", key=entry.key)
     if entry != expected:

@@ -371,7 +371,10 @@ class GossipStore(BaseStore):
         }
 
     def _leave(self, failed: bool) -> None:
-        """Mark the store as closed and stop its thread. Unless `failed`, the worker leaves the job in order."""
+        """Mark the store as closed and stop its thread. Unless `failed`, the worker leaves the job in order.
+
+        The handler that would close the thread at exit is cancelled.
+        """
         self._closed = True
         self._at_exit.cancel()
         self._thread.close(leave=not failed)
@@ -380,6 +383,9 @@ class GossipStore(BaseStore):
 
     def _report(self) -> Report:
         """Return the statistics for the heartbeat.
+
+        It is built from local counters: the time since joining, the round, the time spent waiting, and the exchanged
+        bytes. Taking the logged values into it drains them.
 
         Its raw bytes are the size of the whole model per completed round.
         """
@@ -402,6 +408,9 @@ class GossipStore(BaseStore):
 
     def _create(self, what: str, key: Keys, value: Array, out: Array) -> Any:
         """Add keys to the model, and return their starting values in `out` or in new arrays.
+
+        An existing key, or any key after the first round, raises `KeyExistsError`. A model above `MAX_MODEL_BYTES`
+        raises `ArrayError`.
 
         This implements `init` and `broadcast`, and `what` names the caller in error messages. It blocks until rank 0's
         or a peer's values have arrived.

@@ -118,6 +118,8 @@ class Arrival(NamedTuple):
 class Transfers:
     """Sends and receives all payloads of one gossip worker in segments, with receipts and resumption.
 
+    It does no I/O itself: its methods return the messages to send.
+
     Attributes:
         sent: The payload bytes sent, by the type of their head, including bytes that were sent twice.
         received: The payload bytes received, by the type of their head.
@@ -156,6 +158,8 @@ class Transfers:
     def send(self, to: str, rank: int, head: Head, frames: Sequence[Frame], now: float) -> tuple[Outflow, list[Action]]:
         """Begin to send `head` with the payload `frames` to worker `rank` at `to`.
 
+        The transfer replaces any earlier one of the same kind to that address.
+
         Returns the new transfer and its first messages. A payload of up to one `SEGMENT_BYTES` is sent with the head; a
         larger one follows in segments, up to `WINDOW`. The frames must not change until the transfer is over.
         """
@@ -182,6 +186,8 @@ class Transfers:
 
     def cancel(self, outflow: Outflow) -> list[Action]:
         """Abandon `outflow`, which must be on a connection that this worker has opened.
+
+        A transfer that has completed or was replaced is ignored. The peer is sent no message.
 
         If more than a segment is unconfirmed, the connection is reopened, since the queued segments would delay the
         next transfer.
@@ -323,7 +329,10 @@ class Transfers:
         ]
 
     def _note_progress(self, flow: Inflow | Outflow, rank: int, now: float) -> None:
-        """Record that `flow`, to or from worker `rank`, has advanced. A long transfer also sets `slow_progress_at`."""
+        """Record that `flow`, to or from worker `rank`, has advanced. A long transfer also sets `slow_progress_at`.
+
+        It is long once it has lasted a heartbeat interval, or an eighth of `timeout` if that is less.
+        """
         flow.active_at = self._progressed_at[rank] = now
         if now - flow.began >= min(self._config.heartbeat, self._config.timeout / 8):
             self.slow_progress_at = now

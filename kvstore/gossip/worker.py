@@ -140,6 +140,9 @@ class GossipWorker(MemberStateMachine):
     ) -> list[Action]:
         """Make `call` the user's current call, and start it with `begin`.
 
+        The result has the messages from `begin`, and the answers to other workers' fetches that have become possible.
+        It does not wait for the call to end.
+
         `begin` is `init`, `train`, `final_model` or `barrier`. If this worker is out of the job, the call fails at once
         with that error.
         """
@@ -153,7 +156,11 @@ class GossipWorker(MemberStateMachine):
         return begin(self, call, now) + self._answer_waiting(now)
 
     def init(self, call: GossipCall, now: float) -> list[Action]:
-        """Begin the user's `init`, which gets the job's values for its keys."""
+        """Begin the user's `init`, which gets the job's values for its keys.
+
+        This delegates to `ModelSources.init`, and returns its messages without waiting. The call is resolved at once if
+        nothing has to be fetched.
+        """
         return self.sources.init(call, now)
 
     def train(self, call: GossipCall, now: float) -> list[Action]:
@@ -170,7 +177,11 @@ class GossipWorker(MemberStateMachine):
         return (self._send_ready(now) if must_announce else []) + self.rounds.begin(call, now)
 
     def final_model(self, call: GossipCall, now: float) -> list[Action]:
-        """Begin the user's `final_model`: stop this worker's exchanges, and take part in forming the final model."""
+        """Begin the user's `final_model`: stop this worker's exchanges, and take part in forming the final model.
+
+        This fixes the schema if necessary, and returns the messages, including the `Finish` for the coordinator. The
+        call is resolved later, by `Agreed`.
+        """
         self._close_schema()
         actions = self.rounds.close(f"worker {self.rank} has finished training")
         return actions + self.final.begin(call, next(self._sequences), now)
@@ -202,7 +213,10 @@ class GossipWorker(MemberStateMachine):
             self._user.deadline = max(self._user.deadline, progressed_at + self.config.timeout)
 
     def end(self, error: KVStoreError) -> None:
-        """Fail the user's current call with `error`, and make all parts give it up."""
+        """Fail the user's current call with `error`, and make all parts give it up.
+
+        A call that is already done is left as it is. An exchange in progress continues, and nothing is sent.
+        """
         user_call = self._user
         self._user = None
         self._barrier = None
@@ -411,7 +425,11 @@ class GossipWorker(MemberStateMachine):
         return [Send(SCHEDULER, Ready(rank=self.rank, schema=schema.hash, size=schema.exchanged_bytes))]
 
     def _timed_out(self, user: GossipCall, now: float) -> OperationTimeoutError:
-        """Return the timeout error for the user's call, with the most specific reason that is known."""
+        """Return the timeout error for the user's call, with the most specific reason that is known.
+
+        Once the worker has joined, the reasons are tried in this order: a source that has not sent its values, a silent
+        coordinator, and the coordinator's text about what the job waits for. A known outage between workers is added.
+        """
         # The reasons are ordered from the most specific, and only the first is shown. A known outage is added to it.
         reasons = [self.member.waiting_text]
         if self.member.state is MemberState.ACTIVE:
