@@ -32,6 +32,9 @@ def settings_of(
 ) -> Settings:
     """Return the hook's settings that all ranks must agree on, as strings.
 
+    The result has four dicts: "compression_params", "exempt", "parameters of the bucket" and "loaded states". Nothing
+    is sent or compared here.
+
     They cover the compression, the exempt parameters, the `gradients` of the next bucket, and the step and chunks of
     each of the plan's `entries`.
     """
@@ -74,7 +77,10 @@ class FingerprintExchange:
         return not self._exchanges_left
 
     def wants(self, gradients: Sequence[GradientSpec]) -> bool:
-        """Return whether the bucket with these gradients should be passed to `compare`."""
+        """Return whether the bucket with these gradients should be passed to `compare`.
+
+        Until the check is done, that is the bucket with the watched parameter, or any bucket while none is watched.
+        """
         if self.is_done:
             return False
         return self._watched is None or any(gradient.name == self._watched for gradient in gradients)
@@ -82,7 +88,9 @@ class FingerprintExchange:
     def compare(self, channel: BaseChannel, flat: Tensor, gradients: Sequence[GradientSpec]) -> None:
         """All-gather the fingerprints of a bucket before it is summed, and warn on rank 0 of identical batches.
 
-        The check ends once the result is clear. This blocks, and raises the errors of `exchange`.
+        The check ends once the result is clear. Until then, the bucket's largest parameter is watched in the next step,
+        or any bucket is tried if fewer than two ranks have a fingerprint. This blocks, and raises the errors of
+        `exchange`.
         """
         self._exchanges_left -= 1
         fingerprints = _all_gather_fingerprints(channel, flat)
@@ -106,7 +114,8 @@ class FingerprintExchange:
 def _all_gather_fingerprints(channel: BaseChannel, flat: Tensor) -> dict[int, list[float]]:
     """All-gather the fingerprint of `flat`, and return the fingerprints by rank, for the ranks that have one.
 
-    The floats are sent as their bits, so the size of a message is always the same.
+    A fingerprint is made from the tensor's `BLOCKS` block sums. The floats are sent as their bits, so the size of a
+    message is always the same.
     """
     own_sums = np.zeros(BLOCKS, np.float32)
     if len(flat):

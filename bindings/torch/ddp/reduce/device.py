@@ -53,6 +53,7 @@ class DeviceCoder:
     """The `PieceCoder` of a flat tensor on a device. Only encoded bytes cross between the device and the host."""
 
     def __init__(self, flat: Tensor, memory: PieceMemory, batches: BatchCache, rank: int, world_size: int) -> None:
+        """Keep the flat tensor, and the residuals and batches that outlive this coder. The mark starts at 0."""
         self._flat = flat
         self._memory = memory
         self._batches = batches
@@ -197,7 +198,10 @@ class DeviceCoder:
         return self._converted(values)
 
     def _mean(self, rails: Sequence[Received]) -> Tensor:
-        """Decode all ranks' messages, and return the mean of the rails' pieces as one tensor, rail after rail."""
+        """Decode all ranks' messages, and return the mean of the rails' pieces as one tensor, rail after rail.
+
+        It is summed in float32 on the device, and converted to the gradients' dtype. The messages' marks are adopted.
+        """
         pieces = [piece for rail in rails for piece in rail.pieces]
         ranks = len(rails[0].messages)
 
@@ -238,8 +242,8 @@ class DeviceCoder:
 def least_segment(pieces: Pieces) -> int:
     """Return the number of elements after which a rail's segment should end, so that it fits into one slab.
 
-    This leaves room for the last piece and for padding. Any data that spills into a second slab, however little, takes
-    as many launches as the first slab.
+    That is a slab minus the largest piece and 1/32 of a slab for padding, but at least half a slab. Any data that
+    spills into a second slab, however little, takes as many launches as the first slab.
     """
     largest = max((piece.n for piece in pieces), default=0)
     padding = batching.SLAB // 32

@@ -58,6 +58,7 @@ class HostCoder:
     """The `PieceCoder` of a flat tensor in host memory."""
 
     def __init__(self, flat: Tensor, memory: PieceMemory, watch: SentWatch, rank: int, world_size: int) -> None:
+        """Keep the flat tensor and the codec state, with a NumPy view of a float32 or float64 tensor."""
         self._flat = flat
         self._in_place: Array | None = flat.numpy() if flat.dtype in (torch.float32, torch.float64) else None
         """The tensor as a NumPy array, which is faster to slice. None if means cannot be summed in its dtype."""
@@ -114,6 +115,9 @@ class HostCoder:
     def _encode(self, piece: TensorPiece, values: Array, second: bool = False) -> _Part:
         """Encode one piece of this rank's gradient, or with `second` its mean, and return the label and payload.
 
+        It uses the piece's `KeyEncoder` from the `PieceMemory`, and so updates any residual. Only this rank's own
+        gradients are passed to the `SentWatch`.
+
         A mean is encoded as if it came from rank `world_size`, whichever rank owns it. A piece with NaN or Inf gets a
         label that names this rank.
         """
@@ -164,7 +168,7 @@ def _has_fixed_size(pieces: Pieces) -> bool:
 def _check_fixed_size(piece: TensorPiece, payload: Payload) -> None:
     """Raise ConfigError if a codec claims `fixed_payload_size`, but has produced a payload of another size.
 
-    The other ranks would expect the fixed size.
+    The other ranks would expect the fixed size. Metadata of more than `FIXED_META_BYTES` is refused too.
     """
     codec = make_codec(piece.params)
     if not codec.fixed_payload_size:

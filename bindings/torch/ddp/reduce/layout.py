@@ -43,7 +43,10 @@ class RailLayout(NamedTuple):
 
     @property
     def weight(self) -> float:
-        """The factor on each machine's sum that turns the mean over machines into the mean over ranks."""
+        """The number of machines divided by the number of ranks.
+
+        This factor on each machine's sum turns the mean over machines into the mean over ranks.
+        """
         return len(self.machines) / self.world_size
 
     def place(self, rank: int) -> tuple[int, int]:

@@ -83,7 +83,10 @@ class Machine:
                 for_each("copy_", own_share, means.split([len(part) for part in own_share]))
 
     def sum_rows(self, name: str, gradient: Tensor) -> Tensor:
-        """Return the machine's weighted sum of a sparse gradient. Call this in the thread of `reduce_scatter`."""
+        """Return the sum of a sparse gradient over this machine's ranks, times `layout.weight`.
+
+        This is a blocking collective within the machine. Call it in the thread of `reduce_scatter`.
+        """
         return finish(mean_of_rows(name, gradient, self._sums)) * (self._sums.size * self.layout.weight)
 
     def any(self, own: bool) -> bool:
@@ -128,7 +131,8 @@ class Machine:
     def close(self, abort: bool = False) -> None:
         """Close the connections and fail the queued all-gathers, so that ranks that wait for this one fail too.
 
-        The `sums` channel, which hooks may share, is closed only with `abort`.
+        The `messages` channel and the rail are always closed, and the `sums` channel, which hooks may share, only with
+        `abort`. The all-gathers that still wait for an earlier tag get a PeerLostError.
         """
         if abort:
             self._sums.close()

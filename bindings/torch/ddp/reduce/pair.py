@@ -33,7 +33,7 @@ class PairChannel(CollectiveChannel):
         return max(super().segment_elements(), _MIN_PAIR_SEGMENT_ELEMENTS)
 
     def _start(self, messages: Sequence[Tensor], sizes: Sequence[int]) -> Callable[[], list[Tensor]]:
-        """Post the receive and then the send.
+        """Post the receive and then the send, and add the sent message's size to `bytes_sent`.
 
         Return a function that waits for both, and returns both ranks' messages.
         """

@@ -127,7 +127,10 @@ class PiecePlan:
         """The bytes of the all-gathered pieces that each rail carries."""
 
     def is_uncut(self, gradient: GradientSpec) -> bool:
-        """Return whether a gradient has loaded state from another layout, and has no cuts for this one yet."""
+        """Return whether a gradient has loaded state from another layout, and has no cuts for this one yet.
+
+        It is False for an empty gradient, and for one that the plan has never seen.
+        """
         return gradient.n > 0 and gradient.name in self.entries and not self.entries[gradient.name].cuts
 
     def next_round(self, gradients: Sequence[GradientSpec]) -> list[TensorPiece]:
@@ -180,16 +183,16 @@ class PiecePlan:
         return self._uncompressed if gradient.exempt or is_unsuited else self.params
 
     def _bytes(self, gradient: GradientSpec) -> int:
-        """Return the encoded size of a gradient, which is at least 1 unless the gradient is empty."""
+        """Return a gradient's size in bytes under the codec of `_params_for`: at least 1, or 0 if it is empty."""
         if not gradient.n:
             return 0
         return max(make_codec(self._params_for(gradient)).key_bytes(gradient.shape, gradient.dtype), 1)
 
     def _cut(self, gradient: GradientSpec, total: float) -> list[Cut]:
-        """Cut a gradient into pieces, and assign each to the least loaded rank or rail.
+        """Cut a gradient into pieces, and assign each to the least loaded rank or rail, whose load then grows.
 
         `total` is the encoded size of the whole bucket, in bytes. Pieces have no owner with up to two machines, or if
-        the codec cannot encode twice. A codec that needs whole arrays gets a single piece.
+        the codec cannot encode twice. A codec that needs whole arrays gets a single piece, also without an owner.
         """
         codec = make_codec(self._params_for(gradient))
         n = gradient.n
