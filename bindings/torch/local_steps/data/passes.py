@@ -105,7 +105,10 @@ class PassTracker:
         return (self.may_skip or self._samples.has_loaded) and not self._loader.steps_taken
 
     def _steps_in_passes_of(self, steps: int) -> int:
-        """Return the job's total steps if each pass has `steps` steps."""
+        """Return the job's total steps if each pass has `steps` steps: `steps` times the epochs, rounded up.
+
+        A job that ends by steps has one pass, so the result is then `steps`.
+        """
         return math.ceil(steps * (self._settings.epochs or 1))
 
     def new_pass(self) -> Generator[Any, None, str]:

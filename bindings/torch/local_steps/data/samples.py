@@ -86,11 +86,18 @@ class Samples:
         return self._reader.ledger.plan
 
     def epochs_at(self, step: int) -> float:
-        """Return the epochs that the job has trained at `step`. This works only under `LocalSteps.share_data`."""
+        """Return the epochs that the job has trained at `step`, by the plan in this process's copy of the ledger.
+
+        A stream counts its completed shards instead. This works only under `LocalSteps.share_data`.
+        """
         return self._reader.ledger.epochs_at(step)
 
     def keep_accumulation(self) -> None:
-        """Stop dividing the script's gradient accumulation from the current step on. Every process must call this."""
+        """Stop dividing the script's gradient accumulation from the current step on. Every process must call this.
+
+        It sets `share` to 1, and the leader offers the job an accumulation of 1 with its next rounds. The call itself
+        does not communicate.
+        """
         self.share = Fraction(1)
         if self._ledger is not None:
             self._ledger.offer_accumulation(1)
@@ -108,7 +115,7 @@ class Samples:
 
     @property
     def is_unread(self) -> bool:
-        """Whether the job has a plan, and no round has counted any samples."""
+        """Whether this process's copy of the ledger has a plan, and is still at version 0, before any round."""
         return self._reader.ledger.plan is not None and self._reader.ledger.version == 0
 
     @property
@@ -117,7 +124,11 @@ class Samples:
         return self._ledger is not None and self._ledger.repeats_goal
 
     def epoch_alone(self, steps: int) -> float:
-        """Return the epochs that this replica would train in `steps` steps without gradkv."""
+        """Return the epochs that this replica would train in `steps` steps without gradkv.
+
+        Every `steps_per_epoch_alone` steps make a whole epoch, and the remaining steps add their samples' share of the
+        dataset.
+        """
         size = self._reader.ledger.size
         per_step = self.per_step * self._replica.size
         epochs, extra_steps = divmod(steps, self.steps_per_epoch_alone)

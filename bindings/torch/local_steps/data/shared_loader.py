@@ -83,16 +83,19 @@ class DataSettings:
 
     @property
     def ends_by_data(self) -> bool:
-        """Whether the job ends after a fixed amount of data, however many steps that takes."""
+        """Whether the job ends after a fixed amount of data: `epochs` is set, or `divides` is True."""
         return self.epochs is not None or self.divides is True
 
     @property
     def may_divide(self) -> bool:
-        """Whether these arguments allow the machines to divide the gradient accumulation."""
+        """Whether the machines may divide the gradient accumulation: `divides` is True, or None with `epochs`."""
         return self.ends_by_data and self.divides is not False
 
     def steps_of(self, loader: Sized) -> int:
-        """Return the number of optimizer steps that a script would take on `loader` without sharing its data."""
+        """Return the number of optimizer steps that a script would take on `loader` without sharing its data.
+
+        That is `steps` if it is set, and otherwise `epochs * ceil(len(loader) / accumulation_steps)`, rounded up.
+        """
         if self.epochs is None:
             assert self.steps is not None
             return self.steps
@@ -232,7 +235,11 @@ class SharedLoader:
         return self._samples.epochs_at(step)
 
     def ends_after(self, steps: int) -> bool:
-        """Return whether this replica alone would train for more than `steps` steps, for the framework bindings."""
+        """Return whether this replica alone would train for more than `steps` steps, for the framework bindings.
+
+        Without `epochs`, that means that `steps` is below `total_steps`. Otherwise the epochs that it would train alone
+        in `steps` steps must be below `epochs`.
+        """
         if self._settings.epochs is None:
             return steps < self.total_steps
         return self._samples.epoch_alone(steps) < self._settings.epochs
@@ -256,7 +263,10 @@ class SharedLoader:
         return lambda: self._samples.plan.intervals_at(self._link.steps, share)
 
     def share_of(self, steps: int) -> float:
-        """Return the `share` for `count_intervals` of an interval that lasts `steps` of the `initial_steps`."""
+        """Return the `share` for `count_intervals` of an interval that lasts `steps` of the `initial_steps`.
+
+        It is half a step less than the exact fraction, because the plan rounds it up to whole steps.
+        """
         return (steps - 0.5) / self.initial_steps  # The plan rounds it up to whole steps.
 
     def ends_interval(self, step: int, share: float) -> bool:
@@ -268,6 +278,9 @@ class SharedLoader:
 
     def batches(self, until_epoch: float = math.inf) -> Iterator[Any]:
         """Yield the batches of whole steps, until the job ends or reaches `until_epoch`.
+
+        If the loop takes no step after a divided accumulation, this yields the rest of the full one, warns, and stops
+        the division.
 
         The end is checked when the first batch of a step is requested, so `local.step()` must have been called by then.
         """
@@ -376,6 +389,9 @@ def check_loader(
 
 def _only_shuffles(loader: DataLoader[Any]) -> bool:
     """Return whether `loader` only shuffles or shards the samples, so that the job may form the batches itself.
+
+    That holds for plain batching of a `RandomSampler` that yields each sample once, of the loader's default
+    `SequentialSampler`, or of a `DistributedSampler`.
 
     Batch sizes may then differ between machines.
     """
