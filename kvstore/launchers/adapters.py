@@ -51,6 +51,8 @@ ADAPTERS: dict[str, Callable[[Mapping[str, str]], LauncherAdapter]] = {
 def find_adapter(environment: Mapping[str, str]) -> LauncherAdapter | None:
     """Return the adapter of the launcher that has set `environment`, or None if no known launcher has.
 
+    It creates a new adapter for the first variable of `ADAPTERS` that is set, so torchrun comes before Slurm.
+
     Raises `ConfigError` if some of that launcher's variables are missing.
     """
     for variable, make_adapter in ADAPTERS.items():

@@ -134,7 +134,10 @@ class Guard:
         self._tell(str(group))
 
     def dismiss(self) -> None:
-        """Tell the guard to exit without killing anything, and wait for it."""
+        """Tell the guard to exit without killing anything, and wait for it.
+
+        A guard that has not exited after `_LIMIT` seconds is killed. Errors are ignored.
+        """
         self._tell(DONE)
         with contextlib.suppress(Exception), self._process:  # Trouble with the guard must not fail the launcher.
             try:
@@ -151,7 +154,7 @@ class Guard:
 
 
 def _has_proc() -> bool:
-    """Return whether this system has a /proc in which the environments of processes can be read."""
+    """Return whether /proc/self/environ exists, as the sign that the environments of processes can be read."""
     return os.access(f"{_PROC}/self/environ", os.F_OK)
 
 

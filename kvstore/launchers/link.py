@@ -27,6 +27,8 @@ class SchedulerLink:
     def __init__(self, endpoint: str, job: str, config: Config, first: bool = True) -> None:
         """Connect to the scheduler at `endpoint`, as it has reported it, for the job with id `job` and `config`.
 
+        The connection is made in the background, so this does not wait for the scheduler.
+
         `first` means that this supervisor runs the scheduler. The supervisors of other machines need node ids of their
         own.
         """
@@ -37,7 +39,10 @@ class SchedulerLink:
         self._transport.connect(SCHEDULER, endpoint)
 
     def report(self, message: Exited) -> None:
-        """Tell the scheduler that a process has exited. The message is queued if necessary; this never blocks."""
+        """Tell the scheduler that a process has exited. The message is queued if necessary; this never blocks.
+
+        Answers that have arrived meanwhile are first discarded, except that the last status is stored in `last_status`.
+        """
         self._receive(0.0)  # Late answers must not be taken for answers to the next request.
         self._transport.send(SCHEDULER, self._wire.encode(message))
 

@@ -12,6 +12,8 @@ from pathlib import Path
 def this_machine() -> str:
     """Return an id that all processes of this machine or container share: the host name and the boot id.
 
+    The two are separated by a space. If the boot id cannot be read, the id is only the host name.
+
     The host name alone is not enough, since cloned machines may share it.
     """
     name = socket.gethostname()

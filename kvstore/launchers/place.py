@@ -42,7 +42,7 @@ class WorkerPlace(NamedTuple):
 
 
 def start_timeout(config: Config) -> float:
-    """Return the seconds for which processes wait for each other before they have joined the job."""
+    """Return the seconds that processes wait for each other to join: the larger of `timeout` and `join_timeout`."""
     return max(config.timeout, config.join_timeout or 0.0)
 
 
@@ -65,6 +65,9 @@ def read_place(environment: Mapping[str, str], names: tuple[str, ...]) -> Worker
 def foreign_local_rank(environment: Mapping[str, str]) -> int | None:
     """Return the local rank that torchrun, mpirun or srun has set in `environment`, or None.
 
+    The first variable with a decimal value counts: LOCAL_RANK, OMPI_COMM_WORLD_LOCAL_RANK, MPI_LOCALRANKID, and then
+    SLURM_LOCALID, but that only within a job step of srun.
+
     This serves a worker whose job was set up manually.
     """
     names = (*_LOCAL_RANKS, "SLURM_LOCALID") if "SLURM_STEP_NODELIST" in environment else _LOCAL_RANKS
@@ -73,6 +76,8 @@ def foreign_local_rank(environment: Mapping[str, str]) -> int | None:
 
 def scheduler_address(place: WorkerPlace, config: Config) -> str:
     """Return the host at which this worker finds the scheduler: loopback on one machine, else rank 0's host.
+
+    If rank 0's machine resolves its own name to loopback, its workers get `outward_host` instead.
 
     Raises `AddressError` if that name cannot be resolved.
     """
@@ -85,6 +90,8 @@ def scheduler_address(place: WorkerPlace, config: Config) -> str:
 
 def wait_for_scheduler(read_job: Callable[[], Job], timeout: float) -> Job:
     """Call `read_job` until a scheduler listens at the address in its result, and return that job.
+
+    Each attempt opens and closes a plain TCP connection, so any listener at that address counts.
 
     Raises `JoinError` after `timeout` seconds.
     """

@@ -39,7 +39,10 @@ def rank_and_size() -> tuple[int, int] | None:
 
 
 def node_name() -> str:
-    """Return a name that the processes of one machine share. Two torchrun agents on one host are two machines."""
+    """Return a name that the processes of one machine share: `this_machine`, then GROUP_RANK, NODE_RANK or 0.
+
+    So two torchrun agents on one host are two machines.
+    """
     return f"{this_machine()} {os.environ.get('GROUP_RANK') or os.environ.get('NODE_RANK') or 0}"
 
 
@@ -90,6 +93,9 @@ class StoreExchange:
 def introduce(timeout: float | None = None) -> StoreExchange:
     """Publish this process's machine and host name to the process group, and return that `StoreExchange`.
 
+    It does not wait for the other processes' values. Only a process's first exchange waits, for rank 0 to name the
+    attempt.
+
     Every process calls this once for each job, including processes that will not be workers.
     """
     return StoreExchange("kvstore.create", [node_name(), socket.gethostname()], timeout)
@@ -118,7 +124,10 @@ def new_subgroups(ranks: Sequence[Sequence[int]], timeout: timedelta | None = No
 
 
 def group_timeout(group: Any = None) -> timedelta:
-    """Return the timeout that the user gave to a process group, by default to the default group."""
+    """Return the timeout that the user gave to a process group, by default to the default group.
+
+    If it cannot be read from the group, the result is PyTorch's `default_pg_timeout`.
+    """
     from torch import distributed
 
     default: timedelta = distributed.default_pg_timeout

@@ -70,7 +70,10 @@ class RayJobServices:
             return environment_of(**self._job | supervised.settings, worker_id=rank, local_rank=local_rank)
 
     def end(self) -> None:
-        """Stop the supervisor and its job, whether or not the job is over."""
+        """Stop the supervisor and its job, whether or not the job is over.
+
+        It blocks until the supervisor has exited, and does nothing if none was started.
+        """
         with self._lock:
             if self._supervised is not None:
                 self._supervised.stop()
@@ -78,12 +81,18 @@ class RayJobServices:
     def _may_join(self, supervised: SupervisorHandle, rank: int) -> bool:
         """Return whether the worker `rank` can join the running job.
 
+        It can if the supervisor is alive, and the rank is new or the supervisor accepts its replacement.
+
         If that rank has entered before, this reports its earlier worker to the supervisor as replaced.
         """
         return supervised.running and (rank not in self._entered or supervised.replace_worker(rank))
 
     def _start_job(self) -> SupervisorHandle:
-        """Stop any earlier job, start a supervisor with the scheduler and all servers of a new one, and return it."""
+        """Stop any earlier job, start a supervisor with the scheduler and all servers of a new one, and return it.
+
+        It blocks until they have started. The job gets a new id, `_entered` is cleared, and the scheduler's port is
+        kept for later jobs.
+        """
         if self._supervised is not None:
             self._supervised.stop()
         self._entered.clear()

@@ -28,6 +28,9 @@ class StartingPoint(NamedTuple):
 def find_starting_point(directory: str, resume: str) -> StartingPoint:
     """Create the checkpoint directory, remove its drafts, and find the latest usable checkpoint.
 
+    A checkpoint in `directory` takes precedence over `resume`, which it must continue. With neither argument, the
+    result is an empty `StartingPoint`.
+
     No process of the job may be running.
 
     Args:

@@ -53,6 +53,8 @@ class Slurm:
     def new_job(self, config: Config) -> Job:
         """Derive the job's id, secret and port from the job step, so that every task gets the same ones.
 
+        A port in `config` is kept. Otherwise the port is one of the `PORTS` from `FIRST_PORT`, chosen by the job's id.
+
         The secret also depends on the user's stored secret. It is "" if `config` has its own secret or is insecure.
         """
         job_id = _digest(self.step)

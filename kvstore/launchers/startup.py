@@ -159,6 +159,9 @@ def _start(
 def _finish(supervisor: SupervisorHandle, failed: bool) -> None:
     """At the worker's exit, wait for its supervisor to end, which it does when all workers have left.
 
+    If it is still running after `SAY_AFTER` seconds, a worker that has finished says why it waits, and then waits
+    without a limit.
+
     The supervisor is stopped instead if this worker has `failed`, or after `SAY_AFTER` seconds if it exits in the
     middle of training.
     """

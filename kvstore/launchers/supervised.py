@@ -103,6 +103,8 @@ class SupervisorHandle:
     def wait(self, timeout: float | None = None) -> bool:
         """Wait up to `timeout` seconds for the supervisor to exit, and return whether it has.
 
+        None waits without a limit. Once the supervisor has exited, the pipe to it is closed.
+
         It exits when all workers have left.
         """
         with contextlib.suppress(subprocess.TimeoutExpired):

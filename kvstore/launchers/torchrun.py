@@ -58,7 +58,10 @@ class Torchrun:
         return wait_for_scheduler(read_job, timeout)
 
     def is_first_on_machine(self, job: Job, timeout: float) -> bool:
-        """Return whether this worker has local rank 0, and is the first on its machine to claim that in the store."""
+        """Return whether this worker has local rank 0, and is the first on its machine to claim that in the store.
+
+        The claim increments a counter in the store, so only one call for each job and machine returns True.
+        """
         # Under `torchrun --virtual-local-rank` every worker has local rank 0.
         return self.place.local_rank == 0 and open_store(timeout).add(f"{job['job']}/{self.place.host}", 1) == 1
 
@@ -73,6 +76,8 @@ def random_job(config: Config) -> Job:
 
 def open_store(timeout: float) -> Any:
     """Return this attempt's part of torchrun's store, connecting on the first call.
+
+    It is a `PrefixStore` under the name from `attempt_name`, and later calls return the same object.
 
     Raises `JoinError` if the store or rank 0 does not answer within `timeout` seconds.
     """

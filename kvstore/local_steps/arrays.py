@@ -57,6 +57,9 @@ def flatten(arrays: Mapping[Any, Any]) -> dict[Key, Any]:
 def validate(arrays: Mapping[Any, Any], expected: Mapping[Key, Template], *, subset: bool = False) -> dict[Key, Any]:
     """Flatten `arrays` into a dict by key, and raise unless their names, shapes and dtypes match `expected`.
 
+    It raises `ParameterError` for the names and `ArrayError` for a shape or dtype, and also makes the checks of
+    `flatten`.
+
     With `subset`, some of the expected names may be missing.
     """
     named = flatten(arrays)

@@ -82,6 +82,8 @@ class Departure:
     def leave(self) -> None:
         """End this worker's run, after waiting for the other workers to end theirs.
 
+        It ends with `forget_finish`. It neither closes the store nor releases its keys.
+
         It does not wait if this worker is alone, is behind the job, or has called `finish`.
 
         Raises:
@@ -109,6 +111,9 @@ class Departure:
 
     def release_keys(self, keep: Iterable[Key] = ()) -> dict[Key, NDArray]:
         """Replace the values of all keys that were ever trained, except those in `keep`, with empty arrays.
+
+        The empty arrays are broadcast through the store, which frees the keys' memory on the servers. `trained_keys`
+        keeps the names.
 
         All ranks must call this. It first waits for the rounds in flight.
 

@@ -165,6 +165,10 @@ class LocalSteps(FixedSettings):
         learning_rate: float | None = None,
         momentum: float | None = None,
     ) -> None:
+        """Validate the settings and create the `Engine`, which configures the store and broadcasts the weights.
+
+        All ranks must call this, and it blocks for them. The class's docstring describes the arguments.
+        """
         # `locals()` holds the arguments, from which the settings are picked by name.
         settings = Settings.parse(settings_among(locals()), Interface.ARRAYS)
         vars(self)["kvstore"] = kv  # `FixedSettings` would refuse a plain assignment.

@@ -211,7 +211,11 @@ class Engine:
         self.start = write(arrays, self._periodic.resumed_weights(may_differ=has_fragments).items())
 
     def _set_up_scaling(self) -> None:
-        """Enable `auto_scale` if it is wanted and the job has several workers, and attach the schedule's piggybacks."""
+        """Enable `auto_scale` if it is wanted and the job has several workers, and attach the schedule's piggybacks.
+
+        It gives the schedule a `MachineCounter`, with any obstacle of the servers' outer optimizer, and a `Diversity`
+        if the settings follow the gradient diversity. The piggybacks are attached in any case.
+        """
         kv = self.kvstore
         settings = self.settings
         schedule = self.schedule
@@ -271,7 +275,10 @@ class Engine:
             raise ConfigError(f"LocalSteps takes one {piggyback.name}, which must be created before the first step")
 
     def set_delay(self, steps: int) -> None:
-        """Use a fixed delay of `steps` from now on. Raises `ParameterError` if the schedule does not allow it."""
+        """Use a fixed delay of `steps` from now on. Raises `ParameterError` if the schedule does not allow it.
+
+        This is local, and `restart` keeps the delay.
+        """
         self.schedule.set_delay(steps)
         self.settings = self.settings.with_setting("delay", steps)  # So that `restart` keeps the delay.
 
@@ -393,7 +400,11 @@ class Engine:
     def _run_rounds(
         self, starting: list[Fragment], ending: list[Fragment], arrays: Arrays, weights: Mapping[Key, Any]
     ) -> Arrays:
-        """Start and end the rounds that are due in this step, and return the arrays to continue from."""
+        """Start and end the rounds that are due in this step, and return the arrays to continue from.
+
+        It prepares and pushes the rounds of `starting`, waits for those of `ending` and writes their results, and then
+        calls `_after_rounds`. Ctrl-C is deferred while rounds start and end, except during waits.
+        """
         try:
             with self._synchronizing():
                 self._prepare_and_start(starting, weights)

@@ -134,7 +134,7 @@ class Footprint:
 
     @property
     def _folder_option(self) -> str:
-        """The name of the environment variable or command-line option that sets this machine's checkpoint folder."""
+        """The setting for this machine's checkpoint folder: `STATE_DIR` if it has joined, else `--checkpoint-dir`."""
         return STATE_DIR if self.placement.has_joined else "--checkpoint-dir"
 
     @property

@@ -139,6 +139,8 @@ class LoopEngine(Engine):
     def visit_multiples(self, interval: float) -> None:
         """Require that stragglers do not skip the step counts that are multiples of `interval`.
 
+        This only adds `interval` to a set that the balancer reads, and validates nothing.
+
         `interval` is a number of steps or, if it is below 1, a fraction of the job's steps.
         """
         self._intervals.add(interval)
@@ -199,6 +201,9 @@ class LoopEngine(Engine):
 
     def suggest_division(self, accumulation: int, ends_by_data: bool) -> None:
         """Report this worker's gradient `accumulation`, so that the job can suggest `divide_accumulation`.
+
+        This only sets a column of the round's facts and creates a `DivisionHint`, which is evaluated before later
+        rounds.
 
         Call this if the script has not set that option. The job says once what the division would gain, if anything.
         """
@@ -377,6 +382,8 @@ class LoopEngine(Engine):
     def note_exception(self) -> None:
         """Record the time at which an exception has ended the loop, unless `finish` was already called.
 
+        The monotonic time is stored in the store's `participation.raised_at`. Nothing is sent or raised here.
+
         The scheduler reads that time in `server/scheduler/busy.py`.
         """
         if not self.departure.finishes:
@@ -384,6 +391,8 @@ class LoopEngine(Engine):
 
     def stand_by(self, idle_step: Callable[[], bool]) -> None:
         """Count idle steps while this worker is on standby, until one of them applies the result of a round.
+
+        It also returns when the standby ends, and at once if the worker is not on standby.
 
         `idle_step` takes one step, and returns whether it has applied a result.
         """
@@ -444,7 +453,10 @@ class LoopEngine(Engine):
         return self._catch_up.entered_at_finish and not self.departure.finishes
 
     def _forget_finish(self) -> None:
-        """Clear all state of an earlier or unfinished `finish`, in this engine and in `departure`."""
+        """Clear all state of an earlier or unfinished `finish`, in this engine and in `departure`.
+
+        That resets the count of finishes, and withdraws the step and the exception time that this worker reports.
+        """
         self._is_early = self._has_asked = False
         self.departure.forget_finish()
 
@@ -555,6 +567,8 @@ class LoopEngine(Engine):
 
     def release_keys(self) -> dict[Key, NDArray]:
         """Empty the store's keys that are no longer trained, and return their empty values.
+
+        It waits for the rounds in flight, and then broadcasts an empty array for each such key.
 
         All ranks must call this.
         """

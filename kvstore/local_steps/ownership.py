@@ -54,6 +54,9 @@ def take_over(kv: KVStore, outer: OptimizerSpec, compression_params: Mapping[str
 def outer_obstacle(kv: KVStore, outer: OptimizerSpec) -> str | None:
     """Return the reason why the servers' outer optimizer does not apply `auto_scale`, or None if it does.
 
+    Either `outer` is not auto-scaled, or it is the default and the servers' optimizer, loaded from a checkpoint, is
+    not. Only the second case reads `kv.server_optimizer()`.
+
     Call this after the servers have loaded the optimizer of any checkpoint.
     """
     if not is_auto_scaled(outer):
@@ -65,6 +68,9 @@ def outer_obstacle(kv: KVStore, outer: OptimizerSpec) -> str | None:
 
 def keep_auto_scale(kv: KVStore, outer: OptimizerSpec) -> None:
     """Reinstall `outer` if the user has asked for `auto_scale` and the optimizer that the store loaded lacks it.
+
+    It returns at once if `outer` is the default or is not auto-scaled. Otherwise the ranks all-gather whether the
+    servers' optimizer is auto-scaled, and set `outer` unless all say so.
 
     All ranks must call this.
     """

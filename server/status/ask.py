@@ -217,6 +217,9 @@ def _reach(advertised: str | None, check: _Check, config: Config) -> Status:
 def _connect(advertised: str | None, check: _Check, config: Config) -> str:
     """Resolve the address `advertised`, test it with a plain connection, and return the endpoint.
 
+    A gateway's endpoint is returned untested, since a tunnel reports its own failures. While the name is being
+    resolved, it is kept in `check.resolving`.
+
     None means the scheduler. The plain connection is needed because ZeroMQ never says why one fails. Any failure is
     raised as a `KVStoreError` with a `hint`.
     """
@@ -288,7 +291,10 @@ def _check_process(process: ProcessStatus, job: Status, check: _Check, config: C
 
 
 def _missing(job: Status, config: Config) -> list[Finding]:
-    """Return a failed finding for each expected server or worker that has not registered with the scheduler."""
+    """Return a failed finding for each expected server or worker that has not registered with the scheduler.
+
+    The expected ranks come from the counts in `job`. `config` only chooses the hint.
+    """
     known = {(process.role, process.rank) for process in job.processes}
     expected = [(Role.SERVER, rank) for rank in range(job.num_servers)]
     expected += [(Role.WORKER, rank) for rank in range(job.num_workers)]

@@ -131,7 +131,11 @@ def print_codecs() -> None:
 
 
 def _parameters(defaults: Params) -> list[tuple[str, str, str]]:
-    """Return the name, the default and the allowed values of each parameter of a codec."""
+    """Return the name, the default and the allowed values of each parameter of a codec.
+
+    All three are texts. The defaults are the values in `defaults`, and the parameters that all codecs share are
+    included.
+    """
     texts = params_to_strings(defaults)
     allowed = {field.name: allowed_values(field.type) for field in fields_of(type(defaults))}
     allowed["pull"] = allowed_for_pulls()
@@ -190,7 +194,11 @@ def _servers(job: JobStatus) -> Table:
 
 
 def _remarks(job: JobStatus) -> list[str]:
-    """Return lines that name the servers that did not answer, and say how evenly the traffic is spread."""
+    """Return lines that name the servers that did not answer, and say how evenly the traffic is spread.
+
+    Each silent server gets a line with its error. If several servers answered and there was traffic, a last line gives
+    the busiest one's received bytes as a multiple of the mean.
+    """
     silent = sorted(job.servers.keys() - job.answers.keys())
     remarks = [plain(f"server {rank}: {job.servers[rank]}") for rank in silent]
     received = [answer.totals.get("received_bytes", 0) for answer in job.answers.values()]
@@ -302,7 +310,7 @@ def _gossip_summary(gossip: GossipStatus) -> list[str]:
 
 
 def _mark(speed: float, threshold: float) -> str:
-    """Return the character for a link: unknown if `speed` is negative, unreachable if 0, else fast or slow."""
+    """Return a link's character: '?' if `speed` is negative, 'x' if it is 0, '#' above `threshold`, else '.'."""
     if speed <= 0:
         return _UNREACHABLE if speed == 0 else _UNKNOWN
     return _FAST if speed > threshold else _SLOW
