@@ -164,7 +164,9 @@ class HeldBuckets:
     def _find(self, keys: list[Key], rounds: list[int]) -> HeldBucket | None:
         """Return the hold for exactly these `keys` and `rounds`, or None if they cannot be held.
 
-        A new hold is created if these are the keys' next rounds, and none of them has a push yet.
+        A new hold is created and registered if these are the keys' next rounds, and none of them has a push or a held
+        pull yet. It replaces any empty holds of these keys. None is created while there is a round deadline, a worker
+        that is gone for good, a waiting request about the whole job, or tracing.
         """
         if (held := self._by_key.get(keys[0])) is not None and held.keys == keys:
             return held if held.rounds == rounds else None
@@ -192,7 +194,10 @@ class HeldBuckets:
         return held
 
     def _member(self, key: Key) -> tuple[SyncUpdates, StoredChunk] | None:
-        """Return a key's update logic and chunk, or None unless it is dense, synchronous and has a single chunk."""
+        """Return a key's update logic and chunk 0, or None if the key cannot be part of a hold.
+
+        It must be stored here, be dense and synchronous, and fit in that one chunk.
+        """
         updates = self._keys.updates.get(key)
         if type(updates) is not SyncUpdates or updates.stored.row_sparse:
             return None
@@ -251,7 +256,11 @@ def _is_plain(entry: PushEntry) -> bool:
 
 
 def apply_together(holds: Sequence[HeldBucket]) -> set[HeldBucket]:
-    """Sum and apply the complete `holds`, as many as possible in one pass. Return the holds that must be split."""
+    """Sum and apply the complete `holds`, as many as possible in one pass. Return the holds that must be split.
+
+    Those are the incomplete holds, and the groups that `_apply` refuses. Single keys share a pass if their dtype,
+    codecs and `UpdateTerms` agree.
+    """
     # Each bucket is a group of its own. Single keys are grouped if they have the same dtype, and each rank has pushed
     # them with the same codec and `UpdateTerms` (rescaling and schedule position).
     groups = defaultdict(list)
@@ -266,6 +275,9 @@ def apply_together(holds: Sequence[HeldBucket]) -> set[HeldBucket]:
 
 def _apply(holds: Sequence[HeldBucket]) -> bool:
     """Sum the pushes of `holds` in one pass, and apply the round of each of their keys.
+
+    This also updates the keys' byte counts and statistics. The held pushes are not acknowledged here, and the held
+    pulls are not served.
 
     `holds` is one bucket, or single keys that were all pushed in the same way.
 
@@ -328,7 +340,10 @@ def _pushes_of_key(by_rank: Mapping[int, BucketPayload], index: int, part: slice
 
 
 def _payload(pushes: Sequence[HeldPush]) -> BucketPayload:
-    """Return one worker's push of a bucket, or its pushes of single keys, as one payload."""
+    """Return one worker's push of a bucket, or its pushes of single keys, as one `BucketPayload`.
+
+    A bucket's frame is used as it is, and the frames of single keys are concatenated.
+    """
     entry = pushes[0].entry
     if entry.bucket is not None:
         return BucketPayload(entry.codec, pushes[0].frame, entry.bucket.sizes, entry.bucket.thresholds)

@@ -70,8 +70,10 @@ class Declarations:
     def _try_declare(self, sender: str, message: messages.Declare, now: float) -> OnTimeout | None:
         """Record rank 0's definitions, or check a worker's declaration against them and reply with `Declared`.
 
-        The reply has each key's latest round, the job's position in its schedule, and the time until the next round is
-        expected. A mismatch raises an error.
+        Definitions are only acknowledged. The reply to a declaration has each key's latest round, the job's position in
+        its schedule, and the time until the next round is expected. The worker also enters or withdraws from the keys'
+        rounds, if the message says so. A replacement that no longer holds its rank gets no answer. A mismatch raises an
+        error, and so does an undefined key if rank 0 is gone.
 
         Returns:
             None if the message is done. If a key is still undefined, a function that builds the timeout error.
@@ -142,6 +144,9 @@ class Declarations:
     def _define(self, message: messages.Declare) -> None:
         """Record rank 0's definitions of keys, add the keys to the quorum, and drop their supplied chunks.
 
+        A definition of an older epoch than the recorded one is ignored. The job is marked as changed, so that waiting
+        requests are retried.
+
         Raises:
             ProtocolError: The sender is not rank 0, or a key is placed on a server that does not exist.
         """
@@ -175,7 +180,10 @@ class Declarations:
 
     @property
     def arriving_chunks(self) -> int:
-        """The number of chunks received so far for the assignments that rank 0 has not finished sending."""
+        """The number of chunks received so far for the assignments that rank 0 has not finished sending.
+
+        These are the stored chunks whose epoch is above the last one that rank 0 has defined for their key.
+        """
         # An assignment raises a chunk's epoch, and rank 0 defines that epoch only after it has sent all chunks.
         epochs = {key: definition.epoch for key, definition in self.definitions.items()}
         return sum(chunk.epoch > epochs.get(chunk.key, 0) for chunk in self._keys.chunks())
@@ -207,7 +215,11 @@ def require_rank_0(roster: RosterCopy, deed: str) -> None:
 
 
 def check_declaration(entry: KeyEntry, definition: KeyEntry, rank: int, any_dtype: bool = False) -> None:
-    """Raise ArrayError or MismatchError if a worker's view of a key differs from rank 0's."""
+    """Raise ArrayError or MismatchError if a worker's view of a key differs from rank 0's.
+
+    ArrayError is for the shape, and for the dtype unless `any_dtype` is set. MismatchError is for the storage type,
+    `trainable`, `sync`, `average`, `staleness` and `on_stale`.
+    """
     if definition.shape != entry.shape or not (any_dtype or definition.dtype == entry.dtype):
         advice = remedy(script="", command=": configure the same model and adapters on all machines")
         raise ArrayError(

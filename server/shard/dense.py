@@ -43,6 +43,8 @@ class DenseChunk(StoredChunk):
     ) -> None:
         """Add one worker's push to the open round of each chunk that it covers, and count it in the key's statistics.
 
+        The push's norms, local steps and `pull_bits` are recorded in the rounds too. No round is completed here.
+
         `rounds` maps those chunks to their open rounds. It has only this chunk, unless the push encodes the whole key.
         An entry with `workers=0` is recorded as an empty push.
         """
@@ -248,6 +250,9 @@ def _offer_update(
     earlier_state: State | None,
 ) -> None:
     """Complete `recipe`, so that lossless pulls can replay the update that `rule` has just made to `chunk`.
+
+    The recipe is stored in `chunk.lossless`. It is marked as not repeatable if the update did not start from the
+    optimizer state that the earlier recipe led to.
 
     Nothing happens if the optimizer is not replayable. `earlier_recipe` and `earlier_state` are the chunk's recipe and
     optimizer state from before this update.

@@ -38,17 +38,18 @@ class DeltaHistory:
         """By rank, the version that the worker may hold when it pulls next."""
 
     def note(self, rank: int, version: int) -> None:
-        """Record that `rank` holds `version`, so that the differences from that version on are kept."""
+        """Record that `rank` now holds `version`, so that `add` keeps the differences from that version on."""
         self._held[rank] = version
 
     def forget(self, rank: int) -> None:
-        """Stop keeping differences for `rank`."""
+        """Forget which version `rank` holds, if any is recorded. Its differences are dropped only by the next `add`."""
         self._held.pop(rank, None)
 
     def add(self, difference: EncodedDelta, limit: int) -> None:
         """Append the latest difference, and drop the oldest ones until a worker needs the first and all fit in `limit`.
 
-        `limit` is in bytes. A worker that is behind by that much or more gets the whole chunk instead.
+        `limit` is in bytes. A worker that is behind by that much or more gets the whole chunk instead. The new
+        difference may be dropped too. If it does not follow the last one, the history is cleared first.
         """
         differences = self._differences
         if differences and differences[-1].base + 1 != difference.base:  # A version in between was not encoded.

@@ -119,9 +119,10 @@ class OptimizerInstaller:
         return True
 
     def _install(self, spec: str, keys: Mapping[Key, StoredKey]) -> None:
-        """Create the optimizer from the JSON `spec`, and install it with fresh state.
+        """Create the optimizer from the JSON `spec`, install it with fresh state, and record `spec` as `current`.
 
-        Raises `ConfigError` if it needs whole arrays, but one of its keys is already sharded.
+        It becomes the default, or the own optimizer of this installer's key. Raises `ConfigError`, with nothing
+        changed, if it needs whole arrays, but one of its keys is already sharded.
         """
         optimizer = create_optimizer(spec_from_json(spec))
         if self._key is not None:
@@ -139,7 +140,11 @@ class OptimizerInstaller:
         self.current = spec
 
     def _is_too_spread(self, stored: StoredKey, optimizer: Optimizer[Any]) -> bool:
-        """Return whether `optimizer` would need the whole array of the key `stored`, which is already sharded."""
+        """Return whether `optimizer` would need the whole array of the key `stored`, which is already sharded.
+
+        For a dense key, that is an optimizer with `whole`. For a row-sparse key, it is one that is not elementwise,
+        unless it is the store's and the key has its own.
+        """
         if not stored.row_sparse:
             return optimizer.whole and not stored.on_one_server and stored.spread
 
@@ -150,6 +155,9 @@ class OptimizerInstaller:
 
     def set_learning_rate(self, learning_rate: float | None, multipliers: Mapping[str, float] | None) -> None:
         """Change the installed optimizer's learning rate or `multipliers`, and keep its state.
+
+        None leaves a setting as it is. A new rule replaces the installed one, and `current` is updated. Raises
+        NotSupportedError for a learning rate if the optimizer has a schedule.
 
         Raises:
             ConfigError: No optimizer is set.

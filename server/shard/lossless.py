@@ -69,7 +69,10 @@ class ReplayRecipe:
 
     @property
     def needs_copy(self) -> bool:
-        """Whether a worker needs its copy of the previous version to use this recipe, and not only the gradient."""
+        """Whether a worker needs its copy of the previous version to use this recipe, and not only the gradient.
+
+        That is so if the recipe has optimizer state or increments.
+        """
         return self.state is not None or self.increments is not None
 
 
@@ -112,7 +115,11 @@ class LosslessPulls:
             self._recipe = None
 
     def note_round(self) -> None:
-        """Count a round that was completed while `is_wanted` was set, and update `is_wanted`."""
+        """Count a round that was completed while `is_wanted` was set, and update `is_wanted`.
+
+        That stays set only if a worker has stated terms, or fewer than `ALWAYS_PREPARED_ROUNDS` rounds have been
+        counted.
+        """
         self._rounds += 1
         self.is_wanted = bool(self._terms) or self._rounds < ALWAYS_PREPARED_ROUNDS
 
@@ -151,7 +158,11 @@ class LosslessPulls:
             form.release()
 
     def _encode(self, form: ExactForm, recipe: ReplayRecipe) -> bool:
-        """Encode `form` within the recipe's memory budget, and return whether that succeeded."""
+        """Encode `form` within the recipe's memory budget, and return whether that succeeded.
+
+        On success, the recipe keeps the reservation. The result is False if the budget is exhausted, MemoryError is
+        raised, or the form produces no frame.
+        """
         if (reservation := recipe.memory.reserve(form.nbytes)) is None:
             return False
 
@@ -237,6 +248,9 @@ def _copy_for(
     asked: ChunkEntry, terms: LosslessTerms, recipe: ReplayRecipe, master: Array, state: State | None
 ) -> tuple[ValueEntry, Frame] | None:
     """Return an answer with a full *copy*: the master weights, the optimizer state and the sum of increments.
+
+    The frame is built once, reserved from the budget and cached in `recipe.copy`. Without state and increments, it is a
+    view of `master`.
 
     A worker needs these to reproduce the next round. Return None if the state has been replaced since the recipe's
     round, if the worker cannot keep that many arrays, or if the memory budget is exhausted.

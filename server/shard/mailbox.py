@@ -39,7 +39,10 @@ class ParcelMailbox:
         return Send(sender, Ack(sequences=[message.sequence]))
 
     def _put(self, message: PutPiece, frames: Sequence[Frame]) -> None:
-        """Store a copy of one piece. If the piece names a round, first drop the parcels of all other rounds."""
+        """Store a copy of one piece. If the piece names a round, first drop the parcels that name another round.
+
+        Parcels without a round are kept. Raises `ProtocolError` unless there is exactly one frame.
+        """
         if len(frames) != 1:
             raise ProtocolError(f"a piece of {message.parcel!r} arrived with {len(frames)} frames")
 
@@ -53,7 +56,10 @@ class ParcelMailbox:
         self._parcels.setdefault(message.parcel, {})[message.piece] = bytes(frames[0])
 
     def _get(self, message: GetPiece) -> bytes:
-        """Return the requested piece. If it is missing, return no bytes if it is optional, or raise `ServerError`."""
+        """Return the requested piece, which stays stored.
+
+        If it is missing, return no bytes if the request is optional, and otherwise raise `ServerError`.
+        """
         piece = self._parcels.get(message.parcel, {}).get(message.piece)
         if piece is None and message.optional:
             return b""

@@ -118,7 +118,10 @@ class ServerStateMachine(MemberStateMachine):
 
     @property
     def is_needed(self) -> bool:
-        """Whether to keep serving after a signal: a worker is still in the job, or the server is about to leave it."""
+        """Whether to keep serving after a signal: a worker is still in the job, or the server is about to leave it.
+
+        It is False while the server is still joining the job.
+        """
         roster = self.member.roster
         has_workers = len(roster.gone(Role.WORKER)) < self._config.num_workers
 
@@ -190,7 +193,11 @@ class ServerStateMachine(MemberStateMachine):
         return []
 
     def tick(self, now: float) -> list[Action]:
-        """Answer requests whose background work is done, and run the timers of the member and the shard."""
+        """Answer requests whose background work is done, and run the timers of the member and the shard.
+
+        Membership events are handled too, so the server leaves the job here if all workers are gone. Return all
+        resulting actions.
+        """
         answers = self._answer_done(now)
         return [*self.member.tick(now), *self._handle_member_events(now), *answers, *self.shard.tick(now)]
 
@@ -202,6 +209,8 @@ class ServerStateMachine(MemberStateMachine):
 
     def _take_checkpoint(self, message: TakeSnapshot) -> Future[None]:
         """Capture this server's part of a periodic checkpoint, and return the future that answers the request.
+
+        Raises `ConfigError` if this server has no checkpoint directory.
 
         The part records which workers are out of the rounds.
         """
@@ -243,7 +252,8 @@ class ServerStateMachine(MemberStateMachine):
     def _handle_member_events(self, now: float) -> list[Action]:
         """Pass membership changes on to the shard, and leave the job once all workers are gone for good.
 
-        When the job starts, this also replays the messages that arrived early.
+        When the job starts, this sets the quorum's `min_workers` and replays the messages that arrived early. When a
+        worker's slot becomes vacant, the reserve checkpoint is written. An error that ends the membership is logged.
         """
         actions: list[Action] = []
         for event in self.member.take_events():

@@ -88,7 +88,8 @@ class PushPullHandler:
     def _push_each(self, sender: str, message: messages.Push, pushes: Sequence[tuple[PushEntry, Frame]]) -> None:
         """Add the pushes of individual keys to their rounds, in parallel if they are independent.
 
-        Any holds of these keys are ended first.
+        Any holds of these keys are ended first. A refused push gets an error reply, and the others continue. The
+        message is not acknowledged here.
         """
         if overlapping := self._buckets.of([entry.key for entry, _ in pushes]):
             self._end_holds(overlapping)
@@ -147,7 +148,10 @@ class PushPullHandler:
                 self._out.add(Send(address, messages.Awaited(rank=waiting_rank, key=key)))
 
     def _missing(self, entry: ChunkEntry) -> list[int]:
-        """Return the ranks whose pushes a pull waits for. There are none if the key is asynchronous or unassigned."""
+        """Return the ranks whose pushes a pull waits for.
+
+        There are none if the key is asynchronous, or if its chunk has not been assigned in the pull's epoch.
+        """
         match self._find_assigned_chunk(entry):
             case SyncUpdates() as updates, chunk:
                 return updates.missing(chunk)
@@ -224,7 +228,11 @@ class PushPullHandler:
         return updater.rounds_until(chunk, entry.round)
 
     def pull(self, sender: str, message: messages.Pull, frames: Sequence[Frame], now: float) -> None:
-        """Serve a `Pull` message: answer each chunk or bucket now, or let it wait for its round."""
+        """Serve a `Pull` message: answer each chunk or bucket now, or let it wait for its round.
+
+        Replies go to the outbox. The pull of a bucket waits with the hold of its rounds. A malformed bucket raises
+        `ProtocolError`.
+        """
         for entry, ids in with_ids(message.entries, frames):
             if entry.bucket is None:
                 self._pull_chunk(sender, message, entry, ids, now)
