@@ -157,7 +157,7 @@ class PreparedGradient(msgspec.Struct, frozen=True, eq=False, gc=False):
 
     @property
     def parts(self) -> int:
-        """The number of chunks that `KeyEncoder.encode` yields for this push."""
+        """The number of chunks that `KeyEncoder.encode` yields: 1 if the key is encoded whole, else all of them."""
         return 1 if self.encoder.encodes_whole(self.codec) else len(self.encoder.chunk_starts)
 
 
@@ -271,7 +271,10 @@ class KeyEncoder:
         )
 
     def _is_stateless(self, codec: Codec | None, momentum: float) -> bool:
-        """Return whether a push needs no residual, momentum or clipping, so that its chunks are encoded unchanged."""
+        """Return whether a push needs no residual, momentum or clipping, so that its chunks are encoded unchanged.
+
+        The codec must have neither error feedback nor a norm limit, and no earlier residual may be left.
+        """
         is_plain = codec is None or (not feedback_enabled(codec) and codec.largest_norm == math.inf)
         return is_plain and not momentum and self.residual is None
 
@@ -288,7 +291,11 @@ class KeyEncoder:
         return None if grows else codec
 
     def encodes_whole(self, codec: Codec | None) -> bool:
-        """Return whether a push with this codec is one payload, whatever the number of chunks."""
+        """Return whether a push with this codec is one payload, whatever the number of chunks.
+
+        It is if the codec's unit is the key, or if the chunks would cut its buckets (`is_encoded_whole`). None gives
+        False.
+        """
         return codec is not None and is_encoded_whole(codec, self.n, self.chunk_elements)
 
     def contexts(self, codec: Codec | None, round: int) -> list[Context]:
@@ -421,6 +428,8 @@ class KeyEncoder:
     def state(self) -> dict[str, Array]:
         """Return the residual, the momentum and the codec's state as named host arrays, for a checkpoint.
 
+        The names are 'residual', 'momentum' and 'state/<codec>/<chunk's offset>/<field>'. The first two are copies.
+
         A residual or momentum that is all zeros is omitted, so the result may be empty.
         """
         parts = {"residual": self.residual, "momentum": self.momentum}
@@ -489,6 +498,8 @@ class KeyEncoder:
     def _largest(self, flat: Array, momentum: float) -> tuple[float, int]:
         """Return an upper bound on |momentum * u + gradient + residual|, and the number of its non-finite elements.
 
+        Usually this reads only the gradient, and adds `bound`. The sum itself is computed only if that could overflow.
+
         The sum is taken in float32, and the bound covers only its finite elements.
         """
         max_abs = kernels_for("dense", flat).max_abs
@@ -524,6 +535,9 @@ class KeyEncoder:
 
     def _commit(self, prepared: PreparedGradient) -> None:
         """Set up the residual, the momentum and the codec's state for a push that can no longer be refused.
+
+        A push without momentum drops the momentum buffer. A push that was encoded on its device supplies the new
+        residual. `bound` becomes that of `prepared`.
 
         This allocates the buffers or moves them to the gradient's device, applies the codec's residual decay, and
         discards the state of a previous codec.

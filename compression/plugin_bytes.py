@@ -17,7 +17,10 @@ class Byte(np.uint8):
 
 
 def _as_for_int(name: str) -> Callable[..., Any]:
-    """Return an implementation of the operator method `name`, such as "__add__", for `Byte`."""
+    """Return an implementation of the operator method `name`, such as "__add__", for `Byte`.
+
+    It applies `int`'s operator if all operands are `Byte`, `int` or `bool`, and `np.uint8`'s otherwise.
+    """
 
     def method(*operands: Any) -> Any:
         """Apply `int`'s operator if all operands are `Byte`, `int` or `bool`, and `np.uint8`'s otherwise."""

@@ -39,12 +39,15 @@ _too_large: set[Params] = set()
 
 
 def is_built_in(params: Params) -> bool:
-    """Return whether these are the parameters of a codec of this package."""
+    """Return whether these parameters belong to a codec of this package: whether `type` is a `CompressionType`."""
     return isinstance(params.type, CompressionType)
 
 
 def normalize_payload(codec: Codec, payload: Payload, ctx: Context) -> Payload:
     """Validate a third-party codec's payload, and convert it losslessly to the form in which it is sent.
+
+    Other `meta` values are serialized as text, and the data's original dtype and shape are added to `meta`. Data larger
+    than `max_bytes` only gets a warning.
 
     That form is a flat uint8 array with a `meta` of numbers and strings. A built-in codec's payload is returned
     unchanged.
@@ -81,6 +84,8 @@ def normalize_payload(codec: Codec, payload: Payload, ctx: Context) -> Payload:
 
 def _as_sent(value: Any) -> tuple[str, int | float | str]:
     """Return a prefix for the name of a `meta` entry, and the entry's value in a form that msgpack can send.
+
+    A scalar of an array library is first converted to a Python value. A bool is serialized.
 
     Strings, floats and 64-bit integers get an empty prefix. Other values are serialized by `to_text`, which may raise
     TypeError, and get the prefix `_AS_TEXT`.

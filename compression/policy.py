@@ -87,6 +87,8 @@ class CompressionPolicy:
     def params_for(self, key: Key, n_elements: int, dtype: np.dtype[Any]) -> Params:
         """Return a key's parameters: those of the first matching pattern, or else the default.
 
+        A small key keeps the setting's momentum correction.
+
         Keys below `min_elements` and keys that are not floating-point are left uncompressed. Raises ParameterError if a
         pattern selects a codec for a key that is not floating-point.
         """
@@ -140,6 +142,9 @@ class CompressionPolicy:
     def whole_codec(self, key: Key, n_elements: int, dtype: np.dtype[Any], chunk_elements: int) -> Codec | None:
         """Return the codec if it may encode this key whole, so that one server must hold the key; otherwise None.
 
+        That is a codec whose unit is the key, even if the key is below `min_elements`, or one whose buckets the chunks
+        would cut.
+
         Raises:
             ParameterError: the key's chunks would cut the buckets of its pulls.
         """
@@ -178,6 +183,8 @@ def with_bits(params: Params, bits: int | None) -> Params:
 def warm_up(policy: CompressionPolicy | None, announce: bool = False) -> None:
     """Compile the kernels of the policy's codecs, or load them from the cache, so that no push waits for that.
 
+    It runs each push codec and pull codec on test arrays, and blocks until that is done. None does nothing.
+
     With `announce`, a notice is logged if a kernel is not in the cache. One process of each job should set it.
     """
     if policy is None:
@@ -196,6 +203,8 @@ def warm_up(policy: CompressionPolicy | None, announce: bool = False) -> None:
 @cache
 def _run_once(params: Params) -> None:
     """Compile a codec's kernels by encoding, decoding and summing test arrays, once for each `params`.
+
+    Nothing is done for `none`, or for a codec whose unit is the key. For `2bit`, the kernels of buckets are run too.
 
     The arrays are chosen to take every path through the kernels.
     """

@@ -62,6 +62,9 @@ _FORMS = "a mapping such as {'type': '2bit', 'threshold': 0.5}, or text such as 
 def register(name: str, codec: str | type[Codec]) -> None:
     """Register a codec, so that settings can select it by name.
 
+    Only the name is checked here, against the registered codecs. The class is neither imported nor validated until it
+    is used.
+
     Both the training script and the servers must import the module that registers it. Pass `--import MODULE` to
     `gradkv launch`. `Codec` has an example.
 
@@ -169,6 +172,9 @@ def feedback_enabled(codec: Codec) -> bool:
 def codec_fields(setting: Setting) -> dict[str, object]:
     """Return a setting as a dictionary, with the type and the parameters that all codecs share in standard spelling.
 
+    The values are not converted or validated, and `auto` is not expanded. A name that is given twice in different
+    spellings raises ParameterError.
+
     Raises:
         ParameterError: the setting is neither a mapping nor text in one of the forms of `Setting`.
     """
@@ -273,6 +279,8 @@ def parse_params(mapping: Setting, *, top_level: bool = True) -> Params:
 def parse_pull(pull: object) -> Params | Literal["none"]:
     """Parse the parameter `pull`, which selects the codec for values that servers send back.
 
+    Return "none" for uncompressed pulls, and otherwise the codec's typed parameters.
+
     Args:
         pull: `none` or False, `auto` or True, or a codec as `parse_params` takes it.
 
@@ -322,7 +330,10 @@ def allowed_for_pulls() -> str:
 
 
 def params_to_strings(params: Params) -> dict[str, str]:
-    """Return the type and every parameter as text, for the wire. `parse_params` restores them without loss."""
+    """Return the type and every parameter as text, for the wire. `parse_params` restores them without loss.
+
+    A parameter that is None is omitted if that is its default, and otherwise becomes 'none'.
+    """
     texts = {"type": str(params.type)}
     for field in fields_of(type(params)):
         value = getattr(params, field.name)

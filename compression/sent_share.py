@@ -63,7 +63,10 @@ class SentShare:
             self.count_share(ctx.n, codec.share_sent(payload, ctx), ctx.round)
 
     def count_share(self, elements: int, share: float, round: int) -> None:
-        """Add a chunk of `elements` elements, of which the fraction `share` was sent. `round` must be `is_counted`."""
+        """Add a chunk of `elements` elements, of which the fraction `share` was sent. `round` must be `is_counted`.
+
+        This does not check the round. The first chunk of a new round also starts the count for `latest`.
+        """
         # The first chunk of a new round saves the totals, from which `latest` computes this push's share.
         if round != self._before[0]:
             self._before = (round, self.elements, self.sent)
@@ -212,6 +215,8 @@ class SentWatch:
 
     def _judge(self, push: PreparedGradient, codec: Scaled) -> _UnsuitedKey | None:
         """Update the key's count of consecutive unusual shares, and return its measurements if a warning is due.
+
+        A share is unusual outside the codec's `usual_shares`. For `dgc`, the clipping factor is judged instead.
 
         Return None before `UNUSUAL_CHECKS_TO_WARN` unusual shares in a row, for an all-zero gradient, and if the codec
         is already set as the warning would advise.

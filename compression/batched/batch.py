@@ -275,7 +275,10 @@ class Batch:
 
 
 def slab_runs(items: Sequence[_Item], most: int, elements_of: Callable[[_Item], int]) -> Iterator[list[_Item]]:
-    """Yield lists of consecutive items with at most `most` elements in total. A larger item is yielded alone."""
+    """Yield lists of consecutive items with at most `most` elements in total.
+
+    A larger item is yielded alone. No items give one empty list.
+    """
     run: list[_Item] = []
     elements = 0
     for item in items:
