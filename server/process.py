@@ -79,7 +79,10 @@ def imports_without_gc() -> Iterator[None]:
 
 
 def release_memory() -> None:
-    """Return malloc's free memory to the system, such as the memory in which a flood of messages was queued."""
+    """Return malloc's free memory to the system, such as the memory in which a flood of messages was queued.
+
+    This calls glibc's `malloc_trim`, and does nothing with another C library. It runs no garbage collection.
+    """
     with suppress(OSError, AttributeError):  # Only glibc has `malloc_trim`.
         ctypes.CDLL(None).malloc_trim(0)
 

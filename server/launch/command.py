@@ -45,6 +45,9 @@ def split_command(command: Sequence[str], path: str | None = None) -> tuple[str,
 def hint_for(command: Sequence[str]) -> str:
     """Return a hint to append to the error that `command`'s program was not found, or '' if there is none.
 
+    The first applies if the program's name has several words, and the second if it ends in .py. The file system is not
+    consulted.
+
     The hints are to omit the quotes around a command line, and to run a .py file with `python`.
     """
     if len(command[0].split()) > 1:

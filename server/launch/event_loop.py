@@ -182,7 +182,11 @@ class EventLoop:
         self._start_others(endpoint)
 
     def _invite_remote_workers(self) -> None:
-        """Begin to admit remote workers, start the ssh workers, and print the `join` command if a user needs it."""
+        """Begin to admit remote workers, start the ssh workers, and print the `join` command if a user needs it.
+
+        The command is printed if fewer `join` processes are connected than the job awaits, or if none is. With ssh
+        workers, it is printed only for an elastic job to which none is connected.
+        """
         self._remote.open(self._plan)
         if self._ssh is not None:
             self._ssh.open(self._supervision, self._resources.out, self._resources.err)
@@ -316,7 +320,11 @@ class EventLoop:
             self._perform(self._ssh.poll(supervision, now))
 
     def _on_exit(self, exit: Exit, now: float) -> None:
-        """Pass a local or remote exit to the `Supervision`, after refreshing the roster if it matters."""
+        """Pass a local or remote exit to the `Supervision`, after refreshing the roster if it matters.
+
+        The actions that follow are performed. A remote worker's exit is dropped if the scheduler has exited to have the
+        job restarted.
+        """
         supervision = self._supervision
         if self._needs_roster(exit):
             supervision.update_roster(self._ask_status())
@@ -327,7 +335,12 @@ class EventLoop:
         self._perform(supervision.exited(exit, now, suspended))
 
     def _needs_roster(self, exit: Exit) -> bool:
-        """Return whether the meaning of an exit depends on the roster. Asking for it may take `ROSTER_TIMEOUT`."""
+        """Return whether the meaning of an exit depends on the roster. Asking for it may take `ROSTER_TIMEOUT`.
+
+        It does for a scheduler that exits with 0, and for a server that fails in an elastic job or exits with 1 in a
+        job with remote workers. It does for every worker, except a withdrawal, and a local worker of a fixed job that
+        exits with 0 once the job has started or is stopped.
+        """
         if exit.process == SCHEDULER:
             return exit.code == 0  # Its final roster shows whether the job has finished.
         if exit.process.role is Role.SERVER:
@@ -398,7 +411,10 @@ class EventLoop:
         self._answer_adapter(adapter)
 
     def _answer_adapter(self, adapter: Connection) -> None:
-        """Send the adapter the scheduler's port and the checkpoint settings, and whether workers can join."""
+        """Send the adapter the scheduler's port and the checkpoint settings, and whether workers can join.
+
+        If the job takes no more workers, the reply carries a `JoinError`. An error in sending is ignored.
+        """
         settings = {
             "root_port": self._scheduler_port,
             "snapshot_dir": self._plan.checkpoint_dir,

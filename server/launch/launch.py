@@ -244,7 +244,11 @@ def _addresses(host_option: str | None, port: int, config: Config, is_tunneled: 
 
 
 def _short_timeout(config: Config) -> str:
-    """Return a warning if calls would time out during an outage that the job is meant to survive, or else ""."""
+    """Return a warning if calls would time out during an outage that the job is meant to survive, or else "".
+
+    That is the case if the job has remote workers, and `config.timeout` does not exceed its `silence_limit`. The text
+    is not printed here.
+    """
     if not config.remote_workers or config.timeout > silence_limit(config):
         return ""
     return (
@@ -363,7 +367,10 @@ def _with_stored_secret(plan: LaunchPlan, run: Callable[[LaunchPlan], int]) -> i
 
 
 def _latest_round(directory: str) -> int:
-    """Return the round of the checkpoint that a resume would take, or 0 if there is none."""
+    """Return the round of the checkpoint that a resume would take, or 0 if there is none.
+
+    This reads and verifies the checkpoint's files with `latest_whole`, which warns of any that it skips.
+    """
     # This import is deferred because it loads NumPy.
     from kvstore.checkpoint.periodic import latest_whole
 

@@ -143,7 +143,10 @@ class LaunchPlan:
     job: str = field(default_factory=new_job)
 
     def __post_init__(self) -> None:
-        """Raise `ConfigError` for inconsistent process counts, reserved variables or a missing worker command."""
+        """Raise `ConfigError` for inconsistent process counts, reserved variables or a missing worker command.
+
+        If there are local workers, the command must also be an executable on their PATH.
+        """
         workers = counted(self.workers, "worker")
         for name, is_wrong, text in (
             ("workers", self.workers < 1, "must be at least 1"),
@@ -184,7 +187,10 @@ class LaunchPlan:
 
     @property
     def local_workers(self) -> int:
-        """How many workers the supervisor starts on this machine. They have the lowest ranks."""
+        """How many workers the supervisor starts on this machine. They have the lowest ranks.
+
+        That is `workers` minus `remote_workers`, or 0 if another launcher runs the workers.
+        """
         if self.share is not None:
             return 0
         return self.workers - self.remote_workers
@@ -201,12 +207,18 @@ class LaunchPlan:
 
     @property
     def awaited(self) -> int:
-        """The number of remote workers that must join before the job can start."""
+        """The number of remote workers that must join before the job can start.
+
+        That is all `remote_workers` or, in an elastic job, the `initial` workers that are not local.
+        """
         return self.initial - self.local_workers if self.is_elastic else self.remote_workers
 
     @property
     def tolerates_lost_workers(self) -> bool:
-        """Whether the job continues without workers that failed."""
+        """Whether the job continues without workers that failed.
+
+        That holds for a gossip or an elastic job, and whenever `min_workers` or `restarts` is set.
+        """
         return self.gossip or self.is_elastic or self.min_workers > 0 or self.restarts > 0
 
     @property
@@ -221,7 +233,11 @@ class LaunchPlan:
         return f"starting {' and '.join(counted(number, noun) for number, noun in counts if number) or 'the job'}"
 
     def argv(self, process: ProcessSlot) -> list[str]:
-        """Return the command line of `process`, which depends only on its role."""
+        """Return the command line of `process`, which depends only on its role.
+
+        The scheduler's gets `--gossip` in a gossip job, and a server's gets `--import` for each of `imports`. A
+        worker's is `command`.
+        """
         match process.role:
             case Role.SCHEDULER:
                 return [*self.scheduler, *(["--gossip"] if self.gossip else [])]
@@ -301,7 +317,11 @@ class LaunchPlan:
         )
 
     def remote_environment(self, inherited: Mapping[str, str]) -> dict[str, str]:
-        """Return a worker's environment with the job's public address, from which the join token is made."""
+        """Return a worker's environment with the job's public address, from which the join token is made.
+
+        It is the complete `environment` of worker 0, with the public host and the dialed port as the scheduler's
+        address.
+        """
         worker = self.environment(ProcessSlot(Role.WORKER, 0), self.public.dialed_port, inherited)
         return worker | environment_of(root_uri=self.public.host)
 
@@ -331,7 +351,10 @@ class LaunchPlan:
         )
 
     def remark(self, inherited: Mapping[str, str]) -> str:
-        """Return a note that the launcher has limited each worker's threads, or '' if it has not."""
+        """Return a note that the launcher has limited each worker's threads, or '' if it has not.
+
+        It has not if there is at most one local worker, or if `inherited` or the plan sets `OMP_NUM_THREADS`.
+        """
         name = THREADS[0]
         limits = thread_limits(self.local_workers)
         if name not in limits or name in {**inherited, **self.env, **self.worker_env}:

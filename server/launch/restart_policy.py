@@ -132,7 +132,10 @@ class JobSituation:
 
 
 class RestartPolicy:
-    """Decides what follows from each exit, and counts the restarts that are left."""
+    """Decides what follows from each exit, and counts the restarts that are left.
+
+    It only returns decisions, and starts or stops nothing. The module docstring has the rules.
+    """
 
     def __init__(self, plan: LaunchPlan, restarts_left: int) -> None:
         self._plan = plan
@@ -173,6 +176,9 @@ class RestartPolicy:
     def took_part(self, rank: int, roster: RosterView) -> bool:
         """Return whether the worker `rank`, which has exited, was part of the job.
 
+        One whose state is unknown counts as having been part of it, and so does one that fails while the job assembles
+        after a restart.
+
         A worker that fails before the job's first start was not, and neither was a joiner whose slot is still vacant.
         """
         state = roster.state_of(rank)
@@ -182,7 +188,10 @@ class RestartPolicy:
         return state != SlotState.VACANT
 
     def had_no_store(self, exit: Exit, roster: RosterView) -> bool:
-        """Return whether a worker's command has succeeded, and the scheduler is known never to have admitted it."""
+        """Return whether a worker's command has succeeded, and the scheduler is known never to have admitted it.
+
+        That is so if it exited with 0 without having taken part in the job, and its slot has never had a process.
+        """
         rank = exit.process.rank
         if exit.process.role is not Role.WORKER or exit.code != 0 or self.took_part(rank, roster):
             return False
@@ -190,7 +199,11 @@ class RestartPolicy:
         return slot is None or not slot.pid  # The slot of a worker that has left early is vacant too, but has a pid.
 
     def stop(self, exit: Exit, reason: str, advice: str = "") -> StopJob:
-        """Return a `StopJob` for this exit, with extra grace if the workers may be slow to notice the failure."""
+        """Return a `StopJob` for this exit, with extra grace if the workers may be slow to notice the failure.
+
+        The grace is the plan's. `plan.notice` is added if the scheduler has exited, or if another launcher runs the
+        workers.
+        """
         grace = self._plan.grace
         if exit.process.role is Role.SCHEDULER or self._plan.share is not None:
             grace += self._plan.notice  # The workers may learn of the failure only from missing heartbeats.
@@ -230,7 +243,11 @@ class RestartPolicy:
         return self._service_lost(exit, job, reason)
 
     def _scheduler_gave_up(self, roster: RosterView) -> bool:
-        """Return whether the scheduler has exited because of unreachable processes, before any worker finished."""
+        """Return whether the scheduler has exited because of unreachable processes, before any worker finished.
+
+        The final roster must show only lost or vacant workers. Either a server is lost too, or the job has servers and
+        remote workers, and tolerates lost workers.
+        """
         plan = self._plan
         awaited_remote_workers = plan.remote_workers > 0 and plan.servers > 0 and plan.tolerates_lost_workers
         return roster.all_workers_lost and (bool(roster.lost_servers) or awaited_remote_workers)
@@ -249,7 +266,11 @@ class RestartPolicy:
         return self._service_lost(exit, job, _with_root_cause(str(exit), exit, job))
 
     def _service_lost(self, exit: Exit, job: JobSituation, reason: str) -> Decision:
-        """Decide on the loss of a server or the scheduler: restart the job if it can, or else stop it with advice."""
+        """Decide on the loss of a server or the scheduler: restart the job if it can, or else stop it with advice.
+
+        A restart uses one of `restarts_left`, and needs a checkpoint directory or the scheduler's request. A draining
+        job, or rejected settings, stop it without advice.
+        """
         if not _is_recoverable(exit, job):
             return self.stop(exit, reason)
         if self._spend_job_restart(exit, job.now):
@@ -374,7 +395,12 @@ class RestartPolicy:
         return Replace(f"{reason} before it had joined; starting a replacement")
 
     def _is_still_needed(self, exit: Exit, roster: RosterView) -> bool:
-        """Return whether the job still needed this worker, so that a replacement or a restart would be of use."""
+        """Return whether the job still needed this worker, so that a replacement or a restart would be of use.
+
+        It did not if the worker had left the job, or an elastic job has finished. A remote worker is needed unless its
+        `join` is exiting or the roster is final. A local one is needed until the roster is final, and afterwards only
+        if a lost server has failed all workers.
+        """
         rank = exit.process.rank
         if roster.state_of(rank) == SlotState.LEFT:
             return False
@@ -457,13 +483,19 @@ class RestartPolicy:
         return True
 
     def _used_up(self) -> str:
-        """Return a sentence to append to a message, saying that `--max-restarts` is used up, or '' if it is not."""
+        """Return a sentence to append to a message, saying that `--max-restarts` is used up, or '' if it is not.
+
+        It is also '' for a job that has no restarts at all.
+        """
         if self._plan.restarts and not self.restarts_left:
             return f". The job has used up --max-restarts {self._plan.restarts}"
         return ""
 
     def _advice(self, exit: Exit) -> str:
-        """Return a sentence to append to a message, with the settings that would have let the job survive this exit."""
+        """Return a sentence to append to a message, with the settings that would have let the job survive this exit.
+
+        If the restarts are used up, it says that instead. It is '' for a gossip job.
+        """
         plan = self._plan
         if plan.gossip:
             return ""  # A gossip job has no checkpoints, since each worker holds a whole model.

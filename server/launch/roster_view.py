@@ -56,7 +56,10 @@ class RosterView:
         return bool(self.slots)
 
     def state_of(self, rank: int) -> str | None:
-        """Return the `SlotState` of a worker (in a gossip job, the phase of an active one); None if it is unknown."""
+        """Return the `SlotState` of a worker (in a gossip job, the phase of an active one); None if it is unknown.
+
+        While the job awaits its start, every rank is `JOINING`.
+        """
         if self.awaits_start:
             return SlotState.JOINING
         for slot in self.slots:
@@ -114,7 +117,10 @@ class RosterView:
 
     @property
     def first_step(self) -> int | None:
-        """The step at which this launch began to train, or None if no initial worker has reported its throughput."""
+        """The step at which this launch began to train, or None if no initial worker has reported its throughput.
+
+        It is the lowest first step among all `throughputs`.
+        """
         for slot in self.slots:
             # Only a worker that joined later reports a `first_step` of its own.
             if (report := slot.report) and report.throughput and report.first_step is None:
@@ -123,7 +129,10 @@ class RosterView:
 
     @property
     def failed_checkpoints(self) -> tuple[int, str]:
-        """The number of latest checkpoints that have failed, and the cause, according to the finished workers."""
+        """The number of latest checkpoints that have failed, and the cause, according to the finished workers.
+
+        It is the highest count that one of them has reported, or `(0, "")` without a report.
+        """
         reports = [slot.report for slot in self.workers(SlotState.LEFT).values() if slot.report is not None]
         return max((report.failed_checkpoints for report in reports), default=(0, ""))
 
@@ -147,6 +156,9 @@ class RosterView:
 
     @property
     def all_workers_lost(self) -> bool:
-        """Whether the job is over although no worker has finished."""
+        """Whether the job is over although no worker has finished.
+
+        The roster must be final, and every worker's slot lost or vacant.
+        """
         states = {slot.state for slot in self.slots if slot.role is Role.WORKER}
         return self.is_final and states <= {SlotState.LOST, SlotState.VACANT}
