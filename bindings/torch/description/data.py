@@ -32,6 +32,9 @@ Summary = dict[str, int | float]
 def summarize_samples(loader: DataLoader[Any]) -> dict[str, list[int | float]]:
     """Return `Part.samples` for a loader's dataset: for each field, one number per sample read.
 
+    Up to `MAX_DESCRIBED_SAMPLES` samples are read twice each, through a new loader and with seeded generators, and
+    fewer if that takes more than `SECONDS`. At most `MAX_DESCRIBED_FIELDS` fields are kept.
+
     The dataset must have a length. Fields that differ between two reads of a sample are left out.
     """
     # Each index is read twice in a row, to find the fields that augmentation changes.

@@ -139,7 +139,11 @@ class Reducer:
         return channel.bytes_sent
 
     def stats(self) -> dict[str, Any]:
-        """Return `sent_bytes`, `raw_bytes` and `wait_seconds` under 'total', as `CodecHook.stats` does."""
+        """Return `sent_bytes`, `raw_bytes` and `wait_seconds` under 'total', as `CodecHook.stats` does.
+
+        `raw_bytes` is what a ring all-reduce among M machines would send: 2 (M - 1) / M times the uncompressed bytes of
+        this rank's rail. `wait_seconds` counts only the time in `wait`.
+        """
         machines = len(self._layout.machines)
 
         # A ring all-reduce among M machines sends 2 (M - 1) / M times the data.
@@ -187,6 +191,8 @@ class Reducer:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Replace the plan and the residuals by a saved state. Every rank must call this.
 
+        Nothing is sent here, but the ranks compare their settings again at the next `submit`.
+
         Raises CheckpointError, and changes nothing, if the state does not fit.
         """
         entries, self._memory = SavedReducerState.parse(state, self._params.type).restore(self._rank, self._layout)
@@ -226,7 +232,10 @@ class Reducer:
         return self._average(flat, gradients, pieces)
 
     def _begin_rows(self, name: str, gradient: Tensor) -> Steps[Tensor]:
-        """Sum a sparse gradient within the machine, count its bytes, and return the background thread's steps."""
+        """Sum a sparse gradient within the machine, count its bytes, and return the background thread's steps.
+
+        A flat layout has no such sum, and only the first rail counts the bytes.
+        """
         if self._machine is not None:
             gradient = self._machine.sum_rows(name, gradient)
         if self._rail == 0:
@@ -303,7 +312,11 @@ class Reducer:
             job.future.set_exception(error)
 
     def _fail(self, error: Exception) -> None:
-        """Record `error` for all later calls, and close the channels, so that the other ranks fail too."""
+        """Record `error` for all later calls, and close the channels, so that the other ranks fail too.
+
+        A copy of a `KVStoreError` is kept, and any other error is wrapped in one. The machine is closed with `abort`,
+        and the frames of the traceback are cleared, so that nothing keeps gloo's connections open.
+        """
         if isinstance(error, KVStoreError):
             self._failure = error.fresh()
         else:
@@ -318,6 +331,9 @@ class Reducer:
 
     def _compare(self, flat: Tensor, gradients: Sequence[GradientSpec], settings: Settings | None) -> Steps[None]:
         """Compare the `settings`, if given, and the gradients' fingerprints with the other ranks.
+
+        This is a generator for the background thread. The fingerprints are compared only if the check still `wants`
+        this bucket.
 
         Along with the settings, the ranks agree on the segment size, and on whether to encode on their devices.
         """
@@ -379,7 +395,10 @@ class Reducer:
             )
 
     def _open(self) -> BaseChannel:
-        """Return the channel among all ranks, and connect it on first use."""
+        """Return the channel among all ranks, and open it on first use with the function from `connect_by`.
+
+        It is closed when the reducer is freed.
+        """
         if self._channel is None:
             assert self._connect is not None
             self._channel = self._connect()

@@ -41,7 +41,7 @@ _Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
 def mean_key(piece: TensorPiece) -> str:
-    """Return the key under which a piece's owner keeps the state for encoding the piece's mean."""
+    """Return 'parameter/index/mean', the key under which a piece's owner keeps the state for encoding its mean."""
     return piece.key + _MEAN
 
 
@@ -52,6 +52,7 @@ class PieceMemory:
     """
 
     def __init__(self, loaded: dict[str, dict[str, Array]] | None = None) -> None:
+        """Keep the `loaded` arrays, by piece and part, until their first use. No encoder exists yet."""
         self._loaded = loaded or {}
         self._encoders: dict[str, KeyEncoder] = {}
         self.residuals: dict[str, Tensor] = {}
@@ -112,7 +113,10 @@ class _Parameter(msgspec.Struct):
 
 
 class SavedReducerState(msgspec.Struct):
-    """A validated state of the hook. `world_size` is 0 if it was saved before the first step."""
+    """A state of the hook, in the module's format. `world_size` is 0 if it was saved before the first step.
+
+    The constructor validates nothing; `parse` does.
+    """
 
     codec: str
     rank: _Count = 0
@@ -125,21 +129,22 @@ class SavedReducerState(msgspec.Struct):
     def of(
         cls, codec: str, rank: int, layout: RailLayout, entries: Mapping[str, ParameterCuts], memory: PieceMemory
     ) -> SavedReducerState:
-        """Return a copy of a reducer's plan entries and memory."""
+        """Create a saved state with copies of a reducer's plan entries and memory. A flat layout lists no machines."""
         parameters = {name: _Parameter([*entry.shape], entry.round, [*entry.cuts]) for name, entry in entries.items()}
         machines = [] if layout.is_flat else [[*ranks] for ranks in layout.machines]
         return cls(codec, rank, layout.world_size, machines, parameters, memory.saved())
 
     @property
     def layout(self) -> RailLayout:
-        """The layout in which the state was saved."""
+        """The layout in which the state was saved: that of `machines`, or a flat one if none are listed."""
         return RailLayout.of(self.machines or [range(self.world_size)])
 
     @classmethod
     def parse(cls, state: object, codec: str) -> SavedReducerState:
         """Validate and copy a result of `as_dict`, for a hook with this codec.
 
-        Raises CheckpointError if the state is damaged, has an unknown version, or belongs to another codec.
+        Raises CheckpointError if the state is damaged, has an unknown version, or belongs to another codec. A state
+        without parameters suits any codec.
         """
         version = state.get("version") if isinstance(state, Mapping) else None
         if version not in (1, VERSION):
@@ -173,7 +178,10 @@ class SavedReducerState(msgspec.Struct):
         return {"version": VERSION, **fields, "parameters": parameters, "memory": self._copy_memory()}
 
     def check_owner(self, rank: int, world_size: int) -> None:
-        """Raise CheckpointError if the state has residuals that belong to another rank or world size."""
+        """Raise CheckpointError if the state has residuals that belong to another rank or world size.
+
+        A state with an empty `memory` suits any rank.
+        """
         if self.memory and (rank, world_size) != (self.rank, self.world_size):
             raise CheckpointError(
                 f"the hook's state holds the residuals of rank {self.rank} of {self.world_size}, but this is rank "

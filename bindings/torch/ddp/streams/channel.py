@@ -105,7 +105,10 @@ class StreamChannel(BaseChannel):
         self._pump.stop()
 
     def _send(self, tag: int, messages: Sequence[Tensor], most: int) -> Future[dict[int, bytearray]]:
-        """Copy the peers' messages to the host, queue them, and return the future of the peers' own messages."""
+        """Copy the peers' messages to the host, queue them, and return the future of the peers' own messages.
+
+        Their sizes, with headers, are added to `bytes_sent`.
+        """
         others = {peer: message for peer, message in zip(self.ranks, messages, strict=True) if peer != self.name}
 
         # A message that goes to several peers is copied only once. Tensors hash by identity.
@@ -167,6 +170,8 @@ class _Pump:
 
     def stop(self) -> None:
         """Ask the thread to write the queued bytes and then close. This returns at once.
+
+        The thread gets at most `_DRAIN_SECONDS` for the writing, counted from the first call.
 
         Other ranks may need those bytes to report a mismatch.
         """
@@ -289,7 +294,7 @@ class _Pump:
 
 
 def _end_writing(stream: socket.socket) -> None:
-    """Shut down the writing side of a socket, so that the peer sees the end of the stream.
+    """Shut down the writing side of a socket, so that the peer sees the end of the stream. Errors are ignored.
 
     Closing is not enough, because forked processes, such as a DataLoader's, have copies of the socket.
     """

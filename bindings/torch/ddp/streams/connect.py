@@ -58,6 +58,9 @@ class _Progress(msgspec.Struct):
 def fastest_channel(channel: CollectiveChannel, timeout: timedelta) -> BaseChannel:
     """Return a `StreamChannel` if some ranks are far apart and all can be connected, and otherwise `channel`.
 
+    Ranks are far apart if they are on several machines, and the measured round trip stays at or above
+    `FAR_ROUND_TRIP_SECONDS`. Each rank then starts a tunnel with a gateway, and dials the others.
+
     Every rank must call this. `timeout` is the process group's. Raises the errors of `exchange`, and ParameterError for
     an invalid environment variable.
     """
@@ -106,7 +109,10 @@ def _effective_round_trip(round_trip: float) -> float:
 
 
 def _settings() -> Config:
-    """Return a `Config` from the three environment variables that apply to streams. The others are for stores."""
+    """Return a `Config` from the three environment variables that apply to streams. The others are for stores.
+
+    They set `gateway_port`, `dead_after` and `heartbeat`. Invalid values, including those of the port range, raise.
+    """
     variables = {ENVIRONMENT[name] for name in ("gateway_port", "dead_after", "heartbeat")}
     config = read_config({name: text for name, text in os.environ.items() if name in variables}, required=())
     parse_ports(config.gateway_port or "0", "gateway_port")
@@ -134,14 +140,14 @@ def _start_gateway(secret: str, config: Config) -> tuple[Tunnel | None, _Gateway
 
 
 def chosen_interface() -> str:
-    """Return the network interface that the user has chosen for gloo, or else for NCCL, or ''."""
+    """Return the first interface in GLOO_SOCKET_IFNAME, or else the one that is chosen for NCCL, or ''."""
     return os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0] or nccl_interface()
 
 
 def own_host(secret: str) -> str:
     """Return this machine's address on gloo's or NCCL's interface, or else on the route to MASTER_ADDR.
 
-    Raises AddressError if there is none.
+    Without MASTER_ADDR, the route to this machine's own host name is used. Raises AddressError if there is no address.
     """
     interface = chosen_interface()
     master = os.environ.get("MASTER_ADDR", "")
@@ -171,8 +177,9 @@ def _connect(
 ) -> dict[int, socket.socket] | None:
     """Connect a stream between each pair of ranks, and return this rank's sockets by peer. This is a collective.
 
-    Return None, so that collectives remain in use, if a pair does not connect in time or all links turn out to be
-    short. The sockets are registered with `cleanup`.
+    Each pair dials in both directions, and keeps the stream with the shorter round trip. Return None, so that
+    collectives remain in use, if all links turn out to be short, or, with a warning, if a pair does not connect within
+    `_CONNECT_SECONDS`. The sockets are registered with `cleanup`.
     """
     rank = channel.rank
     offers = list(channel.all_gather(offer, "the gateways of the streams", _GatewayOffer).values())

@@ -79,7 +79,11 @@ class Mailbox:
         return self._progress + self._timeout if self._exchanges else math.inf
 
     def begin(self, tag: int, messages: Mapping[int, memoryview], most: int, now: float) -> None:
-        """Start exchange `tag`: queue a message for each other rank, and expect at most `most` bytes from each."""
+        """Start exchange `tag`: queue a message for each other rank, and expect at most `most` bytes from each.
+
+        Peers whose stream has ended are sent nothing. The timeout restarts from `now`, and the exchange may end at
+        once.
+        """
         exchange = self._exchanges[tag] = _Exchange(most, set())
         for peer, stream in self._streams.items():
             if not stream.ended:
@@ -128,7 +132,10 @@ class Mailbox:
                 return
 
     def ended(self, peer: int) -> None:
-        """Record that a peer's stream has ended. Only the exchanges that still lack its message fail."""
+        """Record that a peer's stream has ended. Only the exchanges that still lack its message fail.
+
+        The bytes that are queued for that peer are dropped, so other exchanges may complete.
+        """
         self._streams[peer].ended = True
         self._streams[peer].unsent.clear()
         for tag, exchange in list(self._exchanges.items()):
@@ -160,7 +167,11 @@ class Mailbox:
             del self._exchanges[tag]
 
     def _outcome(self, tag: int) -> Outcome | None:
-        """Return an exchange's error, or remove and return its messages if it is complete. None means it is pending."""
+        """Return an exchange's error, or remove and return its messages if it is complete. None means it is pending.
+
+        The errors are a PayloadError if a peer announces too many bytes, and a PeerLostError if a stream has ended
+        without its message.
+        """
         exchange = self._exchanges[tag]
         for peer, stream in self._streams.items():
             if stream.announced(tag) > exchange.most:
