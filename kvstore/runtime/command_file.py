@@ -30,11 +30,16 @@ class CommandFile:
     """The file that holds one command's `CommandState`. Without a path, it records nothing."""
 
     def __init__(self, path: Path | None = None) -> None:
+        """Keep `path`. The file is neither created nor read."""
         self.path = path
 
     @classmethod
     def of_worker(cls, config: Config) -> CommandFile:
-        """Return the file of this process's command, or a pathless one if `config` is for another job or worker."""
+        """Return the file of this process's command, or a pathless one if `config` is for another job or worker.
+
+        The path comes from `GRADKV_COMMAND_FILE`, and the result is also pathless if that is unset. It counts only if
+        the environment has the root port and worker ID of `config`.
+        """
         # The path is inherited through the environment, so it counts only if that names the same job and worker.
         path = os.environ.get(VARIABLE)
         expected_env = environment_of(root_port=config.root_port, worker_id=config.worker_id)
@@ -68,7 +73,11 @@ class CommandFile:
 
 
 def note_failure_at_exit() -> None:
-    """Register an exit handler that records a refusal, even one that ends this process before it has a store."""
+    """Register an exit handler that records a refusal, even one that ends this process before it has a store.
+
+    This does nothing unless `GRADKV_COMMAND_FILE` is set. The handler passes the program's uncaught exception to
+    `CommandFile.note_failure`.
+    """
     if path := os.environ.get(VARIABLE):
         # Python sets `sys.last_value` to the exception that has ended the program.
         atexit.register(lambda: CommandFile(Path(path)).note_failure(getattr(sys, "last_value", None)))

@@ -70,7 +70,10 @@ def prepare_fork_server() -> None:
 
 
 def _announce_exit() -> None:
-    """Create the flag file that tells a fork server's children that the training process is exiting."""
+    """Create the flag file that tells a fork server's children that the training process is exiting.
+
+    This does nothing if the folder of `multiprocessing` is missing.
+    """
     if flag := _exit_flag():
         flag.touch()
 
@@ -117,6 +120,8 @@ def _serve_loaders() -> None:
 def _install_handler(has_ended: Callable[[], bool], patience: float) -> None:
     """Make SIGTERM end this process only once `has_ended` returns True, or `patience` seconds later.
 
+    This starts that daemon thread, which exits the process with code 0, and takes over the signal wakeup descriptor.
+
     A thread waits for the signal on a pipe. Forked children get the default action back.
     """
     reader, writer = os.pipe()
@@ -159,6 +164,8 @@ def _end_after_sigterm(signals: int, has_ended: Callable[[], bool], patience: fl
 
 def _share_exit() -> None:
     """Before the first fork, create a shared byte that this process sets when it begins to exit.
+
+    This does nothing unless PyTorch's loader has been imported, or if this process already has its byte.
 
     At exit, `multiprocessing` runs its finalizers, then terminates the loaders' workers and waits for them. The byte
     lets those workers end at once.

@@ -24,6 +24,7 @@ class PendingDeviceWrites:
     """
 
     def __init__(self) -> None:
+        """Create the reentrant lock, and start with no pending pulls."""
         self.lock = threading.RLock()
         self.pending: dict[DeviceWriteHandle, threading.Thread] = {}
         """The unwritten pulls in the order of their start, each with the thread that started it."""
@@ -36,7 +37,11 @@ class PendingDeviceWrites:
         return delivery
 
     def write_arrived(self) -> None:
-        """Write the arrays of the arrived pulls that were started by this thread, or by a thread that has ended."""
+        """Write the arrays of the arrived pulls that were started by this thread, or by a thread that has ended.
+
+        This does not wait for pulls that have not arrived. An error of a write fails that pull's handle, and is not
+        raised.
+        """
         if not self.pending:
             return
         with self.lock:
@@ -71,7 +76,10 @@ class DeviceWriteHandle(Handle):
         self._write: Callable[[], Any] | None = write
 
     def done(self) -> bool:
-        """Write the arrays if the values have arrived, and return whether the call is done."""
+        """Write the arrays if the values have arrived, and return whether the call is done.
+
+        The arrays of older pulls that have arrived are written first. This does not wait for the transfer.
+        """
         if self._write is not None and self._arrival.done():
             self._deliveries.write_through(self)
         return super().done()

@@ -42,6 +42,7 @@ class Handle:
     # This is no `concurrent.futures.Future`, whose conditions cost a tenth of the time of a small key's push or pull.
 
     def __init__(self, what: str) -> None:
+        """Create a pending handle with no callbacks, no hooks, and zeroed timings."""
         self.what = what
         self._guard = threading.RLock()
         self._is_done = False
@@ -121,12 +122,18 @@ class Handle:
         return self._result
 
     def give_up(self) -> None:
-        """Abandon the call, and return once it can no longer write to the caller's arrays."""
+        """Abandon the call, and return once it can no longer write to the caller's arrays.
+
+        This calls the `interrupted` hook that the store has set. It does nothing without one, as after `claim`.
+        """
         if (interrupted := self.interrupted) is not None:
             interrupted()
 
     def claim(self) -> None:
-        """Commit to waiting for this call: Ctrl-C ends only the wait, and no other call writes its device arrays."""
+        """Commit to waiting for this call: Ctrl-C ends only the wait, and no other call writes its device arrays.
+
+        This clears the `interrupted` hook, so that `give_up` does nothing. It does not wait.
+        """
         self.interrupted = None
 
     def join(self, timeout: float | None = None) -> bool:

@@ -66,7 +66,10 @@ _holds: list[_Held] = []  # This has at most one item: the main thread's outermo
 
 
 def defer_interrupts() -> contextlib.AbstractContextManager[None]:
-    """Return a context that defers Ctrl-C until its end. It does nothing if nested, or outside the main thread."""
+    """Return a context that defers Ctrl-C until its end. It does nothing if nested, or outside the main thread.
+
+    The context wraps the current SIGINT handler. It also does nothing if that handler is not a Python callable.
+    """
     if _holds or threading.current_thread() is not threading.main_thread():
         return contextlib.nullcontext()
     handler = getsignal(SIGINT)
@@ -75,7 +78,10 @@ def defer_interrupts() -> contextlib.AbstractContextManager[None]:
 
 @contextlib.contextmanager
 def interruptible() -> Iterator[None]:
-    """Let Ctrl-C interrupt this part of a `defer_interrupts` block. A deferred one is raised on entry."""
+    """Let Ctrl-C interrupt this part of a `defer_interrupts` block. A deferred one is raised on entry.
+
+    Outside such a block, or outside the main thread, this does nothing.
+    """
     hold = _current()
     if hold is None:
         yield
@@ -100,7 +106,7 @@ def postpone(error: BaseException) -> None:
 
 
 def count_as_uncaught(interrupt: KeyboardInterrupt) -> None:
-    """Record `interrupt` as the uncaught exception, for a framework that turns Ctrl-C into `sys.exit`.
+    """Store `interrupt` in `sys.last_value` as if uncaught, for a framework that turns Ctrl-C into `sys.exit`.
 
     Otherwise a store would close cleanly at exit and wait for its servers, which may be gone.
     """
@@ -109,7 +115,10 @@ def count_as_uncaught(interrupt: KeyboardInterrupt) -> None:
 
 @functools.cache
 def report_briefly() -> None:
-    """Install an exception hook that prints one line for an uncaught Ctrl-C, in place of each worker's traceback."""
+    """Install an exception hook that prints one line for an uncaught Ctrl-C, in place of each worker's traceback.
+
+    Only the first call has an effect. Other exceptions go to the previous `sys.excepthook`.
+    """
     previous_hook = sys.excepthook
 
     def report(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:

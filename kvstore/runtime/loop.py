@@ -60,7 +60,11 @@ class Loop:
 
     @classmethod
     def for_job(cls, config: Config, state_machine: StateMachine, transport: Transport, job: str = "") -> Self:
-        """Return a loop configured by `config`. `job`, if given, overrides the job's id there."""
+        """Return a loop configured by `config`. `job`, if given, overrides the job's id there.
+
+        Its `Wire` has the limits and the checksum setting of `config`. It ticks four times per heartbeat, and at least
+        every 0.1 seconds.
+        """
         wire = Wire(job or config.job, config.limits, config.checksum)
         return cls(state_machine, transport, wire, tick_every=min(0.1, config.heartbeat / 4))
 
@@ -118,7 +122,10 @@ class Loop:
                 self.wire = replace(self.wire, job=action.job)
 
     def send(self, action: Send) -> bool:
-        """Encode and send one message, and return False if there is no connection to its recipient."""
+        """Encode and send one message, and return False if there is no connection to its recipient.
+
+        An `Ack` or `Values` message is first stamped with the current time, in `sent_at`.
+        """
         message = action.message
 
         # Stamp the message only now, after the work that followed the state machine's `now`.
@@ -178,6 +185,9 @@ class Loop:
 
 
 def failure_of(sender: str, error: Exception, sequence: int | None) -> Send:
-    """Return the `Failed` message that reports `error` to `sender`, in answer to its message `sequence`."""
+    """Return the `Send` of a `Failed` message that reports `error` to `sender`, for its message `sequence`.
+
+    The error's text is cut to `TEXT_LIMIT` characters.
+    """
     name, text, facts = to_wire(error)
     return Send(sender, Failed(failure=Failure(name, text[:TEXT_LIMIT], facts), sequence=sequence))

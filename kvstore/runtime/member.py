@@ -83,6 +83,9 @@ permanently.
 def silence_limit(config: Config) -> float:
     """Return the seconds without a heartbeat after which a process counts as dead.
 
+    That is `dead_after`, plus three heartbeats and `RECONNECT_SECONDS` in a job with remote workers or behind a
+    gateway.
+
     A job with remote workers survives every outage shorter than `dead_after`. The silence is longer than the outage:
     the last heartbeat was sent before it, and the next one has to wait for a new connection.
     """
@@ -194,7 +197,11 @@ class Member:
         return events
 
     def concerns(self, message: Message) -> bool:
-        """Return whether a message from the scheduler is about membership, and not the answer to another request."""
+        """Return whether a message from the scheduler is about membership, and not the answer to another request.
+
+        These are `Waiting`, `Start`, `Roster` and `Probe`, the `Ack` or `Failed` that answers this process's `Leave`,
+        and a `Failed` without a sequence number.
+        """
         leave_sequence = None if self._leave is None else self._leave.sequence
         match message:
             case Waiting() | Start() | Roster() | Probe():
@@ -307,7 +314,11 @@ class Member:
         return [Send(SCHEDULER, Beat(trains=True, holds_model=self.holds_model))]
 
     def report_progress(self, progressed_at: float, now: float) -> list[Action]:
-        """Return a `Progress` notice for the scheduler if data has moved since the last one, and that is old enough."""
+        """Return a `Progress` notice for the scheduler if data has moved since the last one, and that is old enough.
+
+        The result is empty unless this process is active. Notices are at least a heartbeat apart, or an eighth of the
+        timeout if that is shorter.
+        """
         interval = min(self.config.heartbeat, self.config.timeout / 8)
         if (
             self.state is not ACTIVE
@@ -319,7 +330,11 @@ class Member:
         return [Send(SCHEDULER, Progress(every=interval))]
 
     def learn_of(self, gone: Gone) -> None:
-        """Record that another process is gone. The news may come from a server before the scheduler's roster does."""
+        """Record that another process is gone. The news may come from a server before the scheduler's roster does.
+
+        This updates the local roster, and queues an event if the roster takes it as news. A notice about this process
+        itself is ignored.
+        """
         if not self._is_self(gone) and self.roster.note_gone(gone):
             self._events.append(gone)
 
@@ -330,7 +345,8 @@ class Member:
     def leave(self, now: float) -> list[Action]:
         """Begin to leave the job cleanly, and return the `Leave` message.
 
-        Leaving is complete when `state` is `LEFT`.
+        An active process becomes `LEAVING`, and leaving is complete when `state` is `LEFT`. A process that is still
+        joining is `LEFT` at once. In any other state, nothing changes and the result is empty.
         """
         if self.state not in (JOINING, ACTIVE):
             return []
@@ -341,6 +357,8 @@ class Member:
 
     def abort(self, refused: bool = False) -> list[Action]:
         """Return the `Exited` message that reports this process's failure, so that the others learn of it at once.
+
+        This sets `has_aborted` if there is a rank, but does not change `state`.
 
         `refused` marks an error that the same command would raise again. A process without a rank sends nothing.
         """
@@ -375,7 +393,10 @@ class Member:
         )
 
     def _begin(self, message: Start) -> list[Action]:
-        """Become active with the rank, servers and roster of `Start`, and return the `Adopt` action for its job."""
+        """Become active with the rank, servers and roster of `Start`, and return the `Adopt` action for its job.
+
+        The `Start` is queued as an event on the first start, and on later ones if this process `returns`.
+        """
         is_first_start = not self.joined
         self.state = ACTIVE
         self.waiting_text = ""
@@ -442,6 +463,9 @@ class Member:
     def drop_out(self, error: KVStoreError) -> None:
         """Handle that the job has refused, removed or lost this process: join again if allowed, or else fail.
 
+        Failing sets `state` to `FAILED`, stores `error`, and queues it as an event. It is not raised. Joining again
+        sets `state` to `JOINING`, and a later `tick` registers.
+
         A process that may return but was already leaving counts as having left.
         """
         if not self._may_return(error):
@@ -493,8 +517,8 @@ class MemberStateMachine(StateMachine):
         return self.member.state is LEFT
 
     def transfer(self) -> Transfer | None:
-        """Return the transfer whose progress the user should see, or None."""
+        """Return the transfer whose progress the user should see, or None. This base class always returns None."""
         return None
 
     def end(self, error: KVStoreError) -> None:
-        """Fail all pending calls with `error`."""
+        """Fail all pending calls with `error`. This base class does nothing; a worker's state machine overrides it."""

@@ -91,6 +91,8 @@ class TransferAgreement:
     def withdraw(self, rounds: Mapping[Key, int]) -> None:
         """Leave the current meeting, and cancel all workers' offers up to these rounds of these keys.
 
+        This worker's offers are dropped at once, and a `Withdrawal` for the peers is put in `outbox`.
+
         A worker that `is_committed` must not call this.
         """
         self.leave()
@@ -98,7 +100,11 @@ class TransferAgreement:
 
     @property
     def is_due(self) -> bool:
-        """Whether this worker should `join` now: it has new offers, or it has any offers and a peer is waiting."""
+        """Whether this worker should `join` now: it has new offers, or it has any offers and a peer is waiting.
+
+        It is False without open offers, and once this worker has joined the current meeting. An offer is new if it was
+        not in the last meeting that took place.
+        """
         joined = self._offers[self._meeting]
         if not self._own or self._rank in joined:
             return False
@@ -115,7 +121,7 @@ class TransferAgreement:
         return self._ranks - {self._rank, *heard[self._meeting]}
 
     def join(self) -> None:
-        """Join the current meeting by sending all of this worker's open offers."""
+        """Join the current meeting: put all of this worker's open offers in `outbox`, and record them here too."""
         self._send(Offers(self._meeting, list(self._own)))
 
     def leave(self) -> None:

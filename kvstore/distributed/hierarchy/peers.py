@@ -89,7 +89,7 @@ class MachinePeers:
         self._queues[peer].put((_Header(key, round, None if array is None else array.nbytes, failure), array))
 
     def has(self, peer: int, key: Key, round: int) -> bool:
-        """Return whether the peer's message for this key and round has arrived, or never will."""
+        """Return whether the peer's message for this key and round is in the inbox, or its connection has ended."""
         with self._changed:
             return round in self._inbox[peer, key] or peer in self._ended
 
@@ -109,7 +109,7 @@ class MachinePeers:
             return rounds.get(round, PeerMessage())
 
     def sending_to(self) -> set[int]:
-        """Return the peers for which messages are queued."""
+        """Return the peers for which messages are queued or being sent."""
         with self._changed:
             # The unary plus drops the peers whose count is 0.
             return set(+self._unsent)
@@ -133,7 +133,10 @@ class MachinePeers:
                     connection.shutdown(socket.SHUT_RDWR)
 
     def close(self, process: int) -> None:
-        """Disconnect all peers and end the threads, but only in `process`: a forked child shares the sockets."""
+        """Disconnect all peers and tell the threads to end, without waiting for them.
+
+        This does nothing unless the current process ID is `process`, because a forked child shares the sockets.
+        """
         if os.getpid() == process:
             self.disconnect(self.ranks)
             for queue in self._queues.values():
@@ -211,12 +214,15 @@ class Topic:
         return True
 
     def receive(self, peer: int) -> Any:
-        """Return the peer's next message, or None if it has not arrived."""
+        """Remove, decode and return the peer's next message. Return None at once if it has not arrived."""
         return self._decoder.decode(self._next.pop(peer).data) if self.has_next(peer) else None
 
 
 def connect(group: Group, job: str, machine: str, timeout: float) -> MachinePeers | None:
     """Connect this worker to the workers of the job that pass the same `machine`, and return the connections.
+
+    The result is a `MachinePeers` with running threads. The connections are Unix sockets, one in each direction for
+    each peer.
 
     Return None if this worker is alone on its machine, if all workers are on it, or if the system is not Linux. Every
     worker must call this. It raises the errors of `Group.all_gather`, and JoinError if the sockets fail.

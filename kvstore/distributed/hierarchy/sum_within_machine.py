@@ -87,7 +87,10 @@ def find_peers(store: DistStore, machine: str) -> MachinePeers | None:
 
 
 def _warn_if_machine_is_shared(store: DistStore) -> None:
-    """Warn if this late joiner shares its host with some but not all workers, and so adds to its traffic."""
+    """Warn if this late joiner shares its host with some but not all workers, and so adds to its traffic.
+
+    It asks the scheduler for the workers' hosts.
+    """
     hosts = store.hosts_of_workers()
     neighbors = [rank for rank, host in hosts.items() if host == hosts.get(store.rank)]
     if 1 < len(neighbors) < len(hosts):
@@ -135,6 +138,8 @@ class MachineReducer:
     def covers(self, key: Key) -> bool:
         """Return whether `key` is summed within the machine, which needs a live owner and a suitable codec.
 
+        A key that `assign` has not given an owner is not covered.
+
         A codec such as `ef21` is not suitable, because its state on the servers is per worker. That is logged once.
         """
         gone = self._peers.ended()
@@ -155,12 +160,18 @@ class MachineReducer:
     def all_reduce(self, values: Mapping[Key, Any], outs: Mapping[Key, Any], priority: int, place: Place) -> Handle:
         """Start summing `values` over all workers into `outs`, like `pushpull_async`, and return the handle.
 
+        The handle is a `Reduction`. Its first steps run now, and the rest only while a caller waits or calls `advance`.
+
         The values of keys that `covers` accepts, and all outs, must be in host memory.
         """
         return self._start(partial(self._reduce, values, outs, priority, place))
 
     def leave_out(self, keys: Iterable[Key]) -> None:
-        """Tell the owners of `keys` not to wait for this worker, which has aborted the next round of these keys."""
+        """Tell the owners of `keys` not to wait for this worker, which has aborted the next round of these keys.
+
+        Only keys that `covers` accepts count. Their local round numbers advance, and each other owner is sent a message
+        without data. The store's round is not aborted here.
+        """
         with self._lock:
             for key in filter(self.covers, keys):
                 self._rounds[key] += 1
@@ -176,6 +187,9 @@ class MachineReducer:
 
     def run(self, reduction: Reduction, timeout: float | None) -> None:
         """Advance all reductions until `reduction` is done, for at most `timeout` seconds.
+
+        Neither the end of `timeout` nor the reduction's error is raised. Peers that the job has lost or replaced are
+        disconnected meanwhile.
 
         The reduction fails if a peer keeps it waiting beyond the store's deadline. Ctrl-C interrupts only the waits
         between steps.
@@ -265,6 +279,8 @@ class MachineReducer:
     def _pull(self, parts: list[Handle], priority: int, targets: Mapping[Key, Any]) -> Steps:
         """Pull results that no owner passes on into `targets`, and yield until they have arrived.
 
+        The pull's handle is added to `parts`, and its error is raised.
+
         The servers still have these results, because the next round waits for this worker.
         """
         pull = self._store.pull_async([*targets], [*targets.values()], priority)
@@ -273,7 +289,10 @@ class MachineReducer:
         yield from until_done([pull])
 
     def _leave_out_unsummed(self, owned: Iterable[Key]) -> None:
-        """Abort the round of `owned` keys that this worker will not push, so that the others need not wait."""
+        """Abort the round of `owned` keys that this worker will not push, so that the others need not wait.
+
+        This calls the store's `leave_out`, and ignores a KVStoreError or a store that was freed.
+        """
         with contextlib.suppress(KVStoreError, ReferenceError):  # The store may be closed or freed.
             self._store.leave_out([*owned], "was interrupted while it summed the gradients of its machine")
 
@@ -413,6 +432,9 @@ class MachineReducer:
     def _sum(self, key: Key, round: int, own: NDArray) -> MachineSum:
         """Add this worker's gradient and its peers' in rank order, and return the sum in a new array.
 
+        The peers' gradients are removed from the inbox, without waiting. The result is a `MachineSum` with the number
+        of gradients in it.
+
         The sum lacks the gradient of a peer that has aborted the round or exited. The servers decide whether that round
         counts, and otherwise report the cause.
         """
@@ -449,7 +471,11 @@ class Reduction(Handle):
         self.awaited_since = 0.0
 
     def resume(self) -> None:
-        """Run the steps until they have to wait. Resolve or fail this handle if they end."""
+        """Run the steps until they have to wait. Resolve or fail this handle if they end.
+
+        Otherwise record the `awaited` peers, and restart `awaited_since` if they have changed. This does nothing once
+        the handle is done.
+        """
         if self.done():
             return
         try:

@@ -105,7 +105,10 @@ class _TouchedPull(PullPart):
 
 
 def _query(key: RowKey, chunk: int, **fields: Any) -> dict[str, Any]:
-    """Return the `server`, `entry` and `counters` arguments of a pull whose `RowQuery` has these `fields`."""
+    """Return the `server`, `entry` and `counters` arguments of a pull whose `RowQuery` has these `fields`.
+
+    They come as a dict of keyword arguments. Each call takes the key's next serial number for the query.
+    """
     entry = structs.replace(key.pull_entry(chunk), rows=RowQuery(next(key.serials), **fields))
     return {"server": key.server(chunk), "entry": entry, "counters": key.counters}
 
@@ -196,7 +199,10 @@ class TouchedRows(RowDestination):
         return len(self.key.chunks)
 
     def pulls(self, priority: int) -> Sequence[PullPart]:
-        """Return one pull for each chunk, which asks for all rows that the round has updated."""
+        """Return one pull for each chunk, which asks for all rows that the round has updated.
+
+        The pulls are also kept, because `finish` reads the rows from them.
+        """
         self._pulls = [
             _TouchedPull(**_query(self.key, chunk, touched=True), target=_NOTHING, priority=priority)
             for chunk in self.key.chunks
@@ -204,7 +210,10 @@ class TouchedRows(RowDestination):
         return self._pulls
 
     def finish(self, writes: WriteBatch) -> Any:
-        """Decode the received rows, add the omitted ones from this worker's push, and return them sorted by id."""
+        """Decode the received rows, add the omitted ones from this worker's push, and return them sorted by id.
+
+        This also counts the pull, and frees the kept pulls and pushed frames. `writes` is not used.
+        """
         key = self.key
         key.counters.pulls += 1
         pieces = [
@@ -224,10 +233,11 @@ class TouchedRows(RowDestination):
 
 
 def destination_of(key: DistKey, outs: Sequence[Any], pushed: Sequence[Any] | None = None) -> Destination:
-    """Return the right kind of destination for the pull of `key` into `outs`.
+    """Return a new destination of the right kind for the pull of `key` into `outs`.
 
-    For a `pushpull`, `pushed` has the caller's values. An empty `MachineSum` receives nothing, and a push of rows may
-    receive only the updated rows.
+    For a `pushpull`, `pushed` has the caller's values. An empty `MachineSum` gets a `NoDestination`, which receives
+    nothing, and any other dense key a `Destination`. A row-sparse key gets `TouchedRows` if its push returns only the
+    updated rows (`returns_rows`), and otherwise a `RowDestination` for the whole table.
     """
     if pushed and isinstance(pushed[0], MachineSum) and not pushed[0].workers:
         return NoDestination(key)

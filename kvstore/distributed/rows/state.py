@@ -27,6 +27,8 @@ from kvstore.values.streamed import PIECE, Streamed, dealt, row_range
 def write_value(calls: OperationRunner, key: RowKey, value: Rows | SeededTable | Streamed | NDArray) -> None:
     """Send the initial value of a row-sparse key to the servers, where the key is still all zeros.
 
+    This waits for the servers' answers.
+
     The value is some listed rows, a table that the servers generate from a seed, or a whole array.
     """
     if isinstance(value, Rows):
@@ -38,6 +40,8 @@ def write_value(calls: OperationRunner, key: RowKey, value: Rows | SeededTable |
 
 def write_table(calls: OperationRunner, key: RowKey, arrays: Arrays, step: int | None, earlier: int | None) -> None:
     """Send a row-sparse key's value and optimizer state to the servers, as `write_states` does for dense keys.
+
+    The master weights are sent in place of the value if `arrays` has them. This waits for the servers' answers.
 
     Unless `step` is None, the update count, the round offset `earlier` and the names of the state are set first.
     """

@@ -82,6 +82,8 @@ class _Window(Generic[P]):
     def batch(self, credit: int, message_bytes: int, is_far: bool = False) -> dict[P, int]:
         """Remove the next parts that fit into one message and the free credit from the queue, and return their sizes.
 
+        The parts use no credit until `launch`.
+
         The result maps each part to its size, and is empty if no credit is free. An oversized part is sent alone. With
         `is_far`, an operation is spread over about `FAR_MESSAGES` messages.
         """
@@ -135,7 +137,7 @@ class _Window(Generic[P]):
         self._answered[sequence] = departure, size + self.land(sequence, (part,))
 
     def report_answers(self, now: float) -> None:
-        """Report the bytes of the parts that `answer_part` has collected to the link's estimate."""
+        """Report the bytes that `answer_part` has collected to the link's estimate, and then forget them."""
         for departure, size in self._answered.values():
             self.link.deliver(departure, size, now)
         self._answered.clear()
@@ -257,7 +259,10 @@ class Lane:
         self._pushes.put(push)
 
     def queue_pull(self, pull: PullPart) -> None:
-        """Queue a pull. A bucket is split if one of its keys already has an unanswered pull."""
+        """Queue a pull. A bucket is split if one of its keys already has an unanswered pull.
+
+        Until `end_pull`, it holds back the pushes of later rounds of its chunk.
+        """
         if isinstance(pull, BucketPull):
             if self._is_pulling(pull.asked.keys):
                 for part in pull.split():
@@ -282,6 +287,9 @@ class Lane:
 
     def pump(self, now: float) -> list[Action]:
         """Return the messages that the credits allow now, with small parts fused into messages of `message_bytes`.
+
+        The parts are recorded as in flight. On a far link pulls go first. Otherwise pushes do, and a single push
+        message may carry a single pull message.
 
         After a broken connection, first reconnect and repeat all unanswered messages.
         """
@@ -373,6 +381,8 @@ class Lane:
     def repeat(self, now: float) -> list[Action]:
         """Return all unanswered messages, to be sent again after their connection was lost.
 
+        The pulls of buckets are first split into single keys. Requests of operations that have ended are left out.
+
         Servers ignore pushes that they already have.
         """
         # Split the pulls of buckets. The old connection's notice that a pull is split may still be read, and a new
@@ -423,6 +433,8 @@ class Lane:
     def split_pull(self, entry: ChunkEntry) -> None:
         """Replace the bucket's pull that was sent with `entry` by one pull in flight for each of its keys.
 
+        Nothing is sent. The pushes that waited for the bucket's pull are queued again.
+
         The server will answer each key separately. Nothing happens if no such pull is unanswered.
         """
         bucket_pull = self.sent_pull(entry)
@@ -440,7 +452,10 @@ class Lane:
         self.end_pull(bucket_pull)
 
     def operations_of(self, sequence: int, entries: Sequence[ChunkEntry]) -> set[Operation]:
-        """Return the operations that wait for the message `sequence`, or for its parts that `entries` name."""
+        """Return the operations that wait for the message `sequence`, or for its parts that `entries` name.
+
+        For a request, the result is its one operation. Empty `entries` mean all parts of the message.
+        """
         if sequence in self.requests:
             return {self.requests[sequence].operation}
         flight: list[PushPart | PullPart] = [
@@ -460,7 +475,10 @@ class Lane:
         return {part.operation for parts in groups for part in parts}
 
     def forget_ended(self) -> None:
-        """Drop the requests and pulls of ended operations. Pushes are dropped only if the peer is lost."""
+        """Drop the requests and pulls of ended operations. Pushes are dropped only if the peer is lost.
+
+        A dropped pull releases the pushes that waited for it, and a dropped push frees its queue space.
+        """
         self.requests = {sequence: part for sequence, part in self.requests.items() if not part.operation.done}
         for pull in self._pulls.drop(lambda pull: pull.operation.done):
             self.end_pull(pull)

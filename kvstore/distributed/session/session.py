@@ -266,7 +266,11 @@ class Session:
         return max(lane.peak_bandwidth for lane in self._lanes.values())
 
     def transfer(self) -> Transfer | None:
-        """Return the progress of the oldest partly finished operation, or None if there is no long transfer."""
+        """Return the progress of the oldest partly finished operation, or None if there is no long transfer.
+
+        Its share is that of the parts that are done. A transfer counts as long if this worker has made progress at
+        least a heartbeat after that operation began.
+        """
         partly_done = (operation for operation in self._operations if operation.parts < operation.all_parts)
         oldest = min(partly_done, key=lambda operation: operation.started, default=None)
         if oldest is None or self.progressed_at < oldest.started + self._heartbeat:  # It only waits for other workers.
@@ -274,7 +278,11 @@ class Session:
         return Transfer(oldest.what, oldest.started, 1 - oldest.parts / oldest.all_parts, PROGRESS_DELAY_SECONDS)
 
     def stall(self) -> Stall | None:
-        """Return the oldest operation that may be waiting for other workers, with the start of its wait, or None."""
+        """Return the oldest operation that may be waiting for other workers, with the start of its wait, or None.
+
+        That is the oldest unfinished operation whose deadline progress may extend. Its wait starts when it began or at
+        this worker's last progress, whichever is later.
+        """
         waiting = (operation for operation in self._operations if operation.extends)
         oldest = min(waiting, key=lambda operation: operation.started, default=None)
         return None if oldest is None else Stall(oldest.what, max(oldest.started, self.progressed_at))
@@ -331,7 +339,10 @@ class Session:
         self._has_ended_parts = True
 
     def fail_all(self, error: KVStoreError) -> None:
-        """Fail every operation, present and future, because the job is over for this worker."""
+        """Fail every operation, present and future, because the job is over for this worker.
+
+        Every lane is marked as lost with `error`, and all queued parts are dropped, including pushes.
+        """
         for lane in self._lanes.values():
             lane.lost = error
         for operation in list(self._operations):
@@ -339,7 +350,10 @@ class Session:
         self._forget_ended()
 
     def fail_server(self, server: int, error: KVStoreError) -> None:
-        """Fail every operation, present and future, that needs a server which is lost."""
+        """Fail every operation, present and future, that needs a server which is lost.
+
+        The server's lane is marked as lost, and its parts are dropped. An unknown server number is ignored.
+        """
         if lane := self._lanes.get(server_address(server)):  # The number came over the network.
             lane.lost = lane.lost or error
             for operation in lane.operations():
@@ -441,7 +455,10 @@ class Session:
         return list(itertools.starmap(self._fill, fills))
 
     def _fill(self, part: PullPart, value: ValueEntry, frame: Frame) -> KVStoreError | PullAgainError | None:
-        """Write one value to its pull's target, unless the operation has ended. Return the error, or None."""
+        """Write one value to its pull's target, unless the operation has ended. Return the error, or None.
+
+        Only a KVStoreError or a PullAgainError is returned. Other exceptions are raised.
+        """
         if part.operation.done:
             return None  # Its caller has got an error, and may use the memory for something else.
         try:
@@ -490,7 +507,11 @@ class Session:
             self._part_done(operation, now, len(pushes))
 
     def _part_done(self, operation: Operation, now: float, count: int = 1) -> None:
-        """Count `count` parts of `operation` as done, and update the statistics if that ends a push with its pull."""
+        """Count `count` parts of `operation` as done, which resolves its handle after the last one.
+
+        An operation that has ended is forgotten. If it has both pushed and pulled, its handle gets the link's time, and
+        a successful one is added to `exchanges`.
+        """
         # Just before a pushpull's last part is done, give its handle the time that the link needed for it.
         if operation.parts <= count and operation.pushed_bytes and operation.pulled_bytes:
             # The rate of pulls includes the wait for other workers, which is no time of the link.

@@ -65,7 +65,11 @@ class Assigner:
         self._placement = Placement(config.num_servers)
 
     def place(self, keys: Iterable[DistKey]) -> None:
-        """Choose the first server of each key, largest first, if this rank sends the values. Placed keys stay put."""
+        """Set each key's `first` server, largest key first, by the bytes that the servers already hold.
+
+        This does nothing unless this is rank 0 and it has entered the rounds. Keys that were placed before keep their
+        server. Nothing is sent.
+        """
         if self._sends_values:
             for key in sorted(keys, key=lambda key: key.nbytes, reverse=True):
                 key.first = self._placement.place(key.key, key.placement_sizes)
@@ -101,7 +105,11 @@ class Assigner:
             self._declare(list(values))
 
     def defined_dtypes(self, keys: Sequence[DistKey]) -> dict[DistKey, DType]:
-        """Wait until rank 0 has defined `keys`, and return their dtypes there. On rank 0, return an empty dict."""
+        """Wait until rank 0 has defined `keys`, and return their dtypes there. On rank 0, return an empty dict.
+
+        The dtypes come from the servers' answers to a declaration that accepts any dtype. A replacement of rank 0 that
+        has not entered asks them too.
+        """
         if self._sends_values:
             return {}
         answers = self._send_declarations(f"rank 0's value of {listed(keys)}", keys, any_dtype=True)
@@ -122,6 +130,9 @@ class Assigner:
 
     def enter_pushed(self, keys: Collection[DistKey]) -> None:
         """Enter the rounds of only the keys that the job has pushed.
+
+        These are the keys with a round above 0 that have not entered yet. This blocks until the servers agree, and
+        leaves the worker's own `entered` unchanged.
 
         Until its first push, this worker may create others.
         """
@@ -148,6 +159,8 @@ class Assigner:
 
     def _give(self, values: Mapping[DistKey, Any], supplied: Supplied | None, tables: Mapping[RowKey, Any]) -> None:
         """On rank 0, place the keys, send their values to the servers, and then declare them as defined.
+
+        If a supplied chunk is missing on its server, all chunks are sent after all.
 
         Row-sparse keys are assigned zeros first, and then get the values in `tables`.
         """
@@ -255,6 +268,9 @@ def declarations(
     any_dtype: bool = False,
 ) -> list[Request]:
     """Return the `Declare` requests that send this rank's definitions of `keys` to all servers.
+
+    Each server gets the keys in batches of `MAX_ENTRIES`. A key that has not entered is declared with round 0, unless
+    `enters` is set. Nothing is sent here.
 
     `Declare` explains the flags.
     """

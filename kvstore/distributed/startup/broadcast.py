@@ -111,6 +111,9 @@ class Broadcaster:
     def compare(self, values: Mapping[DistKey, Any], needed: Collection[DistKey]) -> Comparison:
         """Exchange digests of `values` with all ranks, and return which keys are shared and who supplies the others.
 
+        The keys that are compared also adopt rank 0's placement. Row-sparse keys are not compared, and so are never
+        shared.
+
         This is a collective. Keys in `needed` are sent to the servers even if all ranks have them. Raise MismatchError
         if the ranks name different keys.
         """
@@ -142,6 +145,8 @@ class Broadcaster:
 
     def supply(self, values: Mapping[DistKey, Any], comparison: Comparison, rank: int) -> None:
         """Send the chunks that this rank supplies to the servers on its machine, and wait for all other ranks.
+
+        A KVStoreError while sending is ignored, because rank 0 then sends the chunks that the servers lack.
 
         Nothing happens if the comparison has no suppliers.
         """

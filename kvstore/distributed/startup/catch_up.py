@@ -239,7 +239,11 @@ class DistParticipation(Participation):
             self._calls.start("announcing a round", to_all_servers(dist_keys[0].num_servers, message))
 
     def is_behind(self, keys: Collection[Key]) -> bool:
-        """Return whether this worker must catch up: it has not entered yet, or rounds of `keys` continue without it."""
+        """Return whether this worker must catch up, without asking the servers.
+
+        That is so for a replacement that has not caught up yet, after a failed `catch_up`, and if an answer to a pull
+        has said that the rounds of one of `keys` continue without this worker.
+        """
         return self._behind or any(self._keys[name].receiver.late for name in keys)
 
     def missed_finish(self, key: Key) -> int | None:
@@ -287,7 +291,10 @@ class DistParticipation(Participation):
         return None if position is None else Entered(position.step, position.final)
 
     def _run(self, steps: Generator[Step, None, Position | None], keys: Sequence[DistKey]) -> Position | None:
-        """Carry out each of the generator's steps, by sleeping or by submitting parts, and return its result."""
+        """Carry out each of the generator's steps, by sleeping or by submitting parts, and return its result.
+
+        This blocks: each step's parts are awaited before the next step. `keys` only name the operation in errors.
+        """
         while True:
             try:
                 step = next(steps)
