@@ -65,7 +65,10 @@ class Coder(ABC):
         """
 
     def encode_feedback(self, chunks: Sequence[Tensor], contexts: Sequence[Context]) -> tuple[Fragments, Fragments]:
-        """Encode the chunks, and return their slots and their compression errors (input minus decoded slot)."""
+        """Encode the chunks, and return their slots and their compression errors (input minus decoded slot).
+
+        By default, this calls `encode`, and decodes the slots again to find the errors.
+        """
         slots = self.encode(chunks, contexts)
 
         # Join each slot's fragments into one tensor, which `decode` needs, and decode it to find the error.
@@ -323,7 +326,10 @@ class BalancedCoder(Coder):
 
 
 def make_coder(params: Params, layout: Sequence[Context], device: torch.device) -> Coder:
-    """Return the `Coder` for chunks that share a dtype and `params`, which is their result of `slot_params`."""
+    """Return the `Coder` for chunks that share a dtype and `params`, which is their result of `slot_params`.
+
+    It is a new `BalancedCoder`, `EdenCoder` or `TwoBitCoder`, or a `NoneCoder` for any other parameters.
+    """
     codec = make_codec(params)
     if isinstance(codec, Balanced):
         return BalancedCoder(codec, layout, device)

@@ -246,7 +246,10 @@ class _DeviceBatch:
             spans.sample(*zip(*samples, strict=True))
 
     def results(self) -> list[EncodedOnDevice]:
-        """Return an `EncodedOnDevice` for each key. This waits for the device if the host needs codes or statistics."""
+        """Return an `EncodedOnDevice` for each key. This waits for the device if the host needs codes or statistics.
+
+        The payloads are views of the host buffer with `to_host`, and otherwise of the device's. `seconds` is left at 0.
+        """
         host = self._on_host
         if host.size:
             device.copy_to_host(self._results[: host.size], host)
@@ -268,6 +271,9 @@ def _thresholds(
     key: _BatchKey, chunk: tuple[Array, Array], largest: float, suitable: float | None
 ) -> tuple[float, float]:
     """Return a chunk's 2-bit threshold, and the minimum magnitude that is sent.
+
+    If the sample gave 0 although the chunk is not all zeros, the threshold is chosen again from the whole chunk.
+    `TwoBit.thresholds` then derives both values.
 
     `largest` is the chunk's largest |gradient + residual|. `suitable` is the automatic threshold that the device chose
     from a sample, or None for a fixed threshold.

@@ -72,7 +72,10 @@ def apply_updates(updates: Iterable[ChunkUpdate]) -> None:
 
 
 def _apply(run: list[ChunkUpdate]) -> None:
-    """Decode updates of one device and dtype in one batch, and add them to their targets in float32."""
+    """Decode updates of one device and dtype in one batch, and add them to their targets in float32.
+
+    For a narrower dtype, finite sums are clamped to its range before they are written back.
+    """
     targets = [update.target for update in run]
     contexts = [update.context for update in run]
     batch = cached_batch([(update.params, update.context) for update in run], targets[0].device)

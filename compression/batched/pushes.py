@@ -92,6 +92,9 @@ def prepare_on_device(gradients: Sequence[TensorGradient]) -> dict[Key, Prepared
 def _suits_device(gradient: TensorGradient) -> bool:
     """Return whether a gradient can be part of a run that is encoded on its device.
 
+    It cannot if it is empty, if its codec or dtype is unsupported, if it is encoded whole, or if it has a residual but
+    no error feedback.
+
     Small uncompressed keys qualify too, which saves a separate copy to the host for each.
     """
     encoder = gradient.encoder
@@ -147,6 +150,8 @@ class _EncodedRun:
 
     def unpack(self, packed: Any) -> list[PreparedGradient] | None:
         """Build each key's `PreparedGradient` push, with its payloads, from a NumPy copy of `packed`.
+
+        A coder whose assumption was wrong gets `expects_zero_rows`, so that it does not assume again.
 
         Returns:
             The pushes. None if a row was wrongly assumed to be non-zero, so that the run must be encoded again with

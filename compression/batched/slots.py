@@ -38,7 +38,10 @@ class ReceivedContext(Context, frozen=True, eq=False):
 
 
 def supports(params: Params, dtype: np.dtype[Any]) -> bool:
-    """Return whether chunks with these parameters and dtype can be encoded on a device. Momentum rules that out."""
+    """Return whether a device can encode such chunks: the codec is in `CODECS`, and the dtype in `DTYPES`.
+
+    Momentum rules that out.
+    """
     return params.type in CODECS and not params.momentum and dtype.type.__name__ in DTYPES
 
 
@@ -58,7 +61,10 @@ def payload_size(params: Params, ctx: Context) -> int:
 
 
 def slot_size(params: Params, ctx: Context) -> int:
-    """Return the maximum size of a chunk's slot, in bytes. `params` must be a result of `slot_params`."""
+    """Return the maximum size of a chunk's slot, in bytes. `params` must be a result of `slot_params`.
+
+    That is `payload_size`, plus `THRESHOLD_BYTES` for `2bit`.
+    """
     return payload_size(params, ctx) + THRESHOLD_BYTES * isinstance(params, TwoBitParams)
 
 
@@ -81,7 +87,11 @@ def from_slot(params: Params, slot: Array, ctx: Context) -> Payload:
 
 
 def rotation_key(ctx: Context) -> int:
-    """Return the key of the Philox stream from which EDEN draws this chunk's rotation."""
+    """Return the key of the Philox stream from which EDEN draws this chunk's rotation.
+
+    A `ReceivedContext` carries it as `stream`. Otherwise it is derived from the seed, the rank, the key and the round
+    of the whole training.
+    """
     if isinstance(ctx, ReceivedContext):
         return ctx.stream
     return stream_key(ctx.seed, StreamPurpose.ROTATION, ctx.rank, ctx.key, ctx.earlier + ctx.round)

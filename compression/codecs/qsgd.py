@@ -187,6 +187,9 @@ def _decode(opened: OpenedLevels, out: Array, *, add: bool) -> None:
 def level_payload(norms: Array, levels: Array, s: int, d: int, coding: Coding) -> Payload:
     """Build a `qsgd` payload from the buckets' norms and the levels, which are written with `coding`.
 
+    The data is the norms as float32, followed by the codes. The meta also has `levels`, `bucket_size` and the number of
+    `bits`.
+
     `s` is the number of levels and `d` the bucket size. The meta names the coding that was used, never `auto`.
     """
     coding, data, bits = encode(coding, levels, s)
@@ -216,7 +219,11 @@ class Qsgd(LevelCodec):
         self.suits_pulls = self.s >= 7 and not self.l2
 
     def omega(self, n: int) -> float:
-        """Return the bound on the relative variance E|Q - v|^2 / |v|^2 for a chunk of `n` elements."""
+        """Return the bound on the relative variance E|Q - v|^2 / |v|^2 for a chunk of `n` elements.
+
+        With d the smaller of the bucket size and `n`, it is min(d / s^2, sqrt(d) / s) for the l2 norm. For the max norm
+        it is d / (4 s^2), or (sqrt(d) - 1) / 2 with one level.
+        """
         d = max(min(self.d, n), 1)
         if self.l2:
             return min(d / self.s**2, math.sqrt(d) / self.s)

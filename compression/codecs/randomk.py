@@ -104,7 +104,11 @@ class RandomK(FusedSparse):
 
 
 def _drawn(seed: int, round: int, count: int, ctx: Context) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Return the `count` indices that are sent in a round, and the lengths of their runs. All ranks get the same."""
+    """Return the `count` indices that are sent in a round, and the lengths of their runs. All ranks get the same.
+
+    They come from the cached `strata`, with a Philox key of the seed, the key and the round, and so must not be
+    modified.
+    """
     return strata(ctx.n, count, stream_key(seed, StreamPurpose.MASK, 0, ctx.key, round), ctx.chunk)
 
 
