@@ -101,6 +101,8 @@ class Stream:
     def item(self, sample: Sample) -> Any:
         """Return a shallow copy of the sample's item, since a collate function may change it.
 
+        An item that is not cached is first read from its shard, through `exists`.
+
         Raises `ConfigError` if the shard has become shorter since the sample was drawn.
         """
         if not self.exists(sample):

@@ -113,7 +113,11 @@ class EditObserver:
         self._frozen.after_round()
 
     def equalize(self) -> None:
-        """Run `LocalStepsWorker.equalize` after a call that wrote the weights. Neither counts as an edit."""
+        """Run `LocalStepsWorker.equalize` after a call that wrote the weights. Neither counts as an edit.
+
+        The trained weights are accepted before it, and all frozen ones after it. Then `detect` runs, since this worker
+        may have received weights that rank 0 had loaded.
+        """
         self.accept()
         self._worker.equalize()
         self._frozen.accept(list(self._parameters.frozen))
@@ -228,7 +232,10 @@ class _FrozenObserver:
             self._worker.facts.set(Fact.ABSTAINS, 0)
 
     def abstain(self) -> None:
-        """Tell the other workers that this one cannot judge edits of frozen parameters, unless it is reporting one."""
+        """Set the fact `ABSTAINS` for the next rounds, to say that this worker cannot judge frozen edits.
+
+        This does nothing while the worker is reporting an edit of its own.
+        """
         if not self._edited:
             self._worker.facts.set(Fact.ABSTAINS, 1)
 
@@ -294,7 +301,10 @@ class _FrozenObserver:
         self.accept(names)
 
     def _forget_edit(self) -> None:
-        """Drop the pending edit, and reset this worker's facts about frozen edits to their defaults."""
+        """Drop the pending edit, and clear the sent and received facts `FROZEN_EDIT` and `ABSTAINS`.
+
+        A worker that has joined later keeps abstaining.
+        """
         self._edited = []
         self._worker.facts.clear(Fact.FROZEN_EDIT)
         self._worker.facts.clear(Fact.ABSTAINS)

@@ -110,7 +110,11 @@ class ProcessEdits:
         self._report_updates()
 
     def edited_frozen(self) -> list[str]:
-        """Return the names of the frozen parameters that have changed since the last call."""
+        """Return the names of the frozen parameters that have changed by more than rounding since the last call.
+
+        Parameters that keep changing, as an EMA teacher's do, are left out. The list is always empty unless both
+        `enabled` and `watches_frozen` were set.
+        """
         return list(self._frozen_edits.changed(self._parameters.frozen))
 
     def accept_frozen(self, names: list[str]) -> None:

@@ -61,7 +61,10 @@ class InnerScaling:
         self.close = weakref.finalize(self, _remove_hooks, self._optimizers)
 
     def add(self, optimizers: Iterable[Optimizer]) -> None:
-        """Record new optimizers, and hook those that are Adam, in place of any hooks of an earlier `LocalSteps`."""
+        """Record new optimizers, and hook those that are Adam, in place of any hooks of an earlier `LocalSteps`.
+
+        Any other optimizer is only recorded, and becomes the `obstacle`. Optimizers that are already known are skipped.
+        """
         for optimizer in optimizers:
             if optimizer in self._optimizers:
                 continue

@@ -84,7 +84,11 @@ class OptimizerSettings:
         self.are_due: bool = replica.leader_value(store is not None and (store.replaces or store.checkpoints.resuming))
 
     def add(self, stateful_objects: Iterable[Any]) -> None:
-        """Start watching the optimizers among these objects. Call this before they load a checkpoint."""
+        """Start watching the optimizers among these objects. Call this before they load a checkpoint.
+
+        It records each new optimizer's `param_groups` list, its betas and whether it has state, from which `agree`
+        later sees whether it has loaded one. No hook is added, and other objects are ignored.
+        """
         for stateful in stateful_objects:
             with suppress(ParameterError):  # The object is not an optimizer.
                 if isinstance(stateful, Optimizer) and (optimizer := unwrap(stateful)) not in self._optimizers:
@@ -138,7 +142,10 @@ class OptimizerSettings:
         self.update_schedules()
 
     def update_schedules(self) -> None:
-        """Give the schedulers the base learning rates that were adopted. Call this after one has been registered."""
+        """Have the schedulers recompute their rates from the `initial_lr` of each optimizer that has adopted settings.
+
+        Call this after a scheduler has been registered.
+        """
         for optimizer, watched in self._optimizers.items():
             if watched.has_adopted and all("initial_lr" in group for group in optimizer.param_groups):
                 self._schedules.recompute(optimizer, [float(group["initial_lr"]) for group in optimizer.param_groups])

@@ -60,7 +60,11 @@ class InnerOptimizers:
         return self.follow_copies(optimizers)
 
     def follow_copies(self, stateful_objects: Iterable[Any]) -> bool:
-        """Pass the optimizers among these objects to `copies`, and return whether one is new to it."""
+        """Pass the optimizers among these objects to `copies`, and return whether one is new to it.
+
+        Wrappers are unwrapped, and one with state of its own, such as Lookahead, is passed too. Other objects are
+        ignored.
+        """
         added = False
         for stateful in stateful_objects:
             inner = None

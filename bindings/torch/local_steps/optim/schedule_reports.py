@@ -38,7 +38,10 @@ class ScheduleReports(Piggyback):
         self._pushed_step = 0
 
     def send(self, reports: Sequence[SchedulerReport]) -> None:
-        """Send `reports` with the next rounds. They are in the order in which the schedulers were registered."""
+        """Write `reports` into this worker's row, which the next rounds carry. Nothing is sent now.
+
+        They are in the order in which the schedulers were registered. Reports beyond `MAX_SCHEDULERS` are dropped.
+        """
         for index, report in enumerate(reports[:MAX_SCHEDULERS]):
             self.own[self._rank, index] = report
 

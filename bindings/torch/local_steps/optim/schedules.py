@@ -179,7 +179,10 @@ class Schedules(StepObserver):
         entry.chain.move_to({scheduler: position()})
 
     def hook(self, optimizer: Optimizer) -> None:
-        """Hook `optimizer` now, so that later hooks see the learning rates of schedulers that are added later."""
+        """Add this object's step hooks to `optimizer` now, before any of its schedulers is known.
+
+        Hooks that are added afterwards then see the learning rates that those schedulers are set to.
+        """
         self._hooks.add(optimizer)
 
     def before_local_step(self, is_round: bool) -> None:
@@ -221,13 +224,19 @@ class Schedules(StepObserver):
                 self._catch_up(entry)
 
     def rebase(self) -> None:
-        """Take the schedulers' present positions as the correct ones for the present step count."""
+        """Take the schedulers' present positions as the correct ones for the present step count.
+
+        This resets each entry's `last_position` and `first_step`. No scheduler moves.
+        """
         for entry in self._entries.values():
             entry.last_position = entry.scheduler.last_epoch
             entry.first_step = self._link.steps - entry.last_position // entry.stride
 
     def positions(self) -> list[int]:
-        """Return how often the script has stepped each scheduler."""
+        """Return each scheduler's `last_epoch` divided by its stride, which is how often the script has stepped it.
+
+        The list is in the order in which the schedulers were added, and includes driven ones.
+        """
         return [entry.scheduler.last_epoch // entry.stride for entry in self._entries.values()]
 
     def adopt(self, positions: Sequence[int]) -> None:

@@ -115,7 +115,10 @@ class GatheredParameters:
             self._frozen = {}
 
     def release(self) -> None:
-        """Drop the gathered tensors as out of date. Call this before the shards can change."""
+        """Drop the gathered tensors as out of date, without scattering them. Call this before the shards can change.
+
+        The host memory of the trained parameters is kept for the next gather.
+        """
         self._trained = None
         self._frozen = {}
 

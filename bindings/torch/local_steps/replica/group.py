@@ -82,7 +82,10 @@ class Replica(Group):
         return received
 
     def check_settings(self, owner: str, settings: Mapping[str, object]) -> None:
-        """Compare `settings` within the replica by their text, since the values need not be serializable as JSON."""
+        """Compare `settings` within the replica by their text, since the values need not be serializable as JSON.
+
+        This is the collective `Group.check_settings`, which raises if they differ.
+        """
         texts = {name: _as_text(value) for name, value in settings.items()}
         super().check_settings(f"{owner} within one replica", texts)
 
