@@ -253,7 +253,8 @@ class ServerStateMachine(MemberStateMachine):
         """Pass membership changes on to the shard, and leave the job once all workers are gone for good.
 
         When the job starts, this sets the quorum's `min_workers` and replays the messages that arrived early. When a
-        worker's slot becomes vacant, the reserve checkpoint is written. An error that ends the membership is logged.
+        worker's slot becomes vacant, any checkpoint part in reserve is marked for writing. An error that ends the
+        membership is logged.
         """
         actions: list[Action] = []
         for event in self.member.take_events():

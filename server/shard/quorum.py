@@ -75,7 +75,7 @@ class Quorum:
 
     @property
     def _minimum(self) -> int:
-        """The fewest workers with which rounds continue."""
+        """The fewest workers with which rounds continue: `min_workers`, but at least 1."""
         return max(self.min_workers, 1)
 
     def completeness(self, keys: Sequence[Key], numbers: Sequence[int], ranks: Collection[int]) -> set[bool]:
@@ -187,6 +187,8 @@ class Quorum:
     def vacate(self, rank: int) -> None:
         """Record that the process with `rank` is gone. With `min_workers`, no round awaits that rank any more.
 
+        In every job, the rank stops counting as late.
+
         Its replacement enters each key just before its first push.
         """
         for late in self._late.values():
@@ -196,12 +198,18 @@ class Quorum:
                 entry_rounds[rank] = NOT_ENTERED
 
     def enter(self, rank: int, key: Key, after: int) -> None:
-        """Make the rounds of `key` after round `after` wait for `rank`, which is a replacement or a late worker."""
+        """Make the rounds of `key` after round `after` wait for `rank`, which is a replacement or a late worker.
+
+        The rank no longer counts as late for this key.
+        """
         self._entry_rounds[key][rank] = after + 1
         self._late.get(key, set()).discard(rank)
 
     def withdraw(self, rank: int, key: Key) -> None:
-        """Mark a live worker as late: the rounds of `key` do not wait for it until it enters again."""
+        """Mark a live worker as late: the rounds of `key` do not wait for it until it enters again.
+
+        Nothing happens if the key is unknown, or if the rank already takes no part in its rounds.
+        """
         entry_rounds = self._entry_rounds.get(key)
         if entry_rounds is not None and entry_rounds.get(rank) != NOT_ENTERED:
             entry_rounds[rank] = NOT_ENTERED
@@ -265,7 +273,7 @@ class Attendance:
 
     @property
     def gradients(self) -> int:
-        """How many workers' gradients the pushes contain."""
+        """How many workers' gradients the pushes contain: the number of pushes minus `missing_gradients`."""
         return len(self.ranks) - self.missing_gradients
 
     @property
@@ -343,6 +351,9 @@ class OutlierDetector:
     def is_safe(self, rank: int) -> bool:
         """Return whether the push of `rank` cannot become an outlier, whatever the missing workers push.
 
+        It is safe if it has no magnitude or a norm of 0, or if at least half of the job's workers have finite, nonzero
+        pushes that it does not dwarf.
+
         Until then, the push must not be added to the sum.
         """
         magnitude = self._finite.get(rank)
@@ -356,6 +367,8 @@ class OutlierDetector:
     def error(self) -> KVStoreError | None:
         """The error that aborts the complete round because of non-finite pushes, or None if they can be left out.
 
+        It is the error of the lowest such rank.
+
         They abort it if they outnumber the finite pushes, or if the round has fewer than `MIN_WORKERS` pushes.
         """
         finite = len(self._finite)
@@ -365,7 +378,10 @@ class OutlierDetector:
         return None
 
     def faulty(self) -> frozenset[int]:
-        """Return the ranks that the complete round leaves out: the outliers, and those with non-finite pushes."""
+        """Return the ranks that the complete round leaves out: the outliers, and those with non-finite pushes.
+
+        An outlier dwarfs more than half of the finite, nonzero pushes.
+        """
         # Only a push that exceeds the smallest norm by its factor can dwarf any other, so only those are compared with
         # all.
         voters = list(self._voters())

@@ -77,7 +77,8 @@ class AnnouncedPositions:
     def next_expected_in(self, now: float) -> float:
         """Return how many more seconds it is worth waiting for another round, judging by the recent intervals.
 
-        The result is 0 if the round is overdue, or if fewer than two positions have been announced.
+        The wait ends `MAX_WAIT_INTERVALS` times the shorter of the last two intervals after the latest announcement.
+        The result is 0 if that time has passed, or if fewer than two positions have been announced.
         """
         intervals = [later - earlier for earlier, later in itertools.pairwise(self._announced_at)]
 

@@ -237,6 +237,8 @@ class Shard:
     def peer_gone(self, gone: Gone) -> list[Action]:
         """Handle a departure that the roster has just recorded, and return the messages to send.
 
+        Held buckets are split first, whatever the role of the process.
+
         A worker's rank is vacated, which may complete rounds, or fail the requests that waited for that worker.
         """
         self._push_pull.split_buckets()
@@ -245,13 +247,21 @@ class Shard:
         return self._out.take()
 
     def _admit_replacement(self, rank: int) -> None:
-        """Clear the state of the previous process with `rank`, including an unfinished broadcast if it is rank 0."""
+        """Clear the state of the previous process with `rank`, including an unfinished broadcast if it is rank 0.
+
+        The rank is vacated as after a loss, which may complete rounds. For rank 0, the keys' epochs are rolled back,
+        but not their values. The replacement does not enter any round here.
+        """
         self._vacate(rank)  # This server may not have heard of the predecessor's loss.
         if rank == 0:
             self._declarations.forget_undefined_epochs()
 
     def _vacate(self, rank: int) -> None:
-        """Remove the process with `rank` from the quorum and from all chunks, and continue the rounds without it."""
+        """Remove the process with `rank` from the quorum, drop its pull state in all chunks, and continue the rounds.
+
+        Rounds stop waiting for it only in a job with `min_workers`. Its pushes stay in the open rounds. All waiting
+        requests are retried.
+        """
         self.quorum.vacate(rank)
         for chunk in self._keys.chunks():
             chunk.forget_worker(rank)

@@ -34,8 +34,9 @@ class StalenessTracker:
     def factor(self, stored: StoredKey, chunks: Sequence[StoredChunk], rank: int) -> float:
         """Return the factor by which to multiply a push of `rank`, or 0 to drop it, and record the push's age.
 
-        The factor is 1 within the key's bound, or if `on_stale` is "block". `chunks` are the chunks that are updated
-        together, and the greatest age among them counts.
+        The age is the number of updates since the worker's last pull. The factor is 1 within the key's bound, without a
+        bound, or if `on_stale` is "block". Otherwise it is 0 for "drop", or else bound / age, and `dropped` or `scaled`
+        rises. `chunks` are the chunks that are updated together, and the greatest age among them counts.
         """
         # `seen` has the chunk's update count at each worker's last pull.
         age = max(chunk.step - chunk.seen.get(rank, chunk.base) for chunk in chunks)

@@ -108,7 +108,10 @@ class StoredChunk(ABC):
         return self._value
 
     def value_to_change(self) -> Array:
-        """Return a writable array of the value, to modify and pass to `advance`. It is a copy if it was handed out."""
+        """Return a writable array of the value, to modify and pass to `advance`.
+
+        It is the chunk's own array if `advance` has set it and `value` has not been read since, and otherwise a copy.
+        """
         return self._value if self._private else self.value.copy()
 
     def advance(self, master: Array, value: Array, difference: EncodedDelta) -> None:
@@ -171,6 +174,8 @@ class StoredChunk(ABC):
     def defer_value(self, difference: EncodedDelta, decode: Callable[[], Array]) -> None:
         """Replace the value with the encoding of a whole value, which `decode` decodes only when it is read.
 
+        This increments `version`, and clears `unsent`.
+
         Workers are sent the payload in `difference`, so they do not need the decoded value.
         """
         self.set_value(np.empty(0, self.dtype), None, difference)
@@ -182,7 +187,11 @@ class StoredChunk(ABC):
         self.start_counting(0)
 
     def forget_worker(self, rank: int) -> None:
-        """Drop the pull state of the process that had `rank`, so that it is not attributed to a replacement."""
+        """Drop the pull state of the process that had `rank`, so that it is not attributed to a replacement.
+
+        That is its version in `history` and its terms for lossless pulls. Its pushes and its entries in `seen` and
+        `done` stay.
+        """
         self.history.forget(rank)
 
         # The old process may have pushed any round up to the highest open one.
@@ -312,7 +321,10 @@ class StoredKey:
 
     @property
     def spread(self) -> bool:
-        """Whether the key has more than one chunk, on this server or on others."""
+        """Whether the key has more than one chunk, on this server or on others.
+
+        It is inferred from a chunk here that is smaller than the key, so it is False if this server has no chunk.
+        """
         return any(chunk.size < self.elements for chunk in self.chunks.values())
 
     def count_push(self, codec: Codec, payload: Payload, context: Context) -> None:

@@ -108,7 +108,8 @@ class SyncUpdates(KeyUpdater):
     def _total(self, chunk: StoredChunk, complete: Aggregate) -> Array:
         """Sum a complete round, prepare its lossless pulls if they are wanted, and return the scaled sum.
 
-        `_scaled` describes the scaling. The round's kept payloads are released.
+        `_scaled` turns the sum into a mean, or scales it up for missing workers, if the key or optimizer asks for that.
+        The round's kept payloads are released.
         """
         # Read the grid of a 2-bit sum and the running sum of increments first, because `finish` changes their sources.
         rule = self._rule()
@@ -222,7 +223,8 @@ class SyncUpdates(KeyUpdater):
     def _scale(self, complete: Aggregate) -> tuple[int, float]:
         """Return the divisor that turns a round's sum into a mean, and the factor that makes up for missing workers.
 
-        The divisor is 1 unless the key is averaged. The factor is 1 unless the key is `extrapolated` and not averaged.
+        For an averaged key, they are the round's number of gradients, at least 1, and 1.0. Otherwise the divisor is 1,
+        and the factor is `num_workers / gradients` for an `extrapolated` key, or else 1.0.
         """
         gradients = max(complete.gradients, 1)  # Without any gradient, the sum is zero.
         if self.stored.average:
@@ -322,7 +324,10 @@ class SyncUpdates(KeyUpdater):
         self._saved_only.pop(chunk.index, None)
 
     def declare(self, rank: int, number: int, enters: bool) -> int:
-        """Return the round after which a declaring worker continues: the later of `number` and the key's latest."""
+        """Return the round after which a declaring worker continues: the later of `number` and the key's latest.
+
+        Nothing changes, and `rank` and `enters` are ignored. The caller updates the quorum.
+        """
         return max(number, self.stored.latest_round)
 
     def rounds_until(self, chunk: StoredChunk, number: int) -> int:

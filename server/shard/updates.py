@@ -150,7 +150,11 @@ class KeyUpdater(ABC):
         open_round.refused[rank] = error
 
     def _open_round(self, chunk: StoredChunk, owner: int, number: int) -> Aggregate:
-        """Return the aggregate of the owner's round `number`, and create it if this is the round's first push."""
+        """Return the aggregate of the owner's round `number`, and create it if this is the round's first push.
+
+        A new round is stored in `chunk.open`. Its sum is allocated by `new_array`, possibly in shared memory, only if
+        there is neither a pull codec nor a default optimizer.
+        """
         if (owner, number) not in chunk.open:
             # Memory that workers can read helps only a sum that is sent unchanged.
             if self.stored.pull_codec is None and self._optimizers.default is None:
@@ -258,13 +262,15 @@ class KeyUpdater(ABC):
         return None
 
     def _rule(self) -> Optimizer[Any] | None:
-        """Return the key's optimizer, or None if the key stores its sums as values."""
+        """Return the key's own optimizer or else the store's, or None if neither is set and sums become the value."""
         return self._optimizers.of(self.stored)
 
     # --- pulls --------------------------------------------------------------------------------------------------------
 
     def why_aborted(self, chunk: StoredChunk, rank: int, after: int, until: int) -> KVStoreError | None:
         """Return the error of the first aborted round of `rank` after round `after`, up to round `until`, or None.
+
+        The result is a copy of the error, with that round's number. The recorded error stays.
 
         Open rounds that already have a refused push count as aborted.
         """
@@ -351,6 +357,8 @@ class KeyUpdater(ABC):
 
 def _expects(chunk: StoredChunk, owner: int, rank: int, number: int) -> bool:
     """Return whether `chunk` accepts the push of `rank` for round `number`.
+
+    Rounds that are already done, and ranks that the round has refused or marked as absent, are not accepted either.
 
     It does not accept a duplicate, or a push more than `MAX_ROUNDS_AHEAD` ahead, which will be sent again.
     """

@@ -133,7 +133,10 @@ class PendingRequests:
         return sorted({waiter.sender for waiter in waiters})
 
     def take_late_pulls(self, now: float) -> list[tuple[int, ChunkEntry]]:
-        """Return the rank and the entry of each pull that has used up half of its timeout. Each is returned once."""
+        """Return the rank and the entry of each pull that has used up half of its timeout. Each is returned once.
+
+        The pulls keep waiting. Only their `rank` is cleared, which marks them as reported.
+        """
         late = []
         for waiters in self._by_subject.values():
             for waiter in waiters.values():
@@ -143,7 +146,10 @@ class PendingRequests:
         return late
 
     def expire(self, now: float) -> None:
-        """Remove the requests whose deadline has passed, and send each sender its timeout error."""
+        """Remove the requests whose deadline has passed, and queue each sender's timeout error in the outbox.
+
+        They are not tried again first. A request without `on_timeout` never expires.
+        """
         for subject, waiters in list(self._by_subject.items()):
             for request_id, waiter in list(waiters.items()):
                 # A request without `on_timeout`, such as a delayed acknowledgement, never expires.
@@ -156,7 +162,11 @@ class PendingRequests:
                 del self._by_subject[subject]
 
     def _try_to_answer(self, waiter: PendingRequest) -> bool:
-        """Attempt to serve a request, and return whether it is done. A `KVStoreError` is sent as its answer."""
+        """Attempt to serve a request, and return whether it is done.
+
+        A `KVStoreError` is sent as its answer, and counts as done. Otherwise the attempt's result is stored in
+        `on_timeout`. No queue is changed here.
+        """
         try:
             waiter.on_timeout = waiter.attempt()
         except KVStoreError as error:

@@ -138,8 +138,9 @@ def _fresh_state(
 ) -> Arrays:
     """Return the arrays into which a chunk's optimizer state is restored.
 
-    They are newly created, or are views of the whole key's state if the key is updated whole. Raises `CheckpointError`
-    if no optimizer is set, or if such a key lacks chunks.
+    They are newly created, or are views of the whole key's state if the key is updated whole. That state is created and
+    set as `stored.state` if there is none yet. Raises `CheckpointError` if no optimizer is set, or if such a key lacks
+    chunks.
     """
     if optimizer is None:
         raise CheckpointError(

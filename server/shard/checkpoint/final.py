@@ -57,7 +57,10 @@ class FinalWriter:
                 return partial(final.write_pack, folder, f"{message.name:x}", self._take_blocks(message))
 
     def _chunks(self, message: WriteFinal) -> list[CapturedChunk]:
-        """Return the values of this server's chunks of the keys in `message`, without optimizer state."""
+        """Return the values of this server's chunks of the keys in `message`, without optimizer state.
+
+        The arrays are the chunks' current values, and not copies. Keys that are not stored here are skipped.
+        """
         stored = self._shard.stored
         return [
             CapturedChunk(key, stored[key].shape, chunk.start, 0, {VALUE: chunk.value})
