@@ -104,7 +104,10 @@ def _setting(default: Any, meaning: str, interfaces: Interface = Interface.ALL, 
 
 @dataclass(frozen=True)
 class Settings:
-    """The validated settings of one `LocalSteps`. Create it with `parse`."""
+    """The validated settings of one `LocalSteps`, as a frozen dataclass. Create it with `parse`.
+
+    The constructor itself validates only `delay`, and the codec is checked separately by `check_codec`.
+    """
 
     sync_every: _Positive | Literal["auto"] = _setting(
         100,
@@ -274,7 +277,10 @@ class Settings:
         return settings
 
     def with_setting(self, name: str, value: object) -> Settings:
-        """Return a validated copy in which the setting `name` has `value`. Raises `ParameterError` if it is invalid."""
+        """Return a validated copy in which the setting `name` has `value`. Raises `ParameterError` if it is invalid.
+
+        The new value is converted as `parse` would, and `check_codec` is run on the copy.
+        """
         settings = replace(self, **{name: _converted(name, name, value, "LocalSteps", Interface.ARRAYS)})
         settings.check_codec()
         return settings
@@ -320,7 +326,11 @@ class Settings:
 
     @cached_property
     def outer(self) -> OptimizerSpec:
-        """The specification of the outer optimizer. Reading it raises `ParameterError` if the settings conflict."""
+        """The specification of the outer optimizer. Reading it raises `ParameterError` if the settings conflict.
+
+        It is built by `outer_optimizer` from the `outer_*` settings, `sync_every` and the codec, has `auto_scale`
+        applied, and is cached.
+        """
         outer = outer_optimizer(
             self.outer_lr, self.outer_momentum, self.sync_every, self.compression_params, self.outer_merge
         )
@@ -346,7 +356,10 @@ class Settings:
 
     @property
     def follows_diversity(self) -> bool:
-        """Whether the scaling follows the gradient diversity. Only then can the job divide its accumulation."""
+        """Whether the scaling follows the gradient diversity. Only then can the job divide its accumulation.
+
+        It does with `sync_every="auto"` or `auto_scale="diversity"`, if the outer optimizer is the auto-scaled default.
+        """
         return (self.sync_every == "auto" or self.auto_scale == "diversity") and self.outer == AUTO_SCALED_DEFAULT
 
     @property

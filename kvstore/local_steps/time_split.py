@@ -82,7 +82,11 @@ class TimeSplit:
         self._waited_in_block = 0.0
 
     def count_own_step(self, parts: float = 1.0) -> None:
-        """Count a step that this worker has trained with its accumulation divided into `parts`."""
+        """Count a step that this worker has trained with its accumulation divided into `parts`.
+
+        It adds 1 to `own_steps` and `1 / parts` to `undivided_steps`, and counts the step as overlapped if a round is
+        pending. `steps` is not changed.
+        """
         self.own_steps += 1
         self.undivided_steps += 1 / parts
         if self.is_overlapped:
@@ -157,7 +161,10 @@ class TimeSplit:
             self._waited_in_block = 0.0
 
     def totals(self) -> Lap:
-        """Return the current values of all counters as a `Lap`."""
+        """Return the current values of all counters as a `Lap`.
+
+        The interval that is still in progress is not included.
+        """
         return Lap(
             training_seconds=self.training_seconds,
             blocked_seconds=self.blocked_seconds,

@@ -16,6 +16,9 @@ COORDINATES = 1024
 def fixed_slices(sizes: Mapping[Key, int], step: int) -> Iterator[tuple[Key, slice]]:
     """Yield evenly spaced slices of the flattened arrays, with up to `COORDINATES` elements in total.
 
+    Each item is a key and one strided slice. The samples are divided among the arrays in proportion to their sizes,
+    with the largest arrays capped. An array that gets no sample is omitted.
+
     The slices are the same at every `step`, so that successive rounds can be compared. `sizes` has each array's number
     of elements.
     """

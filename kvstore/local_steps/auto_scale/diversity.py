@@ -63,7 +63,10 @@ class Diversity(Piggyback):
     def sample(
         self, gradients: Mapping[Key, PseudoGradient | DevicePseudoGradient], step: int, version: int = RULE_VERSION
     ) -> None:
-        """Fill this worker's table from a sample of its pseudo-gradients, for the round that begins at `step`."""
+        """Fill this worker's table from a sample of its pseudo-gradients, for the round that begins at `step`.
+
+        The scaling rule of `version` chooses the slices. They are copied to the host and passed to `set_coordinates`.
+        """
         # Sort the keys, so that all workers sample the same coordinates.
         sizes = {key: gradients[key].size for key in sorted(gradients, key=str)}
         slices = rule_of_version(version).sample_slices(sizes, step)
@@ -113,7 +116,11 @@ class Diversity(Piggyback):
         return math.fsum(by_section) / len(by_section) if by_section else None
 
     def value(self, machines: float) -> float | None:
-        """Return the last round's diversity G, between 1 and `machines`, or None if no sampled weight has moved."""
+        """Return the last round's diversity G, between 1 and `machines`, or None if no sampled weight has moved.
+
+        It is the mean over the sections of `machines` times the sum of the workers' squared norms, divided by the
+        squared norm of their sum.
+        """
         by_section = []
         for row in self.result:
             # Both sums are exact, so machines of any kind get the same result.

@@ -37,7 +37,7 @@ def disagreement(diversity: float, machines: float) -> float:
 
 
 def batches_per_step(accumulation: int, parts: float) -> int:
-    """Return the whole number of batches, at least 1, in each of the `parts` of an accumulation."""
+    """Return the batches in each of the `parts` of an accumulation: their quotient, rounded and at least 1."""
     return max(round(accumulation / parts), 1)
 
 

@@ -50,7 +50,10 @@ def usual_gain(machines: float, parts: float) -> float:
 
 
 def full_gain(machines: float, parts: float, diversity: float) -> float:
-    """Return the gain that compensates for all missing steps, together with the merge and the outer momentum."""
+    """Return the gain that compensates for all missing steps, together with the merge and the outer momentum.
+
+    It is `machines / (usual_gain * sqrt(parts) * diversity**MERGE_EXPONENT)`, and at least `usual_gain`.
+    """
     usual = usual_gain(machines, parts)
     return max(machines / (usual * math.sqrt(parts) * math.pow(diversity, MERGE_EXPONENT)), usual)
 

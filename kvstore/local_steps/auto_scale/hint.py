@@ -27,6 +27,9 @@ class DivisionHint:
     def take(self, accumulations: Collection[int], auto_scale: MachineCounter | None) -> str | None:
         """Return the hint the first time that dividing would give more than one part, and otherwise None.
 
+        There is no hint if the settings rule out a division, the smallest accumulation is below 2, or `auto_scale` has
+        an obstacle.
+
         `accumulations` has the batches per step of each worker in the last round, with 0 for a worker that opts out.
         """
         accumulation = min(accumulations, default=0)

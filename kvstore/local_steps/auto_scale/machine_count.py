@@ -50,7 +50,7 @@ class MachineCounter(Piggyback):
 
     @property
     def obstacle(self) -> str | None:
-        """The reason why `auto_scale` cannot apply, or None if it can."""
+        """The reason why `auto_scale` cannot apply: `outer_obstacle`, else `inner_obstacle`, else None."""
         return self.outer_obstacle or self.inner_obstacle
 
     def before_round(self) -> NDArray:
@@ -65,7 +65,7 @@ class MachineCounter(Piggyback):
             self.machines = count_machines(self.result.ravel().tolist())
 
     def after_reset(self) -> None:
-        """Leave the discarded steps out of the next count."""
+        """Start a new lap of the step counter, so that the discarded steps are left out of the next count."""
         self._laps.take()
 
     def take_report(
@@ -110,7 +110,11 @@ class MachineCounter(Piggyback):
 
 
 def _differ_markedly(first: Scaling, second: Scaling) -> bool:
-    """Return whether two scalings differ enough to report: one machine or several, their number, or the momentum."""
+    """Return whether two scalings differ enough to report: one machine or several, their number, or the momentum.
+
+    They do if only one has a single machine, if the numbers of machines differ by `MARKED_RATIO`, or if the outer
+    momenta differ by `MARKED_MOMENTUM`.
+    """
     fewer, more = sorted((first.machines, second.machines))
     if fewer == 1 < more:
         return True

@@ -121,7 +121,7 @@ def scaling_for(
 def count_machines(steps: Collection[int]) -> float:
     """Return N, the sum of the workers' steps in one round divided by the fastest worker's.
 
-    If none stepped, count all.
+    If no worker has taken a step, the result is the number of workers.
     """
     if not any(steps):
         return float(len(steps))

@@ -15,7 +15,11 @@ MIN_MEAN_REACH = 0.75
 
 
 def reach(scaling: Scaling, machines: float, parts: float, diversity: float) -> float:
-    """Estimate how far a round moves the weights, as a share from 0 to 1 of one machine's distance on the same data."""
+    """Estimate how far a round moves the weights, as a share from 0 to 1 of one machine's distance on the same data.
+
+    It is the gain times `sqrt(diversity) / (1 - outer_momentum)`, divided by `machines` and capped at 1. With fewer
+    than 3 machines, or fewer than two for each part, it is 1.
+    """
     if round(machines) < max(2 * parts, 3):  # Few steps are missing.
         return 1.0
 
@@ -43,6 +47,9 @@ class Shortfall:
 
     def describe(self, remaining_steps: int, obstacle: str | None) -> str | None:
         """Return a warning if the mean reach cannot attain `MIN_MEAN_REACH` in the remaining steps, or else None.
+
+        The remaining steps are assumed to have a reach of 1. Nothing is remembered, so a repeated call repeats the
+        warning.
 
         `obstacle` is the reason why `auto_scale` is off, if it is. The remaining steps then cannot help.
         """

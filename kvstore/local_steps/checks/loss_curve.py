@@ -43,6 +43,8 @@ class Rise(NamedTuple):
 def find_rise(losses: Sequence[float]) -> Rise | None:
     """Return a `Rise` if the last tenth of `losses` is clearly above the best tenth, and otherwise None.
 
+    With fewer than `PARTS` losses, the result is None.
+
     `losses` has the mean loss of each round, and needs at least `PARTS` entries. The rise must exceed the noise, and
     minimum fractions of both the best loss and the progress up to it.
     """

@@ -40,9 +40,10 @@ class PauseTracker:
         self._named: set[int] = set()  # The ranks that were already reported.
 
     def note_step(self, seconds: float, follows_common_step: bool) -> None:
-        """Record a step's duration.
+        """Record a step's duration, either as one of the recent usual steps or as a step with a pause.
 
-        After a common step, its excess over the median of recent steps counts as a pause.
+        After a common step, its excess over the median of recent steps is added to this worker's pauses, and it does
+        not count among the recent steps. It is ignored if there are none yet.
         """
         if not follows_common_step:
             self._recent.append(seconds)

@@ -102,7 +102,7 @@ class JobChecks(Piggyback):
         self._has_named_rise = self._has_judged_tally = False
 
     def add_loss(self, loss: _Loss) -> None:
-        """Add `loss` to the loss of the current step.
+        """Add `loss` to the sum of this round's losses, and mark the current step as having a loss.
 
         It may be a tensor on a device, which only the next round reads.
         """
@@ -111,6 +111,9 @@ class JobChecks(Piggyback):
 
     def note_step(self, step: int, settings: Sequence[float]) -> None:
         """Record that this worker has trained a step from step count `step`, with these optimizer `settings`.
+
+        It keeps the first `WIDTH` settings for the next row and for comparisons, and counts the step, also as a step
+        with a loss if `add_loss` was called since the last one.
 
         The module `optimizer_settings` describes their layout.
         """
@@ -126,7 +129,11 @@ class JobChecks(Piggyback):
         self._seconds = job_seconds
 
     def note_update(self, norm: float, steps: int, outlier_factor: float | None) -> None:
-        """Record the norm of this worker's last pseudo-gradient, and the number of steps that it contained."""
+        """Record the norm of this worker's last pseudo-gradient, and the number of steps that it contained.
+
+        They replace the earlier values, and are sent in the next row. `outlier_factor` sets the ratio that causes a
+        warning, through `warning_factor`.
+        """
         self._update = Magnitude(norm, steps, warning_factor(outlier_factor))
 
     def before_round(self) -> NDArray:
@@ -143,7 +150,11 @@ class JobChecks(Piggyback):
         return self.own
 
     def after_round(self) -> None:
-        """Run the checks on the table of a completed round, and record its mean loss. A repeated table is ignored."""
+        """Run the checks on the table of a completed round, and record its mean loss. A repeated table is ignored.
+
+        The lowest rank in the table becomes the speaker. Settings, pauses and update norms are compared, and warnings
+        are queued for `take_warnings`.
+        """
         if np.array_equal(self.table, self.result):
             return
 

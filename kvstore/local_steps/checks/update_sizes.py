@@ -41,6 +41,9 @@ class UpdateSizes:
     def compare(self, updates: Mapping[int, Magnitude]) -> list[int]:
         """Record one round's update sizes, and return the ranks whose updates keep dwarfing most others.
 
+        An update is large if it dwarfs those of more than half of the other workers. A round with fewer than two
+        updates changes no count.
+
         A rank is returned after `STEADY_ROUNDS` consecutive rounds, and only once. Updates of no steps or norm 0 are
         ignored.
         """

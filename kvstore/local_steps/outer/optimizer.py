@@ -74,7 +74,10 @@ class Diloco(MomentumRule[DilocoParams]):
         return rule
 
     def create_state(self, n: int, dtype: np.dtype[Any]) -> State:
-        """Return the initial state for `n` elements. Under `auto_scale`, it always has a zero momentum buffer."""
+        """Return the initial state for `n` elements. Under `auto_scale`, it always has a zero momentum buffer.
+
+        Otherwise it is the state of `MomentumRule`, which is empty without momentum.
+        """
         if self.params.auto_scale:
             return {"momentum": np.zeros(n, dtype)}
         return super().create_state(n, dtype)
@@ -82,7 +85,11 @@ class Diloco(MomentumRule[DilocoParams]):
     def update(
         self, key: Key, shape: tuple[int, ...], offset: int, value: Array, grad: Array, state: State, step: int
     ) -> Array:
-        """Apply the configured merge to the mean `grad` in place, then take the outer step and return the new value."""
+        """Apply the configured merge to the mean `grad` in place, then take the outer step and return the new value.
+
+        The scaled merge runs on each chunk of the pushes that `for_round` has bound, so without them it does nothing.
+        It first scales the mean up so that stragglers do not dilute it.
+        """
         if self.params.merge == "spectral":
             flatten_spectra(grad, shape, offset)
         elif self.params.merge == "scaled":
@@ -100,6 +107,8 @@ class Diloco(MomentumRule[DilocoParams]):
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
         """Return `value` after one Nesterov step with weight decay, or a plain SGD step if there is no momentum.
+
+        The momentum buffer in `state` is updated too.
 
         `grad` is overwritten.
         """

@@ -109,7 +109,10 @@ def flatten_spectrum(matrix: Array) -> None:
 
 
 def _flatten_blocks(blocks: Array) -> None:
-    """Replace each block X by c (X X^T)^(-1/4) X, with the one factor c that keeps the norm of all together."""
+    """Replace each block X by c (X X^T)^(-1/4) X, with the one factor c that keeps the norm of all together.
+
+    `blocks` has the shape (blocks, rows, columns), and is modified in place.
+    """
     kernels = kernels_for("spectral", blocks)
     grams = kernels.gram_matrices(blocks)
 

@@ -59,6 +59,8 @@ class CatchUp:
     def announce(self, starting: list[Fragment], step: int, final: bool = False) -> None:
         """Tell the servers that this worker is at `step`, and is about to push the fragments in `starting`.
 
+        It passes the keys and the `round_deadline` to the store's `participation.announce`, and sets `has_announced`.
+
         `final` says that the worker is in `finish`.
         """
         keys = pull_targets(self._fragments)
@@ -71,7 +73,10 @@ class CatchUp:
         self.is_behind = self._kv.participation.is_behind(pull_targets(ended))
 
     def notice_missed_finish(self, steps: int) -> None:
-        """Mark this joiner as behind if the servers say that the others have finished at or before `steps`."""
+        """Mark this joiner as behind if the servers say that the others have finished at or before `steps`.
+
+        It then also clears `has_announced`, so that the worker enters again as a joiner.
+        """
         any_key = next(iter(pull_targets(self._fragments)))
         finished_at = self._kv.participation.missed_finish(any_key)
         if finished_at is not None and finished_at <= steps:

@@ -53,7 +53,10 @@ class RunRecord(msgspec.Struct, frozen=True):
         return bool(self.name) and self.name not in self.earlier_names
 
     def followed_by(self, name: str) -> RunRecord:
-        """Return the record of the next run, which has this `name`."""
+        """Return the record of the next run, which has this `name`.
+
+        Its number is one higher, and this run's name is added to its `earlier_names`.
+        """
         earlier_names = tuple(sorted({*self.earlier_names, self.name}))
         return RunRecord(1, self.number + 1, name, earlier_names)
 
@@ -123,12 +126,18 @@ def begin_run(kv: KVStore, name: str | None) -> CurrentRun:
 
 
 def has_trained(kv: KVStore) -> bool:
-    """Return whether the store's current run has taken a step or has finished."""
+    """Return whether the store's current run has taken a step or has finished.
+
+    This reads only this process's record, and is False for a store without a run.
+    """
     return kv in _CURRENT and _CURRENT[kv].has_trained
 
 
 def check_job_is_at(kv: KVStore, run: CurrentRun) -> None:
-    """Raise ConfigError if the job has begun its next run while this joiner was catching up."""
+    """Raise ConfigError if the job has begun its next run while this joiner was catching up.
+
+    It asks the scheduler for the job's run, and raises if that has a higher number than `run`.
+    """
     job_run = _run_of_job(kv)
     if job_run.number > run.record.number:
         raise _joined_too_late(kv, job_run)
@@ -163,7 +172,10 @@ def _resumed_run(kv: KVStore, name: str) -> RunRecord:
 
 
 def _joined_run(kv: KVStore, name: str) -> RunRecord:
-    """Return the record of the job's run, or raise `ConfigError` if a joiner with this `name` cannot join it."""
+    """Return the record of the job's run, or raise `ConfigError` if a joiner with this `name` cannot join it.
+
+    It asks the scheduler. The joiner may join if `is_continued_by` accepts its name, or if mismatches are allowed.
+    """
     job_run = _run_of_job(kv)
     if not (job_run.is_continued_by(name) or accepts_mismatch()):
         raise _joined_too_late(kv, job_run)

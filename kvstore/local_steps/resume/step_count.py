@@ -6,7 +6,10 @@ from kvstore.store import KVStore
 
 
 def record_round(kv: KVStore, steps: int) -> None:
-    """Record in the store's checkpoints that its current round began at step `steps`."""
+    """Record in the store's checkpoints that its current round began at step `steps`.
+
+    This only sets this worker's `library_state.last_round` to the text 'ROUND STEPS'.
+    """
     kv.checkpoints.library_state.last_round = f"{kv.round} {steps}"
 
 
@@ -25,7 +28,11 @@ def _recorded(kv: KVStore) -> tuple[int, int]:
 
 
 def steps_after(kv: KVStore, rounds: int, sync_every: int) -> int:
-    """Return the step count after `rounds` rounds. Each round since the last recorded one counts `sync_every` steps."""
+    """Return the step count after `rounds` rounds. Each round since the last recorded one counts `sync_every` steps.
+
+    For a round other than the recorded one, the recorded step count is first rounded down to a multiple of
+    `sync_every`.
+    """
     recorded_round, recorded_steps = _recorded(kv)
     return (
         recorded_steps
