@@ -386,7 +386,10 @@ _BY_NAME: Mapping[str, type[KVStoreError]] = {
 
 
 def is_aborted(error: Exception | None) -> bool:
-    """Return whether `error` reports a round that was aborted on all ranks, so that training may continue."""
+    """Return whether `error` reports a round that was aborted on all ranks, so that training may continue.
+
+    That is any `KVStoreError` that has the detail `round`.
+    """
     return isinstance(error, KVStoreError) and error.round is not None
 
 

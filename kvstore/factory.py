@@ -193,7 +193,10 @@ class _Membership:
 
     @classmethod
     def of(cls, store: DistStore | GossipStore, config: Config) -> _Membership:
-        """Return the record for a store that has just joined its job. It refers to the store weakly."""
+        """Return the record for a store that has just joined its job. It refers to the store weakly.
+
+        The job counts as fixed if it has servers and does not replace lost workers. A gossip job never does.
+        """
         is_fixed = isinstance(store, KVStore) and not store.checkpoints.workers_replaceable
         return cls(ref(store), store.rank, config, is_fixed)
 
@@ -289,6 +292,9 @@ def _job_config(settings: dict[str, Any], required: tuple[str, ...]) -> Iterator
 
 def joined(name: str) -> KVStore | None:
     """Return this process's open store of this name, or None. Only stores with servers are found.
+
+    It looks up the latest store that `create` made under this name or an alias, without communication. A store
+    inherited through fork gives None, and an unknown name raises UnknownNameError.
 
     A process can join its job only once, so callers share the store.
     """

@@ -62,7 +62,10 @@ class Piggyback:
         self.result: NDArray = np.zeros(shape, dtype)
 
     def define(self, kv: KVStore) -> None:
-        """Create or reset the key, on all ranks. A worker that joins a running job gets the current `table` instead."""
+        """Create or reset the key, on all ranks. A worker that joins a running job gets the current `table` instead.
+
+        This is a blocking broadcast of `initial_table`, whose result is written into `table`.
+        """
         define_all(kv, [self])
 
     def initial_table(self, kv: KVStore) -> NDArray:
@@ -83,17 +86,20 @@ class Piggyback:
     def after_abort(self) -> None:
         """React to a round that was aborted on all ranks, whose progress the next round sends.
 
-        A hook for subclasses.
+        This base class does nothing. It is a hook for subclasses.
         """
 
     def after_reset(self) -> None:
-        """React to the worker's return to the global weights. A hook for subclasses.
+        """React to the worker's return to the global weights. This base class does nothing.
 
-        The worker has discarded its steps since its last counted round.
+        It is a hook for subclasses. The worker has discarded its steps since its last counted round.
         """
 
     def user_state(self) -> dict[str, str]:
-        """Return entries for the store's checkpoints, after `after_round`. They must be equal on all ranks."""
+        """Return entries for the store's checkpoints, after `after_round`. They must be equal on all ranks.
+
+        This base class returns an empty dict.
+        """
         return {}
 
     def state(self, round_arrived: bool) -> Any:

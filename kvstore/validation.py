@@ -100,7 +100,11 @@ def convert_value(value: object, annotation: Any, name: str, owner: str) -> Any:
 
 
 def convert_timeout(timeout: object, owner: str) -> float | None:
-    """Return the seconds of a `timeout` argument: a number, text such as '500ms', a timedelta, or None."""
+    """Return the seconds of a `timeout` argument: a number, text such as '500ms', a timedelta, or None.
+
+    A number or None is returned unchanged, without a range check. Anything else that cannot be converted raises
+    ParameterError.
+    """
     if timeout is None or isinstance(timeout, int | float):
         return timeout
     return float(convert_value(timeout, Annotated[float, SECONDS.meta], "timeout", owner))
@@ -185,6 +189,8 @@ def read_boolean(value: object) -> bool | None:
 def canonical(name: T, known: Collection[str]) -> T | str:
     """Return the member of `known` that `name` spells, or else `name` itself.
 
+    If several members match, or `name` is not a string, it is returned unchanged.
+
     Letter case, spaces, hyphens and underscores are ignored, and common synonyms such as float16 and fp16 match.
     """
     if not isinstance(name, str) or name in known:
@@ -223,7 +229,7 @@ def did_you_mean(name: str, known: Collection[str], prefix: str = "") -> str:
 
 
 def given_twice(owner: str, first: str, second: str) -> ParameterError:
-    """Return the error for a parameter that was given under two names."""
+    """Build the ParameterError for a parameter that was given under two names. The caller raises it."""
     return ParameterError(f"{owner}: {first!r} and {second!r} set the same parameter; give only one", parameter=second)
 
 

@@ -15,6 +15,8 @@ SCRIPT_HAS_CALLBACK = threading.Event()
 def is_configured_by_launcher() -> bool:
     """Return whether `launch --local-steps` configures this process, so that its user may have no script to edit.
 
+    It checks the environment variable `KVSTORE_LOCAL_STEPS` at each call.
+
     That is not so once the script has created its own callback.
     """
     return bool(os.environ.get("KVSTORE_LOCAL_STEPS")) and not SCRIPT_HAS_CALLBACK.is_set()

@@ -19,6 +19,8 @@ _GRADIENT_READERS = frozenset({"_unscale_grads_", "main_params"})
 def caller_reads_gradients() -> bool:
     """Return whether the code that is reading `param_groups` needs the step's final gradients.
 
+    Only the nearest caller outside `param_groups` properties counts, by its function's name.
+
     It inspects the call stack for a function in `_GRADIENT_READERS`, so the property `param_groups` must call it
     directly.
     """

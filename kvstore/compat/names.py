@@ -96,7 +96,7 @@ class MovedModules:
         return ModuleSpec(name, self) if name in MODULES else None  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """Let Python create the placeholder that `exec_module` replaces."""
+        """Do nothing and return None, so that Python creates the placeholder that `exec_module` replaces."""
 
     def exec_module(self, module: ModuleType) -> None:
         """Import the current module, and put it into `sys.modules` under the earlier name, in place of `module`."""

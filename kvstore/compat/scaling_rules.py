@@ -73,7 +73,10 @@ def _scaling(
 
 
 def _independent_machines(machines: float, diversity: float) -> float:
-    """Return a count between 1, for identical updates, and `machines`, from a disagreement of 0.5 on."""
+    """Return a count between 1, for identical updates, and `machines`, from a disagreement of 0.5 on.
+
+    In between, it grows with the cube of the `disagreement` that follows from `diversity`.
+    """
     if machines == 1:
         return 1.0
     return 1 + (machines - 1) * min(disagreement(diversity, machines) / 0.5, 1.0) ** 3

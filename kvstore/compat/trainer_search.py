@@ -22,6 +22,9 @@ def find_trainer(state: Any) -> Any:
 def find_train_arguments(state: Any) -> dict[str, Any]:
     """Search the call stack for the `resume_from_checkpoint` and `trial` of the Trainer that has this state.
 
+    The innermost such method counts. One whose `resume_from_checkpoint` is True is skipped, since that names no
+    directory.
+
     Returns them as a dictionary, which is empty if no running method of the Trainer has both.
     """
     for variables in _trainer_frames(state):

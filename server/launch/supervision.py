@@ -175,7 +175,10 @@ class Supervision:
         self._enter(JobPhase.RUNNING)
 
     def update_roster(self, status: Status | None) -> None:
-        """Update the roster from the scheduler's `status`, which is None if the scheduler did not answer."""
+        """Update the roster from the scheduler's `status`, which is None if the scheduler did not answer.
+
+        `roster_before_stop` follows it until the job is stopped.
+        """
         self.roster = self.roster.updated(status)
         if not self.is_stopped:
             self.roster_before_stop = self.roster
@@ -375,7 +378,10 @@ class Supervision:
 
     @property
     def takes_workers(self) -> bool:
-        """Whether a replacement worker can still join this job."""
+        """Whether a replacement worker can still join this job.
+
+        That is so in the RUNNING phase, while no server is lost and the roster is not final.
+        """
         return self.phase is JobPhase.RUNNING and not self.roster.lost_servers and not self.roster.is_final
 
     @property
@@ -387,6 +393,8 @@ class Supervision:
     @property
     def expects_relaunch(self) -> bool:
         """Whether the remote workers should wait for the next launch, because this machine may be rebooting.
+
+        So it is true if such a signal, and no Ctrl-C, has stopped an unfinished job that `may_be_relaunched`.
 
         A shutdown sends SIGTERM or SIGHUP. Ctrl-C comes from a user, and ends the job on all machines.
         """
@@ -404,7 +412,12 @@ class Supervision:
         return {exit.process.rank for exit in clean_exits if not exit.is_withdrawal}
 
     def closed_ranks(self) -> set[int]:
-        """Return the ranks that a waiting `join` cannot get, even if no other `join` has them."""
+        """Return the ranks that a waiting `join` cannot get, even if no other `join` has them.
+
+        These are the ranks of the local workers, and except in a gossip job those of workers that have finished. A
+        running elastic job reserves only the local workers that still run. A started job that tolerates no lost workers
+        closes all ranks.
+        """
         plan = self.plan
         roster = self.roster_before_stop
 
@@ -499,7 +512,10 @@ class Supervision:
     # --- exits -------------------------------------------------------------------------------------------------------
 
     def _decide(self, exit: Exit, now: float, suspended: Sequence[ProcessSlot]) -> Decision:
-        """Return the restart policy's decision on `exit`. Once the job is being stopped, it is always `Continue`."""
+        """Return the restart policy's decision on `exit`. Once the job is being stopped, it is always `Continue`.
+
+        In the STARTING phase, it comes from `decide_at_start`. The policy may use up a restart.
+        """
         if self.phase is JobPhase.STARTING:
             return self.policy.decide_at_start(exit)
         if self.phase in (JobPhase.GRACE, JobPhase.OVER):
@@ -546,7 +562,11 @@ class Supervision:
         return []
 
     def _is_reported(self, exit: Exit) -> bool:
-        """Return whether to report an exit to the scheduler, which then need not wait for missed heartbeats."""
+        """Return whether to report an exit to the scheduler, which then need not wait for missed heartbeats.
+
+        Nothing is reported in the STARTING phase, or while this machine's scheduler is not running. Otherwise every
+        local exit is, and a remote one only if it failed and its rank is one of the plan's.
+        """
         if self.phase is JobPhase.STARTING or (self.plan.has_scheduler and SCHEDULER not in self.alive):
             return False
         if not exit.is_remote:
@@ -598,6 +618,9 @@ class Supervision:
 
     def _tick_running(self, now: float) -> None:
         """Leave the RUNNING phase for DRAINING once the workers are done, with a deadline for the other processes.
+
+        With remote workers in a fixed job, draining begins when the local workers have exited, and gets its deadline
+        later. Under another launcher, it begins when the scheduler has exited.
 
         An elastic job fails instead if all of its scripts have failed after the training.
         """

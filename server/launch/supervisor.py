@@ -139,7 +139,11 @@ def supervise(
 
 
 def _place_of_model(plan: LaunchPlan) -> str:
-    """Return a sentence that says how to export the trained model, or '' if no final model is stored."""
+    """Return a sentence that says how to export the trained model, or '' if no final model is stored.
+
+    It comes from `describe_final`, which reads the checkpoint directory. A temporary directory, or an error in reading,
+    gives ''.
+    """
     if plan.checkpoint_dir and plan.keeps_checkpoints:
         # This import is deferred because it loads NumPy.
         from kvstore.server.export import describe_final
