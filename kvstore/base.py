@@ -217,7 +217,10 @@ class BaseStore(ABC):
 
     @functools.cached_property
     def _logged(self) -> LoggedMetrics:
-        """The scalars that were passed to `log`."""
+        """The store's `LoggedMetrics`, which holds the scalars that were passed to `log`.
+
+        It is created on first use.
+        """
         return LoggedMetrics()
 
     @public

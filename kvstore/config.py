@@ -220,23 +220,26 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def signal_grace(self) -> float:
-        """The grace period after a signal, in seconds.
+        """The grace period after a signal, in seconds: `grace` if it is set, and otherwise twice `timeout`.
 
-        The default, twice `timeout`, leaves time to save after a call that waits for `timeout`.
+        That default leaves time to save after a call that waits for `timeout`.
         """
         return 2 * self.timeout if self.grace is None else self.grace
 
     @property
     def limits(self) -> Limits:
-        """Wire limits: a frame holds at most one chunk of 8-byte elements, plus room for a codec's own overhead."""
+        """Wire limits: a frame holds at most one chunk of 8-byte elements, plus room for a codec's own overhead.
+
+        The frame limit is `8 * chunk_elements + 65536` bytes, or the default of `Limits` if that is larger.
+        """
         return Limits(frame=max(Limits.frame, self.chunk_elements * 8 + 65536))
 
     @property
     def longest_message(self) -> float:
-        """The size limit of a message, in bytes.
+        """The size limit of a message, in bytes: `8 + num_workers` frames, but at least `LONG_MESSAGE`.
 
-        The longest messages hold a chunk's state: a few arrays, and one more per worker. A job without servers has no
-        limit, because it sends a part of a model of any size as one message.
+        The longest messages hold a chunk's state: a few arrays, and one more per worker. A job without servers has an
+        infinite limit, because it sends a part of a model of any size as one message.
         """
         return max(LONG_MESSAGE, (8 + self.num_workers) * self.limits.frame) if self.num_servers else math.inf
 
@@ -291,7 +294,10 @@ def _as_text(value: object) -> str:
 
 
 def _field_of(keyword: str) -> str:
-    """Return the name of the `Config` field for a keyword, resolving its spelling and the aliases in `KEYWORDS`."""
+    """Return the name of the `Config` field for a keyword, resolving its spelling and the aliases in `KEYWORDS`.
+
+    An unknown keyword is not refused here.
+    """
     name = canonical(keyword, (*ENVIRONMENT, *KEYWORDS))
     return KEYWORDS.get(name, name)
 
@@ -365,7 +371,10 @@ def read_config(
 
 
 def _process_group_timeout() -> float | None:
-    """Return the seconds for which the collectives of PyTorch's default process group wait, if there is one."""
+    """Return the seconds for which the collectives of PyTorch's default process group wait, if there is one.
+
+    The result is None without such a group, and is capped at `MAX_POSITIVE_SETTING`. PyTorch is not imported.
+    """
     dist = sys.modules.get("torch.distributed")
     if not (dist and dist.is_available() and dist.is_initialized()):
         return None

@@ -11,7 +11,11 @@ from kvstore.errors import ConfigError, MismatchError
 
 
 def last_step_of(trainer: Any) -> int | None:
-    """Return the step of the job at which `max_steps` or `max_epochs` stops this Trainer, or None if unknown."""
+    """Return the step of the job at which `max_steps` or `max_epochs` stops this Trainer, or None if unknown.
+
+    It is the earlier of `max_steps`, divided by the optimizer steps of a batch and rounded up, and `max_epochs` times
+    the steps of an epoch.
+    """
     limits = []
     if trainer.max_steps >= 0:
         limits.append(math.ceil(trainer.max_steps / batch_steps(trainer)))
@@ -21,7 +25,10 @@ def last_step_of(trainer: Any) -> int | None:
 
 
 def check_same_end(trainer: Any, cycle: LocalTraining) -> None:
-    """Raise ConfigError unless all replicas, each of which counts its own epochs, have the same last step."""
+    """Raise ConfigError unless all replicas, each of which counts its own epochs, have the same last step.
+
+    This is a collective, which compares `last_step_of` through `cycle.check_settings`.
+    """
     last_step = last_step_of(trainer)
     try:
         cycle.check_settings({"last step": last_step})

@@ -179,7 +179,7 @@ class Schedules(StepObserver):
         entry.chain.move_to({scheduler: position()})
 
     def hook(self, optimizer: Optimizer) -> None:
-        """Add this object's step hooks to `optimizer` now, before any of its schedulers is known.
+        """Add this object's step hooks to `optimizer` now, even if none of its schedulers is known yet.
 
         Hooks that are added afterwards then see the learning rates that those schedulers are set to.
         """

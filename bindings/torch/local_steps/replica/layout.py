@@ -83,7 +83,11 @@ def split_into_replicas(nodes: Sequence[str], replica_size: int | None) -> list[
 
 
 def has_job() -> bool:
-    """Return whether a launcher or a process group lets this process find the other processes of a job."""
+    """Return whether a launcher or a process group lets this process find the other processes of a job.
+
+    It checks whether the scheduler's address is set in the environment, a process group is initialized, or a launcher's
+    adapter matches. Nothing is contacted.
+    """
     return bool(os.environ.get(ENVIRONMENT["root_uri"]) or rank_and_size() or find_adapter(os.environ))
 
 
@@ -171,7 +175,7 @@ class Layout:
 
     @property
     def is_follower(self) -> bool:
-        """Whether this process gets its weights from the leader of its replica."""
+        """Whether this process has no store, and so gets its weights from the leader of its replica."""
         return self.store is None
 
     @property

@@ -40,6 +40,7 @@ class LeaderRequests:
     """
 
     def __init__(self, replica: Replica) -> None:
+        """Start with no functions, and outside of a call. Nothing is communicated."""
         self.are_served = False
         self._replica = replica
         self._functions: dict[str, Callable[..., Any]] = {}

@@ -71,7 +71,11 @@ class FinalState:
         return [*changed, *(name for name in buffers if name in frozen)]
 
     def _changed_on_any_worker(self) -> list[str]:
-        """Return the names of the frozen parameters that any worker has modified, and gather the workers' `notes`."""
+        """Return the names of the frozen parameters that any worker has modified, and gather the workers' `notes`.
+
+        This is an all-gather of all workers, within the round deadline if there is one. The names are in the model's
+        order.
+        """
         modified_here = self._modified.find(exact=True)
 
         # This is the first collective after the last round. Later ones do not wait for a worker that misses its

@@ -54,7 +54,10 @@ class Handover:
         return any(isinstance(tensor, nn.Parameter) for tensor in tensors) or bool(self._modules())
 
     def before_round(self) -> None:
-        """Put a new random request id into the round's facts if this worker's state is stale, and otherwise 0."""
+        """Put a new random request id into the round's facts if this worker's state is stale, and otherwise 0.
+
+        A worker without any untrained state never makes a request. Each id is also remembered as this worker's own.
+        """
         request = 0
         if self.is_stale and self.has_state:
             # The id is unique, since a joiner's first table may have a request of the worker that had its rank before.
