@@ -49,6 +49,9 @@ class JobDescription:
     def compare(self, subject: Subject, own: Part) -> None:
         """Compare this worker's description of `subject` with the other workers' and with the checkpoint's.
 
+        This is a collective. The job's description is the root's, except that an optimizer of the same class keeps the
+        checkpoint's.
+
         Raises MismatchError for a difference that is not accepted. Otherwise, the job's description is recorded for
         later checkpoints.
         """
@@ -87,7 +90,8 @@ class JobDescription:
     def forget_weights(self, names: Collection[str]) -> None:
         """Remove these parameters from the description of the frozen weights, since they are trained or modified.
 
-        Checkpoints hold their values, so their initial values no longer have to match.
+        This changes this worker's description and the job's, which is then recorded again. Checkpoints hold their
+        values, so their initial values no longer have to match.
         """
         for parts in (self._own, self._job):
             weights = parts.get(Subject.WEIGHTS, Part()).weights
@@ -99,7 +103,9 @@ class JobDescription:
     def compare_loaded(self, modified: Collection[str]) -> None:
         """Warn of differences from a checkpoint that the script has loaded, ignoring the `modified` weights.
 
-        `modified` names the frozen weights that the load has set.
+        `modified` names the frozen weights that the load has set. The loaded description becomes the saved one, and the
+        job's is then recorded over it in the library's state. Later differences from that checkpoint cause only
+        warnings.
         """
         self._saved = self._recorded()
         self._is_loaded = True

@@ -28,7 +28,11 @@ EDGE = 8
 
 
 def describe_configuration(model: nn.Module | None) -> Part:
-    """Return selected settings of the outermost transformers and PEFT configurations in the model, as text."""
+    """Return selected settings of the outermost transformers and PEFT configurations in the model, as text.
+
+    They are the `settings` of a `Part`, and include the names of the layers with adapters. Settings that are None are
+    left out, and so the `Part` is empty without a model.
+    """
     settings: dict[str, Any] = {}
 
     # `modules` yields the outermost module first, so the first configuration of each kind wins.
@@ -50,10 +54,11 @@ def describe_configuration(model: nn.Module | None) -> Part:
 
 
 def describe_weights(frozen: Mapping[str, Tensor]) -> Part:
-    """Return a few values of the first and the last frozen parameter of each kind.
+    """Return a `Part` with a few values of the first and the last frozen parameter of each kind.
 
     Parameters are of one kind if their shapes match and their names differ only in digits, as with the layers' query
-    projections.
+    projections. It has the `_edges` of at most `MAX_DESCRIBED_TENSORS` parameters, and none that is quantized or is a
+    head that PEFT has replaced.
     """
     names_by_kind: dict[tuple[str, torch.Size], list[str]] = {}
     for name, tensor in frozen.items():
@@ -66,7 +71,7 @@ def describe_weights(frozen: Mapping[str, Tensor]) -> Part:
 
 
 def _adapted_layers(model: nn.Module) -> set[str]:
-    """Return the last name components of the layers that have adapters.
+    """Return the last name components of the layers that have adapters, which is shown by a `base_layer`.
 
     This is used instead of `target_modules`, which has several spellings for the same layers.
     """

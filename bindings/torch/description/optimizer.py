@@ -39,7 +39,10 @@ def as_saved(part: Part) -> Part:
 
 
 def has_other_class(part: Part, saved: Part) -> bool:
-    """Return whether an optimizer's class or kind in `part` differs from that in the `saved` description."""
+    """Return whether an optimizer's class or kind in `part` differs from that in the `saved` description.
+
+    A setting that `saved` lacks counts as equal.
+    """
     return any(saved.settings.get(name, value) != value for name, value in part.settings.items() if _is_class(name))
 
 
@@ -59,7 +62,10 @@ class Hyperparameters:
         self._schedulers: WeakSet[LRScheduler] = WeakSet()
 
     def add(self, stateful_objects: Iterable[Any]) -> None:
-        """Record the settings of the optimizers and schedulers among these objects, unless they were read before."""
+        """Record the settings of the optimizers and schedulers among these objects, unless they were read before.
+
+        Optimizers are unwrapped first. Those that cannot be unwrapped, and all other objects, are ignored.
+        """
         for stateful in stateful_objects:
             if isinstance(stateful, LRScheduler):
                 self._add_scheduler(stateful)
@@ -79,7 +85,11 @@ class Hyperparameters:
         return Part(settings=_as_texts(self._settings), by_size={size: _as_texts(self._in_steps)})
 
     def _add_optimizer(self, optimizer: Optimizer) -> None:
-        """Record a new optimizer's class and, unless it has stepped or loaded state, its groups' hyperparameters."""
+        """Record a new optimizer's class and, unless it has stepped or loaded state, its groups' hyperparameters.
+
+        Only the first `_MAX_DESCRIBED_GROUPS` groups count. The learning rate is `initial_lr` if a scheduler has set
+        that, and momenta that a scheduler cycles are left out.
+        """
         if optimizer in self._optimizers:
             return
 

@@ -85,7 +85,11 @@ class EditDetector:
         self.accept(parameters.tensors)
 
     def accept(self, names: Iterable[str]) -> None:
-        """Take the current values of these parameters as known. Call this after writing to them."""
+        """Take the current values of these parameters as known. Call this after writing to them.
+
+        It first finishes any pending comparison, and then stores their fingerprints. A tracked parameter keeps its
+        history of movement, unless its fingerprint's shape, dtype or device has changed.
+        """
         self._judge()
         for name, current in self._read(names).items() if self._enabled else ():
             track = self._tracks.get(name)
@@ -96,7 +100,10 @@ class EditDetector:
                 self._tracks[name] = _Track(current, *(torch.zeros_like(current) for _ in range(3)))
 
     def detect(self, names: Iterable[str]) -> list[str]:
-        """Compare these parameters with their known values. Return the external updates, and keep them for `take`."""
+        """Compare these parameters with their known values. Return the external updates, and keep them for `take`.
+
+        This waits for the device. The current values become the known ones.
+        """
         self._compare(names)
         return self._judge()
 
@@ -105,7 +112,10 @@ class EditDetector:
         return {name: track.fingerprint for name, track in self._tracks.items()}
 
     def take(self) -> list[str]:
-        """Return and clear the names of the parameters that have had an external update since the last call."""
+        """Return and clear the names of the parameters that have had an external update since the last call.
+
+        It first finishes any pending comparison, and leaves out parameters that are no longer trained.
+        """
         self._judge()
         updates = self._updates
         self._updates = {}
@@ -137,7 +147,9 @@ class EditDetector:
     def before_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Start comparing the optimizer's parameters with their known values, before its step changes them.
 
-        The result is awaited only in `take` or `after_step`, when the device already has the step to work on.
+        The result is awaited only in `take` or `after_step`, when the device already has the step to work on, but at
+        once before a resumed job's first step. It also updates `untracked`. An optimizer without any of these
+        parameters is ignored.
         """
         names = self._parameters.names_in(optimizer)
         if names:
@@ -147,7 +159,11 @@ class EditDetector:
                 self._judge()
 
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Record the changes of the optimizer's parameters since `before_step` as training."""
+        """Record the changes of the optimizer's parameters since `before_step` as training.
+
+        Each fingerprint's change becomes its track's last step, and is added to the window. The new values become the
+        known ones. Any pending comparison is finished first.
+        """
         names = self._parameters.names_in(optimizer)
         if not names or not self._enabled:
             return
@@ -230,8 +246,12 @@ class EditDetector:
     def _large(self, edited: Mapping[str, float], compared: int) -> list[str]:
         """Return the names of the edits that are large enough to be external updates.
 
-        `edited` has the size of each edit, and `compared` is the number of parameters that were compared. Replacing NaN
-        by numbers is an external update, but the reverse is not.
+        Edits that leave NaN, are mere rounding, or happen in every step are ignored. Replacing NaN by numbers does
+        count. An edit is large if it is more than twice the tensor's last step and its movement in each of the last two
+        windows. If most tensors are edited, and one by more than twice its step, all those edits are large, unless that
+        recurs within `RECURRING` steps.
+
+        `edited` has the size of each edit, and `compared` is the number of parameters that were compared.
         """
         # Read four norms for each track, with a single wait for the device.
         tracks = [self._tracks[name] for name in edited]

@@ -75,7 +75,11 @@ def fingerprints(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 def _bucket_kind(flat: Tensor) -> Hashable:
-    """Return a key that is equal for tensors that can share a bucket, or None if `flat` is fingerprinted alone."""
+    """Return a key that is equal for tensors that can share a bucket, or None if `flat` is fingerprinted alone.
+
+    The key is the device, the dtype, and whether the tensor has at most `_SMALL` elements. Large tensors and tensor
+    subclasses give None.
+    """
     size = flat.numel()
     # Only whole blocks have the same fingerprint in a bucket and alone, which a move to another device requires.
     if size >= (_LARGE_ON_HOST if flat.is_cpu and size % BLOCK == 0 else _LARGE) or type(flat) is not Tensor:
@@ -156,7 +160,7 @@ def are_comparable(first: Tensor, second: Tensor) -> bool:
 
 @cache
 def _padding(dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Return a cached block of zeros."""
+    """Return a cached 1-d tensor of `BLOCK` zeros."""
     return torch.zeros(BLOCK, dtype=dtype, device=device)
 
 

@@ -34,6 +34,9 @@ class FrozenEdits:
     def changed(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return the tensors that are new, or have changed by more than rounding since the last call.
 
+        It compares fingerprints, and the current ones become the known ones. Only plain floating-point parameters
+        count.
+
         A tensor that had also changed in the previous call is not reported again. Neither are half-precision moving
         averages, nor tables that `max_norm` renormalizes.
         """
@@ -87,7 +90,7 @@ class FrozenEdits:
 def rounding_of(dtype: torch.dtype) -> float:
     """Return the relative change that counts as rounding in this dtype, and not as an edit.
 
-    Merging an adapter and unmerging it again rounds twice.
+    It is half of the dtype's epsilon, but at least `ROUNDING`. Merging an adapter and unmerging it again rounds twice.
     """
     return max(ROUNDING, float(torch.finfo(dtype).eps) / 2)
 

@@ -73,6 +73,8 @@ class StepHooks:
 def unwrap(optimizer: object) -> Optimizer:
     """Return the innermost optimizer, which updates the weights. A wrapper's own `step` runs no hooks.
 
+    It follows the attributes `wrapped` and `optimizer`, as long as they hold an optimizer.
+
     Raises ParameterError if the object neither is nor wraps a `torch.optim.Optimizer`.
     """
     # `DistributedOptimizer` has `wrapped`. The wrappers of accelerate, Lightning and Fabric have `optimizer`.

@@ -32,14 +32,20 @@ class ModifiedFrozen:
     """
 
     def __init__(self, frozen: Mapping[str, Tensor], trained: Callable[[], Iterable[Tensor]]) -> None:
-        """Track the parameters in `frozen` that `trained` does not return. Both are read again at each call."""
+        """Track the parameters in `frozen` that `trained` does not return. Both are read again at each call.
+
+        No value is read until `record` is called.
+        """
         self.known: set[str] = set()
         self.frozen = frozen
         self.trained = trained
         self._initial: dict[str, _Initial] = {}
 
     def record(self, names: Iterable[str]) -> None:
-        """Take the current values of these tensors as the initial ones."""
+        """Store the current fingerprints, dtypes and devices of these parameters as the initial ones.
+
+        Buffers and unreadable parameters are skipped, and `known` does not change.
+        """
         for name, current in self._fingerprints(name for name in names if _is_readable(self.frozen[name])):
             self._initial[name] = _Initial(current, self.frozen[name].dtype, self.frozen[name].device)
 
@@ -99,7 +105,12 @@ def _have_same_bytes(first: Tensor, second: Tensor) -> bool:
 
 
 def _is_rounding(tensor: Tensor, current: Tensor, initial: _Initial | None, trained_shapes: set[torch.Size]) -> bool:
-    """Return whether a cast, another device, or merging and unmerging an adapter explains a fingerprint's change."""
+    """Return whether a cast, another device, or merging and unmerging an adapter explains a fingerprint's change.
+
+    The relative change must be within `rounding_of` the coarser of the two dtypes. It is False without an initial
+    fingerprint of the same shape, and for integers. It is also False for a tensor with a trained parameter's shape that
+    has kept its dtype and device, which may be a moving average.
+    """
     if initial is None or initial.fingerprint.shape != current.shape:
         return False
     if not (tensor.is_floating_point() and initial.dtype.is_floating_point):

@@ -72,7 +72,10 @@ class WeightSync:
         self._edits.accept(names)
 
     def loaded(self, checkpoint: Checkpoint) -> None:
-        """Accept the current weights if the store's `load` has restored them, so that they do not count as edited."""
+        """Accept the current weights if the store's `load` has restored them, so that they do not count as edited.
+
+        That is assumed if `checkpoint` has any registered state. A resumed job then also stops undoing early edits.
+        """
         if checkpoint.registered:
             self._edits.trust_next_edit()
             self._edits.accept(self._parameters.tensors)
@@ -83,7 +86,10 @@ class WeightSync:
             observer.pre_hook(optimizer)
 
     def check(self) -> None:
-        """Record for the next `flags` that this rank steps. Call this once the gradients have been exchanged."""
+        """Set the flag that this rank steps, for the next `flags`. It checks nothing itself.
+
+        Call this once the gradients have been exchanged.
+        """
         self._stepped = True
 
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
