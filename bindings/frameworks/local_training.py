@@ -149,7 +149,11 @@ class LocalTraining(LifeCycle):
 
     @property
     def has_store(self) -> bool:
-        """Whether `start` will begin a run. It does not in a single process without a launcher."""
+        """Whether `start` will begin a run. It does not in a single process without a launcher.
+
+        It is True if the user has passed a store or named a local one, if there is a launcher or a process group, or if
+        this process has already joined the named store.
+        """
         name = self._job_store_name
         return name is None or LocalSteps.has_job() or bool(joined(name))
 
@@ -203,7 +207,10 @@ class LocalTraining(LifeCycle):
         return True
 
     def register(self, stateful_objects: Iterable[Any]) -> None:
-        """Include the framework's optimizers and schedulers in periodic checkpoints, and load their state from one."""
+        """Include the framework's optimizers and schedulers in periodic checkpoints, and load their state from one.
+
+        Objects that are already registered are skipped.
+        """
         for stateful in self.handle.unregistered(stateful_objects):
             self.local.register_state(stateful)
 
@@ -238,6 +245,9 @@ class LocalTraining(LifeCycle):
     @property
     def continues_job(self) -> bool:
         """Whether this process has the job's state already, so that no checkpoint of the framework may replace it.
+
+        So it is True for a replacement worker, and with shared data also if the job has resumed or was already under
+        way.
 
         A script that reads the data itself knows its position only from the framework's checkpoint. So for such a
         script that checkpoint takes precedence over a periodic one.
@@ -310,7 +320,7 @@ class LocalTraining(LifeCycle):
 
     @property
     def uneven_settings(self) -> list[str]:
-        """The names of the enabled settings with which replicas take different numbers of steps."""
+        """The names among "balance" and "round_deadline" that are set. With them, replicas differ in their steps."""
         return [name for name in ("balance", "round_deadline") if getattr(self.settings, name)]
 
     def check_settings(self, settings: Mapping[str, object]) -> None:
@@ -325,7 +335,11 @@ class LocalTraining(LifeCycle):
         return self.handle.in_leader(lambda store: any(store.group.all_gather(condition, topic, bool).values()))
 
     def update_optimizers(self) -> None:
-        """Add any optimizers that the framework has gained during the run to `local`, before their first step."""
+        """Add any optimizers that the framework has gained during the run to `local`, before their first step.
+
+        It passes all of the framework's present optimizers. It does nothing if the run is closed, or `LocalSteps`
+        searches for optimizers itself.
+        """
         optimizers = _inner_optimizers(self._training)
         if optimizers is not None and self.handle.closing in self._open:
             self.local.add_optimizer(*optimizers)

@@ -23,7 +23,10 @@ class IntervalMetrics:
     """Turns one rank's cumulative counters into metrics for the interval since the last `read`."""
 
     def __init__(self, source: StatsSource, now: float) -> None:
-        """Begin the first interval at `now`, a monotonic time in seconds."""
+        """Read the source's counters as the baseline, and begin the first interval.
+
+        It begins at the source's own 'seconds' if it has them, and otherwise at `now`, a monotonic time in seconds.
+        """
         self._source = source
         self._counts, self._time = self._count(now)
         self._total_sent = 0.0

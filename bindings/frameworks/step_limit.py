@@ -14,6 +14,9 @@ from kvstore.wording import setting
 def explain_step_limit(cycle: LocalTraining, max_steps: int, may_divide: bool = True) -> None:
     """Print that more machines do not shorten a job that ends at `max_steps`, and suggest a remedy.
 
+    Nothing is printed if the job ends by data, or the user has passed `divide_accumulation=False`. The remedy is to
+    divide the accumulation where that is possible, and otherwise to lower `max_steps`.
+
     Only the first process of a job with several replicas and shared data prints it. Call it after `share_data`.
     `may_divide` says whether the framework would accept `divide_accumulation=True`.
     """

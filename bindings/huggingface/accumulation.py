@@ -65,6 +65,8 @@ class JobAccumulation:
 def may_divide(trainer: Any, loader: Any, asked: bool | None) -> bool | None:
     """Return the user's `divide_accumulation`, `asked`, or False if this Trainer's loader rules it out.
 
+    It does if its batch size exceeds the Trainer's `train_batch_size`.
+
     Trainers that generate, as for distillation, load a whole step as one batch, and cut it up themselves. Raises
     ConfigError if the user has passed True for such a Trainer.
     """
