@@ -27,6 +27,9 @@ def find_obstacle(
 ) -> str | None:
     """Return why a machine's workers cannot sum these parameters' gradients with NCCL, or None if they can.
 
+    The obstacles are, in this order: a worker has no NCCL process group, a parameter is not on a GPU, two workers share
+    a GPU, or the workers are in different process groups.
+
     All workers of the machine must call this, and get the same answer.
 
     Args:
@@ -118,7 +121,7 @@ class MachineGpus:
                 tensor.copy_(received)
 
     def _shares(self, tensors: Sequence[Tensor], owners: Sequence[int]) -> dict[torch.dtype, dict[int, list[int]]]:
-        """Return the indices of the tensors, grouped by dtype and then by owner."""
+        """Return the indices of the tensors, grouped by dtype and then by owner. Every worker has a list."""
         shares: dict[torch.dtype, dict[int, list[int]]] = defaultdict(lambda: {rank: [] for rank in self._ranks})
         for index, (tensor, owner) in enumerate(zip(tensors, owners, strict=True)):
             shares[tensor.dtype][owner].append(index)

@@ -87,8 +87,9 @@ class TensorHierarchy(MachineReducer):
     def connect_gpus(self, tensors: Sequence[Tensor]) -> bool:
         """Set up NCCL among the machine's workers if it can sum these parameters' gradients, and return whether so.
 
-        All workers of the machine must call this. If NCCL cannot be used for a large model on GPUs, the first worker
-        logs a warning.
+        All workers of the machine must call this. It returns False if the job continues after a lost worker, if
+        `find_obstacle` finds an obstacle, or if a peer has exited. If NCCL cannot be used for a large model on GPUs,
+        the first worker logs a warning.
         """
         name = f"{self._store.job_id}/sums/{self._peers.ranks[0]}"
         ranks = self._peers.ranks
@@ -155,7 +156,11 @@ class TensorHierarchy(MachineReducer):
         return handle
 
     def leave_out_on_gpus(self, keys: Iterable[Key]) -> None:
-        """Withdraw from the next round of these keys, so that the machine's other workers stop waiting for them."""
+        """Withdraw from the next round of these keys, so that the machine's other workers stop waiting for them.
+
+        It counts a round for each key that the machine sums, ignores the other keys, and exchanges notices with the
+        peers.
+        """
         with self._lock:
             self._meetings.withdraw(self._next_rounds([key for key in keys if self.covers(key)]))
             self._exchange_notices()
@@ -265,7 +270,8 @@ class TensorHierarchy(MachineReducer):
     ) -> dict[Key, Tensor]:
         """Start exchanging the sums of the `owned` keys with the servers. Return host buffers for their results.
 
-        A key whose sum is missing is pushed as empty, which aborts its round.
+        The sums are removed from `sums.done`. If none of them is compressed, they are first copied into those buffers.
+        A key whose sum is missing is pushed as empty, which aborts its round, and gets no buffer.
         """
         totals = {key: total for key in owned if (total := sums.done.pop(key, None)) is not None}
         results = host_buffers(totals)
@@ -344,7 +350,10 @@ class TensorHierarchy(MachineReducer):
         return True
 
     def _transfer(self, offers: Sequence[Offer]) -> None:
-        """Run the NCCL calls of a meeting: first reduce the offered gradients, then broadcast the offered results."""
+        """Run the NCCL calls of a meeting: first reduce the offered gradients, then broadcast the offered results.
+
+        Each key is recorded in its transfer's `done`. An owner first copies its pulled result to its GPU.
+        """
         assert self._gpus is not None
         for stage in (_SUM, _RESULT):
             staged = [(offer.key, self._transfers[offer]) for offer in offers if offer.stage == stage]

@@ -190,7 +190,10 @@ class Parameters:
         return None
 
     def count_as_trained(self, names: Iterable[str]) -> None:
-        """Move these frozen parameters to `tensors`, so that `refresh` treats them as having been frozen later."""
+        """Add these frozen parameters to `tensors`, so that `refresh` treats them as having been frozen later.
+
+        They also stay in `frozen` until then. Names that are not frozen are ignored.
+        """
         self.tensors = self.tensors | {name: self.frozen[name] for name in names if name in self.frozen}
 
     def fits(self, name: str) -> bool:
@@ -215,6 +218,8 @@ class Parameters:
 
     def gradient(self, name: str) -> Tensor:
         """Return a trained parameter's gradient, after setting it to zeros if it is None.
+
+        For a parameter that is declared sparse, those zeros are a sparse tensor without rows.
 
         A tied embedding's sparse gradient is made dense.
 
@@ -258,7 +263,7 @@ class Parameters:
         return {name: (tensor.data_ptr(), version_of(tensor)) for name, tensor in self.tensors.items()}
 
     def check_frozen(self) -> None:
-        """Raise ConfigError if a frozen parameter has been unfrozen.
+        """Raise ConfigError if a tensor in `frozen` is a leaf that requires a gradient, and so was unfrozen.
 
         Its gradient is not exchanged, so the ranks would diverge.
         """
@@ -314,7 +319,11 @@ def _all_names(source: Source) -> list[tuple[str, Tensor]]:
 
 
 def _selected(item: str | nn.Module | Tensor, named: list[tuple[str, Tensor]]) -> set[int]:
-    """Return the `id` of each tensor in `named` that one item of `exclude` selects."""
+    """Return the `id` of each tensor in `named` that one item of `exclude` selects.
+
+    A module or a tensor selects its own tensors. A string is a shell pattern for a tensor's name, with or without the
+    prefixes of wrappers, or for a submodule that contains the tensor.
+    """
     if not isinstance(item, str):
         return {id(tensor) for _, tensor in named_tensors(item)} & {id(tensor) for _, tensor in named}
 

@@ -16,8 +16,8 @@ from torch import nn
 def check_averaging(model: object) -> None:
     """Raise NotSupportedError if FSDP2 would sum a replica's gradients instead of averaging them.
 
-    All ranks must call this, because it runs a test reduce-scatter. In PyTorch 2.7, gloo's reduce-scatter ignores the
-    operation that it is given.
+    All ranks must call this, because it runs a test reduce-scatter if the model is sharded over gloo. Any other model
+    passes at once. In PyTorch 2.7, gloo's reduce-scatter ignores the operation that it is given.
     """
     group = next((group for group in parameter_groups(model) if group.shards is not None), None)
     if group is None or f"{group.device.type}:gloo" not in dist.get_backend_config(group.shards):

@@ -37,7 +37,8 @@ def merge_buffers(group: Group, net: nn.Module, samples: int) -> None:
 def _average_on_root(group: Group, tensors: list[Tensor], samples: int) -> None:
     """Gather the tensors on the root, and replace them there by their mean, weighted by `samples`.
 
-    Ranks without samples or with non-finite values are left out. The other ranks' tensors do not change.
+    Ranks without samples or with non-finite values are left out. The other ranks' tensors do not change, and neither do
+    the root's if a worker is lost during the gather.
     """
     # A rank's row is its number of samples, followed by all its values.
     own_row = np.concatenate([[samples], *(tensor.detach().cpu().double().numpy().ravel() for tensor in tensors)])
