@@ -33,6 +33,7 @@ class Seeds:
     """
 
     def __init__(self, follows_numpy: bool) -> None:
+        """Start a counter of its own at `FIRST_SEED`, from which consecutive seeds are taken."""
         self._follows_numpy = follows_numpy
         self._seeds = itertools.count(FIRST_SEED)
 

@@ -28,7 +28,10 @@ _seen: WeakSet[Any] = WeakSet()
 
 
 def install() -> None:
-    """Patch transformers, so that every Trainer gets a `LocalStepsCallback` before it trains or searches."""
+    """Patch transformers, so that every Trainer gets a `LocalStepsCallback` before it trains or searches.
+
+    It also installs the patches of `entry_points` and `publishing`, and arranges that a failure is noted at exit.
+    """
     # Later wrappers run first, so the wrappers of `entry_points` find the callback already attached.
     entry_points.install()
     internals.before_any_training(_before_training)

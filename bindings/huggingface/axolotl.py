@@ -42,7 +42,10 @@ class SharedDataPlugin(BasePlugin):  # type: ignore[misc]  # Axolotl is not read
 
 
 def install() -> None:
-    """Register `SharedDataPlugin` with Axolotl, if the job shares its data."""
+    """Register `SharedDataPlugin` with Axolotl, if the job shares its data.
+
+    In that case it raises `NotSupportedError` if transformers is older than 5.3.
+    """
     if job_settings()["share_data"]:
         # Transformers 4.x would take the warm-up's share for a number of steps.
         require_version("transformers", "5.3", "Axolotl")
