@@ -100,12 +100,17 @@ class KVStore(BaseStore):
 
     @property
     def participation(self) -> Participation:
-        """The interface through which `LocalSteps` catches up with rounds that this worker has missed."""
+        """The interface through which `LocalSteps` catches up with rounds that this worker has missed.
+
+        `KVStore` itself returns a shared `Participation` that never misses a round.
+        """
         return self._participation
 
     @property
     def group(self) -> Group:
         """The group for collectives among the workers that began the job, which bindings use.
+
+        `KVStore` itself returns a new `SingleProcessGroup`, and a distributed store overrides that.
 
         On a replacement worker, its collectives do not wait for the other workers.
         """
@@ -113,6 +118,8 @@ class KVStore(BaseStore):
 
     def group_at_round(self, deadline: float | None = None) -> Group:
         """Return a group for collectives among the current workers, including replacement workers.
+
+        `KVStore` itself returns `group` and ignores `deadline`, and a distributed store overrides that.
 
         All workers must be at the same `round`.
 
@@ -128,7 +135,10 @@ class KVStore(BaseStore):
 
     @property
     def checkpoints(self) -> Checkpoints:
-        """The interface through which bindings take part in this store's checkpoints."""
+        """The interface through which bindings take part in this store's checkpoints.
+
+        `KVStore` itself creates a single-process `Checkpoints` on first use, and keeps it.
+        """
         if self._checkpoints is None:
             from kvstore.checkpoint.interface import Checkpoints  # it needs NumPy
 
@@ -139,17 +149,22 @@ class KVStore(BaseStore):
 
     @property
     def timings(self) -> Timings:
-        """The job's `timings` setting: a model that replaces measured times in tests and benchmarks."""
+        """The job's `timings` setting: a model that replaces measured times in tests and benchmarks.
+
+        `KVStore` itself parses KVSTORE_TIMINGS from the environment on each access.
+        """
         return timings_in_environment()
 
     def restore_optimizer_settings(self) -> None:
         """In a resumed job, replace the settings of the optimizer that was just set by the checkpoint's settings.
 
-        It does nothing in a new job, or on a single-process store.
+        It does nothing in a new job. `KVStore` itself always does nothing, and only a distributed store overrides that.
         """
 
     def server_optimizer(self) -> OptimizerSpec | None:
         """Return the specification of the servers' optimizer, which may have come from a checkpoint.
+
+        `KVStore` itself always returns None, and a distributed store overrides that.
 
         Returns:
             The `OptimizerSpec`, or None if no optimizer is set or the store has no servers.
@@ -158,6 +173,8 @@ class KVStore(BaseStore):
 
     def schedule_position(self) -> int:
         """Return the position of the optimizer's learning-rate schedule.
+
+        `KVStore` itself always returns 0. The local and distributed stores override that.
 
         Returns:
             The largest update count of the optimizer's keys, or 0 if the optimizer has no schedule.
@@ -179,6 +196,8 @@ class KVStore(BaseStore):
     def differing_dtypes(self, arrays: Mapping[Any, Any]) -> dict[Any, DType]:
         """Find the floating-point arrays whose precision on this rank differs from rank 0's.
 
+        `KVStore` itself always returns an empty dictionary, and a distributed store overrides that.
+
         Every rank calls it just before it broadcasts these keys, so that it can convert the arrays.
 
         Args:
@@ -192,6 +211,8 @@ class KVStore(BaseStore):
     def borrow_pulled_copy(self, key: Key) -> Any:
         """Borrow this worker's copy of a key's value, which compressed pulls update with differences.
 
+        `KVStore` itself keeps no copies and always returns None, and a distributed store overrides that.
+
         Call it after `broadcast`. `HeldCopy.lend` has the rules for the borrower.
 
         Args:
@@ -204,6 +225,8 @@ class KVStore(BaseStore):
 
     def take_pulled_differences(self, key: Key) -> list[EncodedDifference] | None:
         """Return and forget the differences that pulls have added to the copy from `borrow_pulled_copy`.
+
+        `KVStore` itself always returns None, and a distributed store overrides that.
 
         Args:
             key: The key whose copy was borrowed.
@@ -245,11 +268,14 @@ class KVStore(BaseStore):
 
     @user_state.setter
     def user_state(self, state: UserState) -> None:
+        """Validate `state`, and make it the script's entries in this process. The library's hidden entries are kept."""
         self.checkpoints.user_state = replaced_user_state(self.checkpoints.user_state, state)
 
     @property
     def workers(self) -> tuple[int, ...]:
         """The ranks of the active workers: all except those that were lost or have left.
+
+        `KVStore` itself returns all ranks below `num_workers`, and a distributed store overrides that.
 
         Check it between two steps to decide whether to reshard the data.
         """
@@ -462,6 +488,8 @@ class KVStore(BaseStore):
     def sync_initial_values(self, names: Sequence[Key], values: Sequence[Any], in_place: bool) -> list[Any]:
         """Broadcast rank 0's values for a binding that does not pull them again.
 
+        `KVStore` itself just calls `broadcast`, and a distributed store overrides that.
+
         Unlike with `broadcast`, a value that all ranks share need not be sent: the store may hold zeros in its place.
 
         Args:
@@ -524,6 +552,8 @@ class KVStore(BaseStore):
     def pull_async(self, key: Keys, out: Array = None, priority: int = 0) -> Handle:
         """Start a `pull` without waiting for it.
 
+        A single-process store completes the pull before it returns, and raises its errors in `Handle.wait`.
+
         Args:
             key: A key, a list of keys, or a mapping from keys to the arrays that receive their values.
             out: For each key, a writable array or a list of them, with the key's shape and dtype. Do not use them until
@@ -572,6 +602,8 @@ class KVStore(BaseStore):
     def row_sparse_pull(self, key: Keys, out: Array = None, row_ids: Array = None, priority: int = 0) -> Any:
         """Fetch rows of row-sparse keys, at the version that `pull` returns. Each worker may ask for different rows.
 
+        `KVStore` itself always raises NotSupportedError. The stores with row-sparse keys override that.
+
         Args:
             key: A row-sparse key, a list of them, or a mapping from such keys to the arrays that receive the rows.
             out: For each key, a writable dense array of the key's shape and dtype, or a list of them. They get the
@@ -601,6 +633,8 @@ class KVStore(BaseStore):
 
     def row_sparse_pull_async(self, key: Keys, out: Array = None, row_ids: Array = None, priority: int = 0) -> Handle:
         """Start a `row_sparse_pull` without waiting for it.
+
+        A single-process store completes the pull before it returns, and raises its errors in `Handle.wait`.
 
         Args:
             key: A row-sparse key, a list of them, or a mapping from such keys to the arrays that receive the rows.

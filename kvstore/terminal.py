@@ -16,7 +16,10 @@ _BRIEF = logging.Formatter("gradkv: %(message)s")
 
 
 def write_line(text: str) -> None:
-    """Write a line to standard error and flush it, without garbling a progress bar that is being shown."""
+    """Write a line to standard error and flush it, without garbling a progress bar that is being shown.
+
+    On a terminal, the current line is erased first. If tqdm is imported, it writes the line and redraws its bars.
+    """
     stream = sys.stderr
     if stream.isatty():  # Erase the current line, since the bar may be another process's.
         text = ERASE_LINE + text
@@ -55,7 +58,10 @@ def show_messages() -> None:
 
 
 def inform(text: str, *arguments: object) -> None:
-    """Log a routine event. Its level is INFO, but it is shown whenever warnings are, since users wait for it."""
+    """Log a routine event. Its level is INFO, but it is shown whenever warnings are, since users wait for it.
+
+    If the logger has no handler, this first installs the one that writes to standard error.
+    """
     if not log.isEnabledFor(logging.WARNING):
         return
 

@@ -79,6 +79,8 @@ def before_any_training(callback: Callable[[Any, Any], Any]) -> None:
 def around_any_search(wrapper: Callable[[Callable[..., Any], str, Any, dict[str, Any]], Any]) -> None:
     """Turn every hyperparameter search of this process into `wrapper(run, backend, trainer, options)`.
 
+    This permanently patches `run` on the classes of all of transformers' search backends.
+
     `backend` is a name such as 'optuna', and `run(**options)` runs the original search.
     """
 
@@ -113,7 +115,7 @@ def after_report_to_search(patches: Patches, trainer: Any, callback: Callable[[]
 
 
 def set_objective(trainer: Any, objective: Any) -> None:
-    """Set the result of the current trial."""
+    """Set `trainer.objective`, the result of the current trial, in this process."""
     trainer.objective = objective
 
 
@@ -134,7 +136,10 @@ def holds_in_any_process(trainer: Any, condition: bool) -> bool:
 
 
 def loads_standard_weights(trainer: Any) -> bool:
-    """Return whether the Trainer reads a checkpoint's weights as transformers does, from files of the usual names."""
+    """Return whether the Trainer's `_load_from_checkpoint` is transformers' own, neither overridden nor patched.
+
+    It then reads a checkpoint's weights from files of the usual names.
+    """
     standard = getattr(sys.modules["transformers.trainer"].Trainer, "_load_from_checkpoint", None)
     return standard is not None and getattr(trainer._load_from_checkpoint, "__func__", None) is standard
 
@@ -150,7 +155,10 @@ def keep_all_trainers_from_hub(instead_of_repository: Callable[[Any], None]) -> 
 
 
 def keep_from_hub(trainer: Any) -> None:
-    """Permanently turn off one Trainer's uploads. Unlike a process other than zero, it still writes its files."""
+    """Permanently turn off one Trainer's uploads. Unlike a process other than zero, it still writes its files.
+
+    `push_to_hub` then only saves the model to the output directory, and `_push_from_checkpoint` does nothing.
+    """
     patches = Patches()
     patches.wrap(trainer, "push_to_hub", lambda *args, **kwargs: _only_save(trainer))
     patches.wrap(trainer, "_push_from_checkpoint", lambda *args, **kwargs: None)
@@ -167,7 +175,11 @@ def save_without_upload(trainer: Any, directory: str) -> None:
 
 
 def track_loss_sum(run: TrainerRun) -> Callable[[], float]:
-    """Return a function that returns the sum of the losses of this run's steps so far."""
+    """Return a function that returns the sum of the losses of this run's steps so far.
+
+    The function reads the Trainer's own sums if it has `_tr_loss`. Otherwise this wraps `training_step` for the run,
+    and adds up its results.
+    """
     trainer = run.trainer
     total = 0.0
     if hasattr(trainer, "_tr_loss"):
@@ -186,7 +198,7 @@ def track_loss_sum(run: TrainerRun) -> Callable[[], float]:
 
 
 def _has_old_loop(trainer: Any) -> bool:
-    """Return whether the training loop is a single method, as it was before transformers 5.3."""
+    """Return whether the Trainer lacks `_run_epoch`: its loop is a single method, as before transformers 5.3."""
     return not hasattr(trainer, "_run_epoch")
 
 
@@ -220,7 +232,11 @@ def begin_epoch(trainer: Any) -> None:
 def run_epoch_from(
     trainer: Any, method: Callable[..., None], epoch: int, batch: int, arguments: dict[str, Any]
 ) -> None:
-    """Call the `method` that `TrainerRun.around_epoch` provides for this `epoch`, starting at this `batch`."""
+    """Call the `method` that `TrainerRun.around_epoch` provides for this `epoch`, starting at this `batch`.
+
+    The position overrides those entries of `arguments`. `_load_rng_state` is disabled meanwhile, so nothing is read
+    from a checkpoint.
+    """
     position = {"epoch": epoch, "epochs_trained": epoch, "steps_trained_in_current_epoch": batch}
     with Patches() as patches:
         # The method skips batches only if a checkpoint is named, from which it reads nothing but the generators' state.
@@ -230,6 +246,8 @@ def run_epoch_from(
 
 def keep_all_packed_batches(loader: Any) -> None:
     """Stop Axolotl's packing sampler from truncating epochs. Other loaders are not changed.
+
+    This raises that limit, `_len_across_ranks`, to the length of the dataset.
 
     Axolotl cuts each epoch to the fewest batches that the machine's processes got in a few random trials.
     """
@@ -243,7 +261,11 @@ def callbacks_of(trainer: Any, kind: type) -> list[Any]:
 
 
 def optimizers_of(trainer: Any) -> list[Any]:
-    """Return the optimizers that update the weights, including layer-wise ones behind a dummy, such as GaLore's."""
+    """Return the optimizers that update the weights, including layer-wise ones behind a dummy, such as GaLore's.
+
+    They are the values of its optimizer's `optimizer_dict` if it has a non-empty one, and otherwise just
+    `trainer.optimizer`.
+    """
     inner = getattr(trainer.optimizer, "optimizer", trainer.optimizer)  # Accelerate has wrapped it.
     layer_wise = getattr(inner, "optimizer_dict", None)
     if layer_wise:
@@ -252,13 +274,19 @@ def optimizers_of(trainer: Any) -> list[Any]:
 
 
 def has_own_scheduler(trainer: Any) -> bool:
-    """Return whether the next training loop will use the Trainer's current scheduler, instead of creating one."""
+    """Return whether the next training loop will use the Trainer's current scheduler, instead of creating one.
+
+    It will if there is one that the Trainer did not create itself. Raises NotSupportedError if transformers does not
+    record that.
+    """
     require("transformers", trainer, "_created_lr_scheduler")
     return trainer.lr_scheduler is not None and not trainer._created_lr_scheduler
 
 
 def replace_scheduler(trainer: Any, steps: int) -> None:
     """Reset the learning rates, and have the Trainer create a new scheduler for `steps` steps.
+
+    Each group's rate goes back to its `initial_lr`, if it has one. The callback handler gets the new scheduler too.
 
     Call this just before the Trainer's first step.
     """
@@ -284,7 +312,11 @@ def around_batches_of_step(patches: Patches, trainer: Any, wrapper: Callable[...
 
 
 def replace_log_lines(patches: Patches, replacements: Callable[[], Mapping[str, str]]) -> None:
-    """Filter the Trainer's log: set each field 'NAME = NUMBER' to its replacement, or drop it if that is ''."""
+    """Filter the Trainer's log: set each field 'NAME = NUMBER' to its replacement, or drop it if that is ''.
+
+    The filter stays on the logger "transformers.trainer" until `patches` is closed. It calls `replacements()` for each
+    record, and suppresses a record that has no text left.
+    """
 
     def replace(record: logging.LogRecord) -> bool:
         """Rewrite the record's fields in place, and return whether any text is left to log."""
@@ -298,7 +330,10 @@ def replace_log_lines(patches: Patches, replacements: Callable[[], Mapping[str, 
 
 
 def shuffled_by_trainer(size: int, seed: int, epoch: int) -> Any:
-    """Return the order of indices in which a Trainer without gradkv reads a shuffled dataset in this epoch."""
+    """Return the order of indices in which a Trainer without gradkv reads a shuffled dataset in this epoch.
+
+    It is an int64 NumPy array, drawn from Accelerate's `SeedableRandomSampler`.
+    """
     sampler = sys.modules["accelerate"].data_loader.SeedableRandomSampler(range(size), data_seed=seed)
     sampler.set_epoch(epoch)
     return np.fromiter(sampler, np.int64)
@@ -333,7 +368,10 @@ def restore_trainer_state(trainer: Any, fields: Mapping[str, Any]) -> None:
 
 
 def repeat_default_flow(args: Any, state: Any, control: Any) -> None:
-    """Decide again, in `control`, whether to log, evaluate, save and stop, after the step or last step has moved."""
+    """Decide again, in `control`, whether to log, evaluate, save and stop, after the step or last step has moved.
+
+    This calls `on_step_end` of a new `DefaultFlowCallback`, and of no other callback.
+    """
     sys.modules["transformers"].DefaultFlowCallback().on_step_end(args, state, control)
 
 
@@ -402,7 +440,10 @@ class AttachedTrainer(Patches):
         self.wrap(trainer, "_inner_training_loop", self._record_arguments)
 
     def around_training(self, context: Callable[[], AbstractContextManager[Any]]) -> None:
-        """Run each training loop within a new `context()`, from before the Trainer creates its loader."""
+        """Run each training loop within a new `context()`, from before the Trainer creates its loader.
+
+        If the loop's output has a `train_loss` metric, its `training_loss` is set to that value.
+        """
 
         def training_loop(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
             """Run the loop within a new context, and make its output's `training_loss` match the logged value."""
@@ -454,7 +495,11 @@ class TrainerRun(Patches):
         return self.output_dir / f"checkpoint-{self._state.global_step}"
 
     def skip_to(self, step: int) -> None:
-        """Set `global_step`. The skipped steps count neither in the logged mean losses nor in the throughput."""
+        """Set `global_step`. The skipped steps count neither in the logged mean losses nor in the throughput.
+
+        For that, the Trainer's `_globalstep_last_logged` and `_initial_global_step` move by the same amount, if they
+        exist.
+        """
         skipped = step - self._state.global_step
         self._state.global_step = step
         for name in ("_globalstep_last_logged", "_initial_global_step"):
@@ -486,7 +531,11 @@ class TrainerRun(Patches):
             self._extend("_load_best_model", load_best_model)
 
     def save_first_replica(self) -> None:
-        """Under FSDP2, keep the Trainer's sharded state dicts from mixing replicas that differ."""
+        """Under FSDP2, keep the Trainer's sharded state dicts from mixing replicas that differ.
+
+        This saves nothing now. It wraps `_save_checkpoint` for this run, so that the lowest rank writes each replicated
+        tensor. Without FSDP2 it does nothing.
+        """
         if uses_fsdp2(self.trainer.accelerator):
             self._extend("_save_checkpoint", save_first_replica)
 
@@ -501,7 +550,11 @@ class TrainerRun(Patches):
         self._extend("log", log)
 
     def hide_from_console(self, prefix: str) -> None:
-        """Keep the values whose names have this prefix out of the lines that the Trainer prints itself."""
+        """Keep the values whose names have this prefix out of the lines that the Trainer prints itself.
+
+        This wraps `on_log` of its `ProgressCallback` and `PrinterCallback`, unless a subclass overrides it. Other
+        loggers still get the values.
+        """
 
         def on_log(method: Callable[..., Any], *args: Any, logs: Any = None, **others: Any) -> Any:
             """Call the callback's `on_log` without the values whose names have the prefix."""
@@ -560,7 +613,10 @@ class TrainerRun(Patches):
         return possible
 
     def _extend(self, name: str, wrapper: Callable[..., Any]) -> None:
-        """Wrap a method of the Trainer for this run only, even if an exception ends it without `close`."""
+        """Wrap a method of the Trainer for this run only, even if an exception ends it without `close`.
+
+        The wrapper is bypassed once the Trainer has another `state` object than this run's.
+        """
 
         def during_run(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
             """Call the wrapper while the Trainer still has this run's state, and the plain method after that."""
@@ -592,7 +648,11 @@ class TrlMetrics:
         return dict(self._trainer._metrics["train"])
 
     def replace(self, new_tokens: int, pending: dict[str, list[float]]) -> None:
-        """Overwrite the trainer's pending metrics, and set its token total to the previous total plus `new_tokens`."""
+        """Overwrite the trainer's metrics that `pending` names, and set its token total.
+
+        The total becomes that of the last `replace` plus `new_tokens`. If there are new tokens, a pending "num_tokens"
+        metric gets this total.
+        """
         self._trainer._total_train_tokens = self._tokens = self._tokens + new_tokens
 
         # TRL logs the running total as "num_tokens", so that metric gets the new total instead of a mean.

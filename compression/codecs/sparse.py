@@ -98,6 +98,8 @@ class SparseCodec(Codec):
     def send_largest(self, x: Array, ratio: float) -> tuple[Payload, SparseElements]:
         """Encode the fraction `ratio` of `x` with the largest magnitudes, as values followed by index gaps.
 
+        Zeros are never sent, so there may be fewer elements. The values are rounded to `value_dtype`.
+
         Return the payload, in host memory, and the elements that it decodes to.
         """
         indices = kernels_for("sparse", x).select_largest(x, count_of(x.size, ratio))

@@ -75,7 +75,10 @@ class SparseLoco(Codec):
         return Payload(data, {"count": indices.size}), state
 
     def _largest(self, x: Array, start: int) -> Array:
-        """Return the indices in `x` of the largest elements of the block that begins at `start`."""
+        """Return the indices in `x` of the largest elements of the block that begins at `start`.
+
+        They are the fraction `ratio` of its up to `BLOCK` elements, by magnitude.
+        """
         block = x[start : start + BLOCK]
         return start + kernels_for("sparse", x).select_largest(block, count_of(block.size, self.params.ratio))
 

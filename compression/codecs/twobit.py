@@ -214,6 +214,8 @@ def threshold_for(x: Array, residual: Array | None = None, round: int = 0) -> fl
 def sampled_lines(n: int, round: int) -> range | None:
     """Return the indices of the cache lines that sample about `SAMPLE` of `n` elements, or None to read all.
 
+    The result is None for up to twice `SAMPLE` elements.
+
     A line has `LINE` elements. `round` shifts the sample. The step between lines is odd, so that they do not follow a
     matrix's columns.
     """
