@@ -21,6 +21,7 @@ class WithinReplica:
     """
 
     def __init__(self, replica: Replica) -> None:
+        """Keep the `replica` whose processes take part. The accelerator is not patched here."""
         self._replica = replica
 
     def gather(self, tensor: Any) -> Any:
@@ -73,7 +74,11 @@ class WithinReplica:
         return [part.to(own.device) for part in self._exchange(own.detach())]
 
     def _exchange(self, value: Any) -> list[Any]:
-        """Return `value` from every process of the replica. It is sent in serialized form."""
+        """Return `value` from every process of the replica. It is sent in serialized form.
+
+        This is an all-gather, which all of them must call. A replica of one process returns `[value]` without
+        serializing.
+        """
         if self._replica.size == 1:
             return [value]
         return [deserialize(part) for part in self._replica.all_gather_bytes(serialize(value))]

@@ -50,7 +50,7 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
         return self._cycle.start(training)
 
     def _trains_alone(self, trainer: Any) -> bool:
-        """Return whether this process has no others to train with."""
+        """Return whether the Trainer's `world_size` is 1, so that this process has no others to train with."""
         return bool(trainer.world_size == 1)
 
     def _step(self) -> None:
@@ -58,10 +58,13 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
         self._cycle.step()
 
     def _after_batch(self, trainer: Any, batch_idx: int) -> None:
-        """A hook for subclasses, which runs after each batch and its `_step`, and before the metrics are logged."""
+        """Do nothing. Subclasses override this hook, which runs after each batch and its `_step`, before logging."""
 
     def _reset(self) -> None:
-        """Forget the current run, including any checkpoint entry that has not been applied."""
+        """Forget the current run, including any checkpoint entry that has not been applied.
+
+        The life cycle itself is left as it is.
+        """
         self._module: weakref.ref[Any] | None = None
         """The LightningModule of the current or last run, or None if that run has only one process."""
         self._metrics: IntervalMetrics | None = None
@@ -126,7 +129,11 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
         self._frozen = [(name, tensor) for name, tensor in pl_module.named_parameters() if not tensor.requires_grad]
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
-        """Start the life cycle, apply the state of a loaded checkpoint, and begin measuring the metrics."""
+        """Start the life cycle, apply the state of a loaded checkpoint, and begin measuring the metrics.
+
+        If the life cycle does nothing because this process trains alone, the callback is reset instead, and stays
+        inactive.
+        """
         strategy = trainer.strategy
         training = TrainingRunSpec(
             strategy.model,
@@ -171,12 +178,19 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
         self._log(trainer, only_if_sent=True)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
-        """Treat a Ctrl-C as uncaught, although Lightning catches it."""
+        """Record a KeyboardInterrupt as the uncaught exception, although Lightning catches it. Ignore others.
+
+        Nothing is raised. A store then reports this worker as failed at exit, instead of waiting for its servers.
+        """
         if isinstance(exception, KeyboardInterrupt):
             count_as_uncaught(exception)
 
     def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
-        """Add the life cycle's state to `checkpoint`. A loaded entry that is not applied yet is saved unchanged."""
+        """Add the life cycle's state to `checkpoint`. A loaded entry that is not applied yet is saved unchanged.
+
+        The entry goes to `checkpoint["callbacks"]`. Nothing is added if the callback has no run with this module.
+        Saving is a collective if all ranks save at this step.
+        """
         if self._loaded is not None:
             checkpoint["callbacks"][self.state_key] = self._loaded
         elif self._module is not None and self._module() is pl_module:
@@ -211,6 +225,8 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
     def _log(self, trainer: Any, only_if_sent: bool = False) -> None:
         """Send the metrics since the last log to the Trainer's loggers.
 
+        This does nothing outside a run. Reading the metrics starts a new interval, even if they are then skipped.
+
         `only_if_sent` skips them if no bytes were sent.
         """
         if self._metrics is None:
@@ -222,7 +238,11 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
                 logger.log_metrics(metrics, step=internals.logging_step(trainer))
 
     def _warn_of_unfrozen(self, trainer: Any) -> None:
-        """Warn once if a parameter was unfrozen after DDP wrapped the model, so that DDP does not average it."""
+        """Warn once if a parameter was unfrozen after DDP wrapped the model, so that DDP does not average it.
+
+        The warning needs a DDP group of several processes. The record of frozen parameters is cleared in any case once
+        one is found unfrozen.
+        """
         name = next((name for name, tensor in self._frozen if tensor.requires_grad), None)
         if name is None:
             return

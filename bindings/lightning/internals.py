@@ -108,6 +108,9 @@ def has_comm_hook(trainer: Any) -> bool:
 def replace_initial_broadcast(trainer: Any, own_tensors: Callable[[Any], Collection[int]]) -> None:
     """Have `fit` and evaluations send only the weights that differ, for as long as the Trainer's strategy lives.
 
+    This wraps the strategy's `configure_ddp` and `setup`. If Lightning lacks a needed private member,
+    `fall_back_to_broadcast` is called instead.
+
     `own_tensors(module)` returns the `id` of each tensor that keeps its rank's values. Later calls do nothing, and so
     does a call for a strategy other than DDP.
     """
@@ -148,7 +151,11 @@ def replace_initial_broadcast(trainer: Any, own_tensors: Callable[[Any], Collect
 
 
 def is_accumulating(trainer: Any) -> bool:
-    """Return whether this batch only accumulates gradients, so that DDP would not synchronize them."""
+    """Return whether this batch only accumulates gradients, so that DDP would not synchronize them.
+
+    It is always False in manual optimization. Raise NotSupportedError if Lightning lacks the private method that this
+    asks.
+    """
     require(_package(trainer), trainer, "fit_loop._should_accumulate")
     return bool(trainer.lightning_module.automatic_optimization and trainer.fit_loop._should_accumulate())
 
@@ -178,17 +185,22 @@ def logging_step(trainer: Any) -> int:
 
 
 def stops_by_clock(callback: Any) -> bool:
-    """Whether this is a `Timer` that broadcasts its decision after every step."""
+    """Return whether `callback` is a `Timer` with a duration that broadcasts its decision after every step."""
     return is_instance(callback, "Timer") and callback.time_remaining() is not None and callback._interval == "step"
 
 
 def saves_by_clock(callback: Any) -> bool:
-    """Whether this is a `ModelCheckpoint` that broadcasts its decision after every step."""
+    """Return whether `callback` is a `ModelCheckpoint` with a `train_time_interval`.
+
+    Such a callback broadcasts its decision after every step.
+    """
     return is_instance(callback, "ModelCheckpoint") and callback._train_time_interval is not None
 
 
 def watch_slurm_signal(trainer: Any) -> None:
     """Record when the handler of Slurm's requeue signal runs, for as long as the Trainer lives.
+
+    This wraps that handler, once for each Trainer. `saves_on_all_ranks` reads the record.
 
     Call it in `setup`, which is before Lightning registers its handlers.
     """
@@ -221,7 +233,10 @@ def dump_checkpoint(trainer: Any) -> dict[str, Any]:
 
 
 def before_collective_save(patches: Patches, trainer: Any, callback: Callable[[], None]) -> None:
-    """Call `callback` before each checkpoint that all ranks save at the same step."""
+    """Call `callback` before each checkpoint that all ranks save at the same step.
+
+    This wraps `trainer.save_checkpoint` until `patches` is closed.
+    """
 
     def save_checkpoint(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """Call `callback` if all ranks are saving together, and then in any case save the checkpoint."""
@@ -240,7 +255,10 @@ def without_callback(callback: Any, function: Callable[..., Any], trainer: Any, 
 
 
 def broadcast_sigterm_only_if(patches: Patches, trainer: Any, condition: Callable[[], bool]) -> None:
-    """Skip the broadcast that checks for SIGTERM before a batch, unless `condition` holds."""
+    """Skip the broadcast that checks for SIGTERM before a batch, unless `condition` holds.
+
+    This wraps the epoch loop's method until `patches` is closed. If Lightning lacks that method, it only warns.
+    """
     if missing := first_missing(trainer, "fit_loop.epoch_loop._broadcast_sigterm_tensor"):
         warn_of_missing(_package(trainer), missing, "all machines may wait for each other before every batch")
         return
@@ -249,6 +267,8 @@ def broadcast_sigterm_only_if(patches: Patches, trainer: Any, condition: Callabl
 
 def if_nothing_to_train(patches: Patches, trainer: Any, callback: Callable[[], None]) -> None:
     """Call `callback` if Lightning is about to skip the training loop because nothing is left to train.
+
+    This wraps `fit_loop.run` until `patches` is closed, so the check happens when `fit` reaches that call.
 
     The loop runs after all if the callback moves the Trainer's progress back.
     """
@@ -264,7 +284,11 @@ def if_nothing_to_train(patches: Patches, trainer: Any, callback: Callable[[], N
 
 
 def skip_truncated_checkpoint(patches: Patches, trainer: Any, callback: Callable[[str], None]) -> None:
-    """If `ckpt_path` fails to load because it is truncated, pass it to `callback`, and continue without it."""
+    """If `ckpt_path` fails to load because it is truncated, pass it to `callback`, and continue without it.
+
+    This wraps the checkpoint connector's `resume_start` until `patches` is closed, and does nothing if Lightning lacks
+    that method. Other errors are raised as usual.
+    """
 
     def resume_start(method: Callable[..., None], checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> None:
         """Read the checkpoint. If it is truncated, start without one and report its path to `callback`."""
@@ -301,7 +325,10 @@ def steps_take_iterator(trainer: Any) -> bool:
 
 
 def replace_fetcher(patches: Patches, trainer: Any, fetcher: Any) -> None:
-    """Train on the batches of this fetcher. Only `end_epoch` then ends an epoch."""
+    """Train on the batches of this fetcher. Only `end_epoch` then ends an epoch.
+
+    The old fetcher is torn down, and is not restored when `patches` is closed.
+    """
     trainer.fit_loop._data_fetcher.teardown()
     trainer.fit_loop._data_fetcher = fetcher
     patches.wrap(trainer.fit_loop.epoch_loop, "_num_ready_batches_reached", lambda method: trainer.is_last_batch)
@@ -321,7 +348,10 @@ def validate_every(trainer: Any, batches: float | None) -> None:
 
 
 def forget_restart(trainer: Any) -> None:
-    """Keep the loops from completing the batch, validation or epoch in which a restored checkpoint was saved."""
+    """Keep the loops from completing the batch, validation or epoch in which a restored checkpoint was saved.
+
+    This calls `on_iteration_done` on the fit, epoch and validation loops, and resets the batch progress.
+    """
     epoch_loop = trainer.fit_loop.epoch_loop
     for loop in (trainer.fit_loop, epoch_loop, epoch_loop.val_loop):
         loop.on_iteration_done()
@@ -354,10 +384,12 @@ def log_every(patches: Patches, trainer: Any, steps: int) -> None:
 
 
 def set_accumulation(trainer: Any, batches: int) -> None:
+    """Set the Trainer's `accumulate_grad_batches` to `batches`. The change is not undone later."""
     trainer.accumulate_grad_batches = batches
 
 
 def set_max_steps(trainer: Any, steps: int) -> None:
+    """Set the Trainer's `max_steps` through its epoch loop, since it has no setter. It is not undone later."""
     trainer.fit_loop.epoch_loop.max_steps = steps
 
 

@@ -17,6 +17,10 @@ from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 def fixed_intervals(trainer: Any, batch_steps: int) -> list[int]:
     """Return the intervals, in steps of the job, at which Lightning saves or validates.
 
+    They come from each `ModelCheckpoint` with `every_n_train_steps`, and from an integer `val_check_interval` if
+    `check_val_every_n_epoch` is None. Each is divided by its greatest common divisor with its counter's advance per
+    step.
+
     `batch_steps` is how far `global_step` advances in one step of the job.
     """
     # Each pair is an interval, and how far its counter advances in a step.

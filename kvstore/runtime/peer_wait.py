@@ -67,6 +67,10 @@ class PeerWait:
     def receive(self, notice: Progress, who: str, now: float) -> None:
         """Record a `Progress` notice of the scheduler, and log at growing intervals which busy workers are awaited.
 
+        A notice without busy workers only records the progress of a transfer, which restarts the wait. One with busy
+        workers is ignored unless a call is stalled. Under the default limit, workers that are still starting restart
+        that limit.
+
         `who` names this worker in the log.
         """
         # A notice that names no busy worker reports the progress of a transfer.
@@ -93,7 +97,7 @@ class PeerWait:
                 )
 
     def _since(self, stall: Stall) -> float:
-        """Return when the wait began: at the stall's start, or at the last progress of any transfer in the job."""
+        """Return when the wait began: the later of the stall's start and the last progress of any transfer."""
         return max(stall.since, self._transferred_at)
 
 

@@ -51,6 +51,8 @@ def free_disk(folder: Path) -> int | None:
 def _left_in_cgroups(root: Path) -> Iterator[int]:
     """Yield the bytes that are left under the memory limit of this process's cgroup and of each ancestor.
 
+    The page cache counts as free. Groups without a limit or with unreadable files are skipped.
+
     Any ancestor may set a limit. In a container, the mount begins at its own group, so deeper paths may be missing.
     """
     for line in (root / "proc/self/cgroup").read_text().splitlines():

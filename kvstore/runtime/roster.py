@@ -73,7 +73,7 @@ class RosterCopy:
 
     @property
     def is_unchanged(self) -> bool:
-        """Whether no process has left or been replaced."""
+        """Whether this copy has no record of any process that has left, was lost or was replaced."""
         return not self._slots
 
     def gone(self, role: Role | None = None) -> list[Gone]:
@@ -101,7 +101,10 @@ class RosterCopy:
         return True
 
     def note_replacement(self, rank: int, incarnation: int, has_entered: bool = False) -> None:
-        """Record that a later incarnation holds a worker's slot, or that it has entered the rounds."""
+        """Record that a later incarnation holds a worker's slot, or that it has entered the rounds.
+
+        Older news is ignored, as is the entry of an incarnation that is already gone.
+        """
         known = self.worker(rank)
         if incarnation > known.incarnation:
             self._slots[Role.WORKER, rank] = KnownSlot(incarnation, has_entered)
@@ -109,7 +112,11 @@ class RosterCopy:
             self._slots[Role.WORKER, rank] = replace(known, has_entered=True)
 
     def follow(self, roster: Roster) -> list[Gone]:
-        """Apply a `Roster` message of the scheduler, and return the departures that were not known yet."""
+        """Apply a `Roster` message of the scheduler, and return the departures that were not known yet.
+
+        The message is merged into the copy, so slots that it does not list keep their state. `job_is_over` is
+        overwritten.
+        """
         self.job_is_over = roster.job_is_over
         for worker in roster.replacements:
             self.note_replacement(worker.rank, worker.incarnation, worker.has_entered)

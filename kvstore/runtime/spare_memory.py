@@ -71,9 +71,10 @@ class SpareMemory:
         return cls(lambda: math.inf)
 
     def room(self) -> float:
-        """Return how many more bytes may be reserved, which is negative if the free memory has shrunk.
+        """Return how many more bytes may be reserved: `MAX_FREE_MEMORY_SHARE` of the free memory, less `used`.
 
-        The free memory is measured again after a second, or after the reservations have grown by 16 MiB.
+        The result is negative if the free memory has shrunk. The free memory is measured again after a second, or after
+        the reservations have grown by 16 MiB.
         """
         now = self._clock()
         if now >= self._next_look or self.used >= self._used_at_look + _GROWTH_BETWEEN_LOOKS:

@@ -42,6 +42,7 @@ class SigtermState:
     """
 
     def __init__(self) -> None:
+        """Start with no fatal signal, and with the program still running."""
         self.is_fatal = False
         self.has_program_ended = False
 
@@ -103,7 +104,12 @@ class _Watcher:
         return signal.getsignal(signal.SIGTERM) == self._handle
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
-        """Handle SIGTERM in the main thread: mark it as fatal if this is the installed handler, and wake the thread."""
+        """Handle SIGTERM in the main thread: mark it as fatal if this is the installed handler, and wake the thread.
+
+        A fatal signal also replaces `sys.excepthook` and any SIGCHLD handler, to silence the errors of dying peers. A
+        repeated fatal signal is ignored. If the watcher is closed but this handler is installed, the process dies at
+        once.
+        """
         if self._is_closed and self.is_installed():  # The program has put back a handler that it had replaced.
             _die()
         if self._is_closed or self.stop.is_fatal:
@@ -193,7 +199,10 @@ class SigtermWatch:
         self._at_exit = AtExit(lambda failed: self.close())
 
     def close(self) -> None:
-        """Unregister `save`, after waiting for a call that has begun. After a fatal signal, this never returns."""
+        """Unregister `save`, after waiting for a call that has begun. After a fatal signal, this never returns.
+
+        Closing the last registration in the main thread also removes the SIGTERM handler. A second call does nothing.
+        """
         global _watcher
         watcher = self._watcher
         self._watcher = None
@@ -223,7 +232,10 @@ def outlive_leader(stop: SigtermState) -> None:
 
 
 def is_ending() -> bool:
-    """Return whether this process has received a fatal SIGTERM."""
+    """Return whether this process has received a fatal SIGTERM: one for which the program has no handler.
+
+    It is always False without a `SigtermWatch`.
+    """
     return _watcher is not None and _watcher.stop.is_fatal
 
 
@@ -242,6 +254,8 @@ def _die() -> None:
 
 def _forget_in_child() -> None:
     """Remove the parent's watcher in a forked child, which has no watcher thread and gets its own signals.
+
+    `BEFORE_DEATH` is cleared too.
 
     A child that becomes a `DataLoader` worker gets a handler that lets it outlive SIGTERM.
     """

@@ -161,12 +161,15 @@ class StateMachineThread(Generic[M]):
         on_failure(self._why_ended())
 
     def hurry(self) -> None:
-        """Wake the thread, so that lingering tasks run now."""
+        """Wake the thread if any task is queued, so that lingering tasks run now. This does not wait for them."""
         if self._tasks:
             self._wake()
 
     def after_lingering(self, now: float) -> Iterable[Action]:
-        """Return the actions that a group of lingering tasks has left to be sent together. The thread calls this."""
+        """Return the actions that a group of lingering tasks has left to be sent together. The thread calls this.
+
+        This base class returns none; `WorkerThread` overrides it.
+        """
         return ()
 
     def close(self, leave: bool = True) -> None:
@@ -201,7 +204,7 @@ class StateMachineThread(Generic[M]):
         self._thread.join(FLUSH_TIMEOUT_SECONDS + 1.0)
 
     def open(self) -> Transport:
-        """Create and return the transport. The thread calls this first."""
+        """Create a `ZmqTransport`, store it in `network`, and return it. The thread calls this first."""
         self.network = ZmqTransport(self._config)
         return self.network
 
@@ -210,7 +213,11 @@ class StateMachineThread(Generic[M]):
         self._scheduler_problem = network.link(SCHEDULER).problem
 
     def _why_refused(self) -> str:
-        """Return why the scheduler refuses this process or its gateway is unreachable, with advice, or else ""."""
+        """Return why the scheduler refuses this process or its gateway is unreachable, with advice, or else "".
+
+        Behind a gateway, this is the link problem that `check_links` has last recorded. Otherwise it calls
+        `why_refused` on the scheduler's endpoint.
+        """
         if self._config.gateway:
             return self._scheduler_problem and f"cannot reach the scheduler at {self._scheduler_problem}"
         with contextlib.suppress(AddressError):  # A name service that fails for a moment is not fatal.
@@ -292,7 +299,11 @@ class StateMachineThread(Generic[M]):
                     on_failure(_as_error(error))
 
     def _end(self) -> None:
-        """Close the network, and then fail every call that is in flight and every task that was posted."""
+        """Close the network, and then fail every call that is in flight and every task that was posted.
+
+        Queued messages to the scheduler get up to `FLUSH_TIMEOUT_SECONDS`, unless there was an error. Afterwards the
+        thread takes no more tasks, and `start` stops waiting.
+        """
         error = self._why_ended()
         try:
             if self._transport is not None:
@@ -331,6 +342,8 @@ def _as_error(error: BaseException) -> KVStoreError:
 
 def avoid_preempting() -> None:
     """Give this thread, and those that it starts, Linux's batch policy, so they do not preempt a computing thread.
+
+    A thread that does not have the default policy is left alone, and errors are ignored.
 
     By default, a thread that a message wakes may take the core of a thread in the middle of its backward pass, although
     another core is about to be free. On other systems, this does nothing.

@@ -74,7 +74,7 @@ class Trace:
 
     @contextmanager
     def step(self, name: str, key: Key, round: int) -> Iterator[None]:
-        """Record the duration of the block as a step of this key and round."""
+        """Record the duration of the block as a step of this key and round, unless the block raises."""
         start = time.perf_counter()
         yield
         self.add(name, key, round, start)
@@ -89,6 +89,8 @@ class Trace:
 
     def write(self, job: str, role: Role, rank: int) -> None:
         """Add the recorded steps to the job's file, and clear them. A file of another job is replaced.
+
+        Without any steps, the file is not touched.
 
         A failure to write is logged.
         """
@@ -211,7 +213,10 @@ class _File(msgspec.Struct):
 
 
 def add_to_file(path: Path, job: str, events: Sequence[Mapping[str, Any]]) -> None:
-    """Append events to those of the job's other processes, under a file lock. A file of another job is replaced."""
+    """Append events to those of the job's other processes, under a file lock. A file of another job is replaced.
+
+    The whole JSON file is read and rewritten, with gzip if its name ends in ".gz". An unreadable file is replaced too.
+    """
     import fcntl  # Windows has no fcntl, and imports this file for the DDP hook.
 
     open_file: Callable[..., Any] = partial(gzip.open, compresslevel=5) if path.suffix == ".gz" else open

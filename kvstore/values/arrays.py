@@ -55,12 +55,19 @@ class Template:
 
     @property
     def on_device(self) -> bool:
-        """Whether its memory may be that of an accelerator."""
+        """Whether its memory may be that of an accelerator: it has a `device` that is not PyTorch's CPU.
+
+        So this is true for every CuPy array, and for a JAX array with a sharding, even on the CPU.
+        """
         return self.device is not None and getattr(self.device, "type", None) != "cpu"
 
 
 def is_array(value: object) -> bool:
-    """Return whether `value` is an array of some library, rather than a number or a list."""
+    """Return whether `value` is an array of some library, rather than a number or a list.
+
+    It is if it is a NumPy array, a tensor or a sparse array, or has an array protocol such as `__array__` or
+    `__dlpack__`. NumPy scalars are not arrays.
+    """
     if type(value) is np.ndarray or _is_plain_tensor(value):
         return True
     if isinstance(value, np.generic | int | float | list | tuple):
@@ -212,7 +219,10 @@ def memory_of(out: Any, key: Key) -> NDArray | None:
 
 
 def flat_memory(array: Any, template: Template) -> NDArray | None:
-    """Return a flat, writable view of a NumPy array or CPU tensor that has exactly this shape and dtype, else None."""
+    """Return a flat, writable view of a NumPy array or CPU tensor that has exactly this shape and dtype, else None.
+
+    The array must also be contiguous and aligned. Subclasses, such as `Parameter`, give None.
+    """
     if type(array) is np.ndarray:
         fits = array.shape == template.shape and array.dtype == template.dtype and array.flags.carray
         return array.ravel() if fits else None
@@ -300,7 +310,10 @@ def write_rows(out: Any, ids: NDArray, values: NDArray, key: Key) -> None:
 
 
 def like(template: Template, values: Any) -> Any:
-    """Return a copy of `values` (NumPy or CuPy) with the library, device, shape and dtype of `template`."""
+    """Return a copy of `values` (NumPy or CuPy) with the library, device, shape and dtype of `template`.
+
+    For a template of Python numbers or of an unknown library, the result is a NumPy array.
+    """
     if template.kind == "cupy":
         cupy = import_module("cupy")
         with cupy.cuda.Device(template.device):
@@ -386,7 +399,10 @@ def _kind(array: Any, key: Key) -> str:
 
 
 def _is_plain_tensor(value: Any) -> bool:
-    """Return whether `value` is a dense `torch.Tensor` and no subclass: the fast path for a model's many tensors."""
+    """Return whether `value` is a dense `torch.Tensor` and no subclass: the fast path for a model's many tensors.
+
+    A `Parameter` is a subclass, and gives False. PyTorch is not imported for this.
+    """
     torch: Any = sys.modules.get("torch")
     return type(value) is getattr(torch, "Tensor", None) and value.layout is torch.strided
 
@@ -474,6 +490,8 @@ def _by_protocol(array: Any) -> NDArray:
 
 def _target(out: Any, kind: str, key: Key) -> NDArray:
     """Return a NumPy view of the host memory of `out`, or raise ArrayError if there is none.
+
+    For a known library or `__array_interface__`, this is simply `_host`.
 
     `__array__` may return a copy, so its result counts only where DLPack confirms it.
     """

@@ -61,6 +61,9 @@ def unpack(flat: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
 def moved(items: Iterable[tuple[T, Tensor, torch.device]], pinned: bool = False) -> Iterator[tuple[T, Tensor]]:
     """Move (label, tensor, device) triples in buckets, and yield each label with its moved tensor, in any order.
 
+    The results are detached. Those of one bucket are views of one buffer, and a tensor that is already on its device is
+    not copied.
+
     With `pinned`, results on the host may be in pinned memory. That is faster, but PyTorch never returns it to the
     system, so use it only if each result is dropped at once.
     """
