@@ -125,7 +125,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
     @property
     def state_key(self) -> str:
-        """The name of this callback's entry in Lightning's checkpoints."""
+        """The name of this callback's entry in Lightning's checkpoints: always 'gradkv.LocalStepsCallback'."""
         return "gradkv.LocalStepsCallback"
 
     @property
@@ -306,13 +306,21 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
                 self._progress.take_over()
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
-        """Also begin the step in the life cycle."""
+        """Apply a newly loaded checkpoint and warn of unfrozen parameters, as the base class does, then begin the step.
+
+        During a run, it calls the life cycle's `begin_step`, which updates the state for periodic checkpoints and seeds
+        the generators.
+        """
         super().on_train_batch_start(trainer, pl_module, batch, batch_idx)
         if self._module is not None:
             self._cycle.begin_step()
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
-        """Record the batch's loss, and then count the step."""
+        """Record the batch's loss, and then count the step.
+
+        The loss is `outputs["loss"]`, if `outputs` is a mapping and a run is active. The base class's hook does the
+        counting.
+        """
         if self._module is not None and isinstance(outputs, Mapping):
             self._cycle.record_loss(outputs.get("loss"))
         super().on_train_batch_end(trainer, pl_module, outputs, batch, batch_idx)
@@ -336,13 +344,17 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             self._progress.after_step()
 
     def on_before_optimizer_step(self, trainer: Any, pl_module: Any, optimizer: Any) -> None:
-        """Pass on the Trainer's current optimizers."""
+        """During a run, add any optimizers that the Trainer has gained to `local`, before their first step."""
         # A callback may have replaced the optimizers, for example to unfreeze layers.
         if self._module is not None:
             self._cycle.update_optimizers()
 
     def _after_batch(self, trainer: Any, batch_idx: int) -> None:
-        """Follow another machine's stop, and merge the replicas if this batch is the last of the training."""
+        """Follow another machine's stop, and merge the replicas if this batch is the last of the training.
+
+        It marks the run as unfinished, and sets `trainer.should_stop` if the job asks for a stop. It also merges if the
+        Trainer is about to stop.
+        """
         self._cycle.unfinished = True  # Buffers change without an optimizer step too.
         trainer.should_stop |= self._cycle.local.should_stop
 
@@ -371,7 +383,11 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         super().on_train_end(trainer, pl_module)
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
-        """Remove the patches, and give all processes one model again after callbacks have averaged the weights."""
+        """Remove the patches, and give all processes one model again after callbacks have averaged the weights.
+
+        The processes of the Trainer's group are always equalized. Separate replicas run one more round only if an
+        averaging callback is present.
+        """
         self._patches.close()
         self._progress = None
         if self._module is None:
@@ -413,7 +429,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
 
 def _has_scheduler() -> bool:
-    """Return whether the environment names a job's scheduler, as under `gradkv launch` and `join`."""
+    """Return whether the variable for the scheduler's host (`root_uri`) is set, as under `gradkv launch` and `join`."""
     return bool(os.environ.get(ENVIRONMENT["root_uri"]))
 
 

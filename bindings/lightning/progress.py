@@ -69,7 +69,10 @@ class JobProgress:
                     internals.keep_estimates_for(patches, trainer, config.scheduler)
 
     def keep_lightnings_count(self) -> None:
-        """Begin the run at Lightning's own step and epoch."""
+        """Begin the run at Lightning's own step and epoch, by recording the offset of its step from the job's.
+
+        The Trainer is not changed.
+        """
         self._first_step = self._trainer.global_step // self._batch_steps - self._local.steps
 
     def begin_at_jobs_count(self) -> None:
@@ -185,7 +188,11 @@ class JobProgress:
         return self._first_step + self._local.steps
 
     def _epoch(self) -> int:
-        """Return the number of whole epochs that the job has trained. It is `max_epochs` only at the job's end."""
+        """Return the number of whole epochs that the job has trained. It is `max_epochs` only at the job's end.
+
+        With shared data it comes from the loader's epoch. Otherwise it is the step divided by `steps_per_epoch`, or the
+        Trainer's own epoch if its loader has no length.
+        """
         max_epochs: int = self._trainer.max_epochs
         if self._loader is None:
             length = steps_per_epoch(self._trainer)
@@ -237,7 +244,10 @@ class JobProgress:
 
 
 def batch_steps(trainer: Any) -> int:
-    """Return how far `global_step` advances in one step of the job: in manual optimization, once for each optimizer."""
+    """Return how far `global_step` advances in one step of the job: the number of optimizers, and at least 1.
+
+    In manual optimization, Lightning counts once for each optimizer.
+    """
     return max(len(trainer.optimizers), 1)
 
 

@@ -143,7 +143,10 @@ class WeightCopies(StepObserver):
             self.add(optimizer)
 
     def masters_of(self, optimizer: Any) -> list[Tensor]:
-        """Return the weight copies that are among this optimizer's own parameters."""
+        """Return the weight copies that are among this optimizer's own parameters.
+
+        Only copies that have already been found or named count. An unknown optimizer gives an empty list.
+        """
         if optimizer not in self._known:
             return []
         held_ids = set(map(id, held_by(optimizer)))
@@ -361,6 +364,9 @@ class WeightCopies(StepObserver):
 
     def _on_save(self, optimizer: Any, state_dict: dict[str, Any]) -> None:
         """Add the entry `SAVED` to an optimizer's `state_dict`, if the optimizer has copies.
+
+        The entry refers to the weights and copies without cloning them. Within `loading`, a just-loaded entry is passed
+        on unchanged.
 
         A periodic checkpoint reads the state within a round, before the copies have moved, so it gets the earlier
         weights.

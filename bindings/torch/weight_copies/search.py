@@ -158,7 +158,11 @@ class CopySearch:
         return masters if 2 * paired_size > possible_size else {}
 
     def matches(self, candidates: Sequence[tuple[Tensor, list[str]]]) -> list[list[str]]:
-        """For each pair of a tensor and parameter names, return the names of the parameters that it rounds to."""
+        """For each pair of a tensor and parameter names, return the names of the parameters that it rounds to.
+
+        Each tensor is converted to the parameter's device and dtype, and compared by checksum with its current or
+        `earlier` value.
+        """
         # Compute each parameter's checksum once per search. Its earlier checksum is accepted too.
         needed = dict.fromkeys(name for _, names in candidates for name in names)
         parameters = {name: as_stored(self._parameters.tensors[name]) for name in needed}

@@ -94,6 +94,9 @@ def sample(tensors: Mapping[str, Tensor]) -> Sample:
 def weigh(first: Sample, second: Sample, previous: Sample, before: Sample, after: Sample, now: Sample) -> Evidence:
     """Return the `Evidence` summed over all parameters, from six samples of the weights.
 
+    A parameter is skipped unless all six samples have it with the same size, and if the next step has left it
+    unchanged.
+
     Args:
         first, second: The weights at the first two steps.
         previous: The weights one step before the round.
@@ -118,7 +121,10 @@ def weigh(first: Sample, second: Sample, previous: Sample, before: Sample, after
 
 
 def _weigh_one(first: Tensor, second: Tensor, previous: Tensor, before: Tensor, after: Tensor, now: Tensor) -> Tensor:
-    """Return the fields of `Evidence` for one parameter, as a tensor. The arguments are those of `weigh`."""
+    """Return the fields of `Evidence` for one parameter, as a tensor. The arguments are those of `weigh`.
+
+    Only elements that the round has moved count, except those that were zero or at the minimum or maximum of `before`.
+    """
     # Leave out weights at a bound or at zero, because clipping and masks put them back there.
     is_free = (before != 0) & (before > before.min()) & (before < before.max())
     is_counted = is_free & (after != before)

@@ -41,6 +41,8 @@ def fragment_of(key: Key, count: int, seed: int) -> int:
 def even_split(sizes: Mapping[Key, int], count: int) -> Split:
     """Search for a seed that makes the largest of `count` fragments about as small as possible, and return its split.
 
+    It tries the seeds from 0 upwards, at most `_MAX_SEEDS`, and stops early at a split that is good enough.
+
     `sizes` has the number of elements of each array. Among equally good seeds, the search prefers a first fragment that
     is small, but has at least half of the average size.
     """

@@ -30,6 +30,9 @@ def is_default_codec(params: object) -> bool:
 def bits_for(length: int, last_step: int | None, parameters: int, workers: int) -> int | None:
     """Return `MORE_BITS` for a round of `length` steps if the run has few rounds and can afford them, or else None.
 
+    A run has few rounds if `last_step` is below `ENOUGH_ROUNDS` times `length`. It can afford the bits if
+    `assumed_transfer` takes at most `AFFORDABLE_SECONDS_PER_STEP` for each step of the round.
+
     The bits apply to both pushes and pulls, and None keeps the codec's own. A single worker, or a run whose `last_step`
     is unknown, gets None.
     """

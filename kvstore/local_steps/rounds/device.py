@@ -292,7 +292,10 @@ def _has_room(device: torch.device, needed: int) -> bool:
 
 
 def _on_device_of(weight: Tensor, value: Tensor | NDArray) -> Tensor:
-    """Return `value` as a tensor on the device of `weight`. Small host values are uploaded without blocking."""
+    """Return `value` as a tensor on the device of `weight`. Small host values are uploaded without blocking.
+
+    Its dtype is kept, and a tensor that is already on that device is not copied.
+    """
     tensor = value if isinstance(value, Tensor) else torch_tensor(value)
     if tensor.is_cpu and tensor.nbytes <= _PINNED_BYTES:
         return tensor.pin_memory().to(weight.device, non_blocking=True)
