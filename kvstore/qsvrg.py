@@ -234,7 +234,11 @@ class QSVRG:
         return out.reshape(change.shape).astype(change.dtype)
 
     def _reduce(self, kind: str, values: Mapping[str, NDArray[Any]]) -> Values:
-        """Push and pull `values` under the keys `kind/NAME`, and return their sums over all workers by name."""
+        """Push and pull `values` under the keys `kind/NAME`, and return their sums over all workers by name.
+
+        The call blocks, and the store compresses by its rules for those keys. If the store averages, the results are
+        scaled back to sums.
+        """
         keys = [f"{kind}/{name}" for name in self._names]
         arrays = [self._fit(name, values[name]) for name in self._names]
         outs = [np.empty_like(array) for array in arrays]
@@ -247,7 +251,7 @@ class QSVRG:
         return np.ascontiguousarray(value, like.dtype).reshape(like.shape)
 
     def _sum(self, value: float) -> float:
-        """Return the sum of a number over all workers, without compression."""
+        """Return the sum of a number over all workers, by a blocking, uncompressed `pushpull` on every rank."""
         out = np.zeros(1)
         self.kv.pushpull(_SCALARS, np.array([value]), out=out)
         return float(out[0]) * self._scale
@@ -307,5 +311,5 @@ class QSVRG:
         self._drawn, self._weight = (samples, workers * self._share) if is_local else (total_samples, 1.0)
 
     def _bits(self) -> int:
-        """Return the number of bits that this worker has sent since its store was created."""
+        """Return the bits that this worker has sent since its store was created, from the store's `stats`."""
         return 8 * int(self.kv.stats()["total"]["sent_bytes"])

@@ -83,13 +83,20 @@ def checkpoint_to_resume(trainer: Any, requested: Any, job_has_state: Callable[[
 
 
 def _checkpoints_in(output_dir: Path) -> list[Path]:
-    """Return the 'checkpoint-N' directories among which `get_last_checkpoint` chooses, the latest first."""
+    """Return the 'checkpoint-N' directories among which `get_last_checkpoint` chooses, the latest first.
+
+    They are found by name alone, and ordered by N. Their content is not checked.
+    """
     steps = {path: path.name.removeprefix("checkpoint-") for path in output_dir.glob("checkpoint-*/")}
     return sorted((path for path in steps if steps[path].isdecimal()), key=lambda path: -int(steps[path]))
 
 
 def _find_flaw(trainer: Any, directory: Path) -> str | None:
-    """Return why the checkpoint cannot be loaded, or None. Files that are not read on resuming do not count."""
+    """Return why the checkpoint cannot be loaded, or None. Files that are not read on resuming do not count.
+
+    The flaws are a missing or truncated trainer_state.json, a truncated file of weights or other state, no weights
+    where the Trainer needs them, and a checkpoint of local steps without replica 0's or the servers' file.
+    """
     weights = [file for pattern in _WEIGHTS for file in directory.glob(pattern)]
     optional_files = [file for pattern in _OPTIONAL for file in directory.glob(pattern)]
     for file in (directory / _STATE, *weights, *optional_files):
@@ -108,7 +115,11 @@ def _find_flaw(trainer: Any, directory: Path) -> str | None:
 
 
 def _is_intact(file: Path) -> bool:
-    """Return whether a file exists and is not truncated. An index also needs its shards. No tensor is read."""
+    """Return whether a file exists and is not truncated. An index also needs its shards. No tensor is read.
+
+    JSON must parse, a safetensors file must open, and a directory needs its `.metadata`. Any other file must be a zip
+    file, or begin like a pickle.
+    """
     from safetensors import SafetensorError, safe_open  # The transformers package depends on it.
 
     try:

@@ -93,6 +93,9 @@ class OptunaSearch:
     def first_workers_best(self, best: Any) -> Any:
         """Return the first worker's `BestRun`, or its list of them, given this worker's own `best`.
 
+        This is a collective, and without a store it returns `best` itself. If the results differ, only the id,
+        objective and hyperparameters are taken over.
+
         They may differ, because a study in a storage may have other trials too.
         """
         if self._store is None:
@@ -109,7 +112,10 @@ class OptunaSearch:
         return first_runs if isinstance(best, list) else first_runs[0]
 
     def _from_first_worker(self, value: Any, topic: str) -> Any:
-        """Return the first worker's `value`. All workers must call this, and never while one of them trains."""
+        """Return the first worker's `value`. All workers must call this, and never while one of them trains.
+
+        It is a blocking all-gather of JSON text. Without a store, `value` is returned unchanged.
+        """
         if self._store is None:
             return value
         texts = self._store.group.all_gather(json.dumps(value), topic, str)  # Unlike msgspec, json keeps NaN.
@@ -160,6 +166,8 @@ class OptunaSearch:
 
     def _stop_if_pruned(self) -> None:
         """Stop training if the trial is pruned, as early stopping does.
+
+        All processes of the Trainer must call this, since a verdict in any of them counts.
 
         The other workers follow after their next round.
         """

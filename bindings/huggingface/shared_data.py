@@ -88,7 +88,7 @@ class SharedData:
 
     @property
     def _batches_per_step(self) -> int:
-        """The number of the loader's batches in one optimizer step."""
+        """The loader's batches in one optimizer step: `gradient_accumulation_steps`, or 1 for prompts."""
         return 1 if self._has_prompts else int(self._trainer.args.gradient_accumulation_steps)
 
     def before_callbacks(self) -> None:
@@ -144,6 +144,9 @@ class SharedData:
     def start_schedule(self, cycle: LocalTraining) -> None:
         """Make the Trainer's scheduler, intervals and accumulation follow the job's progress.
 
+        In a run of epochs, the scheduler is replaced by one for the job's number of steps. The scheduler is also
+        registered for checkpoints.
+
         Call this after any checkpoint has been restored.
         """
         trainer = self._trainer
@@ -175,6 +178,8 @@ class SharedData:
 
     def update(self, control: Any) -> None:
         """Copy the job's epoch and total steps into the Trainer's state, and end the Trainer's epoch with the job's.
+
+        It also resizes the progress bar. An epoch is ended by setting `control.should_epoch_stop`.
 
         Call this after each step.
         """
@@ -208,7 +213,11 @@ class SharedData:
         self._patches.close()
 
     def _log_lines(self) -> dict[str, str]:
-        """Return new values for the Trainer's opening log lines, which it derives from the loader's length."""
+        """Return new values for the Trainer's opening log lines, which it derives from the loader's length.
+
+        They are keyed by the lines' labels. The steps per epoch are left empty. In a run of epochs, the total steps are
+        said to depend on the job's machines. The number of examples is given if the dataset has a length.
+        """
         dataset = getattr(getattr(self, "_original", None), "dataset", None)
         lines = {"Num Epochs": "" if self._epochs is None else f"{self._epochs:g}", "Num update steps per epoch": ""}
         if self._epochs is not None:
@@ -268,7 +277,10 @@ def _check_own_scheduler(trainer: Any) -> None:
 
 
 def _is_layer_wise(trainer: Any) -> bool:
-    """Return whether the Trainer uses a layer-wise optimizer, which consists of several optimizers."""
+    """Return whether the Trainer uses a layer-wise optimizer, which consists of several optimizers.
+
+    That is so if `args.optim` ends in "layerwise", or if the Trainer's optimizer wraps other ones.
+    """
     return bool(internals.optimizers_of(trainer) != [trainer.optimizer] or trainer.args.optim.endswith("layerwise"))
 
 

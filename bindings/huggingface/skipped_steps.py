@@ -25,6 +25,9 @@ _INNER_EVENTS = ("on_substep_end", "on_pre_optimizer_step", "on_optimizer_step")
 class SkippedSteps:
     """Sends `on_step_begin` and `on_step_end` to the Trainer's callbacks for steps that this worker skips.
 
+    Nor does a callback that handles an event within a step. The callbacks' requests, such as to save, are collected
+    until `pass_on_requests`.
+
     `own` is gradkv's callback. Neither it nor the Trainer's `DefaultFlowCallback` gets these events.
     """
 
@@ -75,7 +78,11 @@ class SkippedSteps:
             control.should_training_stop |= requested.should_training_stop
 
     def _callbacks(self) -> tuple[list[Any], list[Any]]:
-        """Return the callbacks that get skipped steps, as two lists: those before gradkv's, and those after it."""
+        """Return the callbacks that get skipped steps, as two lists: those before gradkv's, and those after it.
+
+        These are all but gradkv's own, `DefaultFlowCallback`, and those that handle an event within a step. Each class
+        of the last kind causes one warning. If gradkv's callback is absent, all are in the first list.
+        """
         callbacks = [
             other for other in callbacks_of(self._run.trainer, object) if other is self._own or self._includes(other)
         ]

@@ -42,6 +42,8 @@ def own_counters(trainer: Any, of_others: Mapping[str, float]) -> dict[str, floa
 def save_state(trainer: Any, of_others: Mapping[str, float] | None = None) -> dict[str, Any]:
     """Return the Trainer's state, its stateful callbacks' attributes and its scaler's state, by part name.
 
+    Nothing is written to disk. The part "state" is msgpack bytes, without the fields in `_OF_THIS_RUN`.
+
     The counters cover only this worker's work. See `own_counters` for `of_others`.
     """
     fields = {name: value for name, value in vars(trainer.state).items() if name not in _OF_THIS_RUN}
@@ -58,6 +60,8 @@ def save_state(trainer: Any, of_others: Mapping[str, float] | None = None) -> di
 
 def load_state(trainer: Any, parts: Mapping[str, Any]) -> None:
     """Restore the Trainer's state, stateful callbacks and scaler from a result of `save_state`.
+
+    Missing parts are skipped. A best checkpoint that is not on this machine is forgotten, with a message.
 
     The callbacks keep their identity, and the arguments that the script has given them.
     """

@@ -22,7 +22,11 @@ class StepFlow:
     """
 
     def __init__(self, run: TrainerRun, cycle: LocalTraining, data: SharedData | None, callback: Any) -> None:
-        """Allow this worker to skip steps, and register the Trainer's intervals with the job."""
+        """Allow this worker to skip steps, and register the Trainer's intervals with the job.
+
+        Every worker will train the steps at which the Trainer evaluates or saves. The default flow is also made to see
+        `_state_before_round` in place of the Trainer's state.
+        """
         self._run = run
         self._cycle = cycle
         self._local = cycle.local
@@ -103,7 +107,10 @@ class StepFlow:
         return state
 
     def _state_with(self, due: Container[str] = ()) -> Any:
-        """Return a copy of the Trainer's state in which, of the fractional intervals, only those in `due` end now."""
+        """Return a copy of the Trainer's state in which, of the fractional intervals, only those in `due` end now.
+
+        The copy is shallow. Those intervals are set to 1, and the other counted ones to `sys.maxsize`.
+        """
         state = copy.copy(self._run.trainer.state)
 
         # The default flow acts if the step is a multiple of the interval: always for 1, and never for `maxsize`.

@@ -126,7 +126,10 @@ class OptimizerStepHooks:
         _STEP_HOOKS[optimizer] = (pre_hook, optimizer.register_step_post_hook(self._after_step))
 
     def compress(self, params: Compression | None) -> None:
-        """Set the compression of the gradients from the next step on. None means uncompressed."""
+        """Set the compression of the gradients from the next step on. None means uncompressed.
+
+        With a GradScaler, the settings are adjusted so that non-finite values reach all ranks.
+        """
         self.keys.compress(self._suited(params))
 
     def restart(self) -> None:
@@ -254,7 +257,10 @@ class OptimizerStepHooks:
         self._weight_sync.check()
 
     def _suited(self, params: Compression | None) -> Compression | None:
-        """Return the compression settings, adjusted for a GradScaler: Inf must reach all ranks, so that all skip."""
+        """Return the compression settings, adjusted for a GradScaler: Inf must reach all ranks, so that all skip.
+
+        Without a scaler, `params` is returned unchanged.
+        """
         return params if self._scaler is None else propagating(params)
 
 

@@ -203,7 +203,10 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
         return f"{self.num_embeddings}, {self.embedding_dim}{padding}"
 
     def __getstate__(self) -> dict[str, Any]:
-        """Return the state for pickling, without the table, because a connection cannot be pickled."""
+        """Return the state for pickling, without the table, because a connection cannot be pickled.
+
+        The unpickled module does not train, and raises ConfigError when it is used.
+        """
         return {**super().__getstate__(), "_table": None, "_trains": False, "_hooked": None, "_computed": {}}
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ServerEmbedding:
@@ -374,7 +377,10 @@ class ServerEmbeddingBag(ServerEmbedding):
 
 
 def tables_among(tensors: Iterable[Tensor]) -> list[ServerEmbedding]:
-    """Return the `ServerEmbedding` modules whose anchors, their empty parameters, are among `tensors`, each once."""
+    """Return the `ServerEmbedding` modules whose anchors, their empty parameters, are among `tensors`, each once.
+
+    Only modules that the constructor created in this process are found, not their copies.
+    """
     modules = [module for reference in list(_TRAINED) if (module := reference()) is not None]
     anchors = {id(module.anchor): module for module in modules}
     return [anchors.pop(id(tensor)) for tensor in tensors if id(tensor) in anchors] if anchors else []

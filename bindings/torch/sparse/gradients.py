@@ -22,6 +22,9 @@ SparseParameters: TypeAlias = Iterable[Tensor | str] | Tensor | str | None
 class SparseGradients:
     """Decides which of one binding's parameters have their gradients exchanged as rows.
 
+    A parameter counts if the script has declared it, or if it is the weight of an `nn.Embedding` or `nn.EmbeddingBag`
+    with `sparse=True`.
+
     The choice is fixed when a parameter's key is created, before any backward pass.
     """
 
@@ -79,7 +82,10 @@ class SparseGradients:
 
 
 def coalesced(ids: Tensor, values: Tensor, like: Tensor) -> Tensor:
-    """Return a COO tensor with the shape and device of `like`, from ascending unique row ids and their values."""
+    """Return a COO tensor with the shape and device of `like`, from ascending unique row ids and their values.
+
+    It is marked as coalesced, without checking or sorting the ids.
+    """
     ids, values = ids.to(like.device)[None], values.to(like.device).reshape(len(ids), *like.shape[1:])
     return torch.sparse_coo_tensor(ids, values, like.shape, is_coalesced=True, check_invariants=False)
 
