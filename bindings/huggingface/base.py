@@ -84,13 +84,21 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
             trainer.add_callback(self)
 
     def on_init_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Prepare a Trainer that got this callback in its constructor, as `attach` does."""
+        """Prepare a Trainer that got this callback in its constructor, as `attach` does.
+
+        The Trainer is searched for by its `state`, and nothing happens if none is found. The callback does not become
+        attached.
+        """
         trainer = trainer_search.find_trainer(state)
         if trainer is not None:
             self._prepare(trainer)
 
     def on_save(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Add the callback's state to the checkpoint if it is missing, as when a Trainer saves in its own way."""
+        """Add the callback's state to the checkpoint if it is missing, as when a Trainer saves in its own way.
+
+        It does nothing without a run, or with `save_only_model`. It warns if the Trainer's own checkpoint is not in the
+        expected directory.
+        """
         if self._run is None or args.save_only_model:
             return
 
@@ -101,16 +109,27 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
             self._before_save()
 
     def _prepare(self, trainer: Any) -> None:
-        """Replace DDP's initial broadcast, and patch how the Trainer publishes. It is safe to call twice."""
+        """Replace DDP's initial broadcast, and patch how the Trainer publishes. It is safe to call twice.
+
+        On workers other than 0, uploads are turned off, and the run's name gets the suffix '-worker-N'.
+        """
         publishing.prepare(trainer)
         replace_initial_broadcast(trainer.accelerator, partial(_own_tensors, trainer))
 
     def _own_tensors(self, module: nn.Module) -> set[int]:
-        """Return the `id` of each tensor of `module` that the initial broadcast must leave alone."""
+        """Return the `id` of each tensor of `module` that the initial broadcast must leave alone.
+
+        The life cycle decides: with local steps they are the tensors that `exclude` selects, and otherwise there are
+        none.
+        """
         return self._cycle.own_tensors(module)
 
     def _new_run(self, state: Any) -> TrainerRun | None:
-        """Return a `TrainerRun` for the Trainer that owns `state`, or None if no Trainer is calling."""
+        """Return a `TrainerRun` for the Trainer that owns `state`, or None if no Trainer is calling.
+
+        The attached Trainer is tried first, and otherwise the calling Trainer is searched for. The run does not become
+        the current one here.
+        """
         # A callback that was passed to the Trainer's constructor is not attached, and has to search for its Trainer.
         if self._attached is not None and self._attached.trainer.state is state:
             return TrainerRun(self._attached.trainer, self._attached.train_arguments)
@@ -121,6 +140,8 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
 
     def _extend(self, run: TrainerRun) -> None:
         """Make `run` the current run, and hook its saving and logging until it closes.
+
+        The staging directory is removed when the run closes.
 
         The metrics are hidden from the console unless gradkv logs at the level INFO.
         """
@@ -136,6 +157,8 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
     def _before_save(self) -> None:
         """Write the callback's state into the checkpoint that the Trainer is about to save. All processes call it.
 
+        With `save_only_model`, nothing is written. Either way, the directory is recorded as saved.
+
         The Trainer resumes from the directory of the highest step, whatever is in it. So the files are staged first,
         and that directory is created only when all processes have written theirs, which may take minutes.
         """
@@ -150,7 +173,8 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
     def _staging_dir(self, run: TrainerRun) -> Path:
         """Return the directory in which this process writes its files before they move into a checkpoint.
 
-        Its name is fixed, so that the next run removes one that a killed process left.
+        It is `_gradkv-PROCESS_NAME` in the output directory, and is not created here. Its name is fixed, so that the
+        next run removes one that a killed process left.
         """
         return run.output_dir / f"_gradkv-{self._cycle.process_name}"
 

@@ -110,7 +110,11 @@ class DeferredCollectives:
     def __init__(
         self, run: TrainerRun, loader: Any, sync_every: Interval, replica: Replica, gather_within_replica: bool
     ) -> None:
-        """Patch the run's Trainer, and warn of a loader or logging interval that makes all machines wait."""
+        """Patch the run's Trainer, and warn of a loader or logging interval that makes all machines wait.
+
+        This turns off `average_tokens_across_devices`, installs `StepCollectives`, and diverts the count of input
+        tokens to this object, or warns if it cannot.
+        """
         self._trainer = run.trainer
         args = run.trainer.args
         self._tokens = 0
@@ -149,7 +153,11 @@ class DeferredCollectives:
             self._merge_trl_metrics()
 
     def _merge_trl_metrics(self) -> None:
-        """Give all processes the job's token count, and the mean over processes of each value that awaits a log."""
+        """Give all processes the job's token count, and the mean over processes of each value that awaits a log.
+
+        This is a collective over all processes. Only the first of the processes that gathered together reports its
+        tokens. The results overwrite TRL's pending metrics and are added to its token total.
+        """
         # All processes that gathered together have counted the same tokens, so only the first of them reports.
         if self._step_collectives.narrowed:
             is_first = self._replica.position == 0
@@ -170,7 +178,10 @@ class DeferredCollectives:
         self._trl.replace(sum(counts), merged)
 
     def _gather_json(self, value: Any) -> list[Any]:
-        """Return every process's `value`, which must fit JSON, in rank order."""
+        """Return every process's `value`, which must fit JSON, in rank order.
+
+        This is a collective over all of the accelerator's processes, which sends the JSON as a padded byte tensor.
+        """
         accelerator = self._trainer.accelerator
 
         # Send the JSON as bytes. Gathering needs equal lengths, and JSON ignores trailing spaces.

@@ -91,6 +91,9 @@ class CompressionCallback(CommunicationCallback[Compressor]):
     def on_train_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Check the setup, register the compressing hook, and load its state if the Trainer resumes.
 
+        In a single process, it only warns. Under `gradkv launch`, it also extends `average_tokens_across_devices` to
+        the whole job.
+
         The class's docstring lists the errors.
         """
         self._close()
@@ -136,6 +139,9 @@ class CompressionCallback(CommunicationCallback[Compressor]):
 def _count_tokens_of_job(run: TrainerRun, everyone: JobChannel) -> None:
     """Extend `average_tokens_across_devices` from this machine to the job, so that all tokens have the same weight.
 
+    All machines must agree on that setting, which is checked first. If it is off, nothing is patched. Otherwise each
+    step gains one all-gather.
+
     The Trainer divides the loss by its machine's tokens, and multiplies it by its machine's processes. So it is given
     the number of tokens that the machine would have if the job's were spread evenly over all processes.
     """
@@ -147,7 +153,10 @@ def _count_tokens_of_job(run: TrainerRun, everyone: JobChannel) -> None:
     processes = trainer.accelerator.num_processes
 
     def get_batch_samples(method: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[Any, Any]:
-        """Return a step's batches, and this machine's token count as if the job's tokens were spread evenly."""
+        """Return a step's batches, and this machine's token count as if the job's tokens were spread evenly.
+
+        This takes an all-gather over the job. A count of None is passed on without one.
+        """
         batches, machine_tokens = method(*args, **kwargs)
 
         # Without a token count, the loss is a mean over the batch.
@@ -163,7 +172,11 @@ def _count_tokens_of_job(run: TrainerRun, everyone: JobChannel) -> None:
 
 
 def _loader_of_job(trainer: Any, get_train_dataloader: Callable[[], Any]) -> Any:
-    """Return the Trainer's loader, sharded over the job if it has a `CompressionCallback` that asks for that."""
+    """Return the Trainer's loader, sharded over the job if it has a `CompressionCallback` that asks for that.
+
+    That needs `share_data` and a job of `gradkv launch`. Otherwise the result of `get_train_dataloader` is returned
+    unchanged.
+    """
     is_wanted = any(callback._share_data for callback in callbacks_of(trainer, CompressionCallback))
     job = find_job() if is_wanted else None
     if job is None:

@@ -113,7 +113,11 @@ def train(rank: int) -> dict[str, Any]:
 
 
 def main() -> None:
-    """Train as one worker, and write its report to worker-RANK.json."""
+    """Train as one worker, and write its report to worker-RANK.json.
+
+    A first report, with only the device, is written before training, in case that crashes. Logged device problems are
+    added to the final one.
+    """
     rank = own_worker()
     path = Path(f"worker-{rank}.json")
     report: dict[str, Any] = {"device": describe_device(), "has_gpu": torch.cuda.is_available()}

@@ -37,6 +37,10 @@ def install() -> None:
 def _choose_checkpoint(trainer: Any, requested: Any) -> Any:
     """Return the checkpoint that `train` resumes from, given the `requested` `resume_from_checkpoint`.
 
+    With local steps, `checkpoint_to_resume` chooses if a checkpoint is requested, and either the Trainer's processes
+    are one worker or the launcher has turned local steps on. In the first case, this may join the job. In all other
+    cases the request stays.
+
     Without local steps the request is returned unchanged. All of the Trainer's processes call it.
     """
     cycle = _local_training(trainer)
@@ -44,7 +48,11 @@ def _choose_checkpoint(trainer: Any, requested: Any) -> Any:
         return requested
 
     def job_has_state() -> bool:
-        """Join the job, and return whether this worker will get the job's state, as a replacement or in a resume."""
+        """Join the job, and return whether this worker will get the job's state, as a replacement or in a resume.
+
+        It is False once the store has trained. Only process zero joins, and a collective gives all processes its
+        answer.
+        """
         store = _join(trainer, cycle)
         has_state = store is not None and not has_trained(store) and (store.replaces or store.checkpoints.resuming)
         return internals.holds_in_any_process(trainer, has_state)
@@ -60,7 +68,8 @@ def _choose_checkpoint(trainer: Any, requested: Any) -> Any:
 def _search(run: Callable[..., Any], backend: str, trainer: Any, options: dict[str, Any]) -> Any:
     """Run a hyperparameter search as `run(**options)`. With local steps, the workers must run the same trials.
 
-    Raises ConfigError if the workers cannot search together, as under Ray Tune.
+    Under Optuna they search together, and the result is the first worker's best run. Under other backends, their trials
+    are checked. Raises ConfigError if the workers cannot search together, as under Ray Tune.
     """
     cycle = _local_training(trainer)
 
@@ -86,7 +95,11 @@ def _local_training(trainer: Any) -> LocalTraining | None:
 
 
 def _is_one_worker(trainer: Any) -> bool:
-    """Return whether the Trainer's processes together are one worker of the job. All of them call it."""
+    """Return whether the Trainer's processes together are one worker of the job. All of them call it.
+
+    A single process always is. Otherwise they gather their worker ranks, which must all come from a launcher and be
+    equal.
+    """
     if trainer.args.world_size == 1:
         return True
 

@@ -47,7 +47,11 @@ def save_with_library(final_model: FinalModelUploader, trainer: Any, folder: str
 
 
 def _save_for_export(final_model: FinalModelUploader, trainer: Any, folder: str) -> str:
-    """Write the files for `gradkv export` to `folder`, and return a description of their source for the user."""
+    """Write the files for `gradkv export` to `folder`, and return a description of their source for the user.
+
+    Under FSDP, or for a model without `save_pretrained`, the model and the processor are saved separately. Otherwise
+    `save_with_library` saves them, and `training_args.bin` is deleted, since it may contain the Hub's token.
+    """
     # With sharded state dicts, `save_model` writes nothing. Of a plain module, it would write the frozen base too.
     if trainer.is_fsdp_enabled or not hasattr(unwrapped(trainer.model), "save_pretrained"):
         return _save_parts(final_model, trainer, folder)
@@ -60,7 +64,10 @@ def _save_for_export(final_model: FinalModelUploader, trainer: Any, folder: str)
 
 
 def _script_takes_part(trainer: Any) -> bool:
-    """Return whether `save_model` would run a method that the script has overridden."""
+    """Return whether `save_model` would run a method that the script has overridden.
+
+    Those are the Trainer's `SAVE_METHODS`, and `save_pretrained` of the model or its processor.
+    """
     return any(is_overridden(trainer, name) for name in SAVE_METHODS) or _script_saves_parts(trainer)
 
 

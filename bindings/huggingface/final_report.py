@@ -76,7 +76,11 @@ class FinalReport:
         self._saved_merged = not self._cycle.unfinished
 
     def finish(self, is_asked: bool) -> None:
-        """Merge the replicas as `LocalTraining.finish` does, and exchange the workers' figures."""
+        """Merge the replicas by a last round with `LocalTraining.finish`, and keep all workers' figures from it.
+
+        `is_asked` says whether a callback or the script has asked to stop. The Trainer's state is corrected later, by
+        `complete_summary`.
+        """
         self._cycle.finish(is_asked, msgspec.to_builtins(self._own_note()))
         # A worker with another loop than the Trainer's sends no note.
         self._notes = {
@@ -85,6 +89,9 @@ class FinalReport:
 
     def complete_summary(self, logs: dict[str, Any]) -> None:
         """Add the other workers' counters to the state and `logs`, and make `train_loss` the mean over all workers.
+
+        It first moves the Trainer to the job's last step, and evaluates again if an evaluation is stale. The counters
+        and the loss are corrected only once, and only if other workers have sent figures.
 
         The mean is weighted by samples. Call this after `finish`, before the Trainer logs its summary.
         """
@@ -107,6 +114,8 @@ class FinalReport:
 
     def adopt_best(self) -> None:
         """Take over the first worker's best metric and step, and save the model to the folder `BEST_MODEL`.
+
+        If the first worker has no best model, this worker's best metric, step and checkpoint are cleared instead.
 
         Call this once this worker has the first worker's best model, which is in none of its own checkpoints. It does
         nothing on the first worker, or without `load_best_model_at_end`.
@@ -153,7 +162,11 @@ class FinalReport:
             self._trainer.state.best_metric = metrics["eval_" + args.metric_for_best_model.removeprefix("eval_")]
 
     def _own_note(self) -> _WorkerFigures:
-        """Return this worker's figures for the exchange in `finish`."""
+        """Return this worker's figures for the exchange in `finish`, without communication.
+
+        The samples are its steps in this run times the replica's batch size. The mean loss is over these steps, and
+        None if there were none.
+        """
         args = self._trainer.args
         state = self._trainer.state
         mean_loss = loaded_best = None

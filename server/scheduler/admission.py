@@ -39,6 +39,8 @@ def describe(register: Register) -> str:
 def check_settings(config: Config, register: Register) -> None:
     """Check that a process is a worker or a server with an address, and has the scheduler's job settings.
 
+    A wrong role, or a server without an address, raises `JoinError`. A different setting raises `MismatchError`.
+
     The settings are the number of workers and, in a job with servers, the number of servers and the chunk size.
     """
     who = applicant(register)
@@ -62,6 +64,8 @@ def check_settings(config: Config, register: Register) -> None:
 
 def check_before_start(config: Config, waiting: Sequence[RegisteredProcess], register: Register) -> None:
     """Check that a job that has not started has room for a process, and that its requested rank is valid and free.
+
+    Raises `JoinError` otherwise.
 
     `waiting` has the processes of the same role that have already registered.
     """
@@ -87,6 +91,9 @@ def check_after_start(config: Config, policy: Policy, table: SlotTable, register
 
 def free_slot(policy: Policy, table: SlotTable, register: Register) -> Slot | Waiting:
     """Return the slot that a new worker takes in a running job, or a `Waiting` message that says why it must wait.
+
+    The slot is only chosen here, and the table is not changed. The worker also waits while any server's address is
+    unknown.
 
     A worker gets the rank that it requests. A worker that requests no rank replaces one that requested none either,
     since the others are replaced by their launchers. In an elastic job, workers wait until the first round has begun.

@@ -146,7 +146,10 @@ class PartWriter:
             self._write_part()
 
     def _write_part(self) -> Future[None]:
-        """Mark the current part for writing, write it if no chunk is missing, and return the future of the write."""
+        """Mark the current part for writing, submit the write if no chunk is missing, and return its future.
+
+        The part's user state becomes `user_state`. A repeated call only returns the future.
+        """
         part = self._part
         assert part is not None
         if not part.is_wanted:
@@ -266,7 +269,10 @@ def _held(stored: StoredKey, chunk: StoredChunk, sums: bool) -> CapturedChunk:
 
 
 def _write(part: _Part) -> None:
-    """Write the captured chunks of `part` to its file, and complete `part.written` with the outcome."""
+    """Write the captured chunks of `part` to its file, and complete `part.written` with the outcome.
+
+    An exception goes into the future instead of being raised, and the part no longer holds its chunks afterwards.
+    """
     # The part gives up its chunks, so that their memory is freed as soon as the file is written.
     chunks = part.chunks
     part.chunks = []

@@ -53,7 +53,9 @@ class RowRound(Aggregate):
         self._pieces: dict[int, dict[int, Rows]] = {}
 
     def add_piece(self, rank: int, entry: PushEntry, frame: Frame) -> Rows:
-        """Validate and store one piece of a push by `rank`, and return its rows. The last piece completes the push.
+        """Validate and store one piece of a push by `rank`, and return its rows in the accumulator's dtype.
+
+        Once all pieces have arrived, in any order, they are joined into `pushes`, and the rank counts as having pushed.
 
         Raises:
             PayloadError: The push is not row-sparse, or its piece number or its rows are invalid.
@@ -318,7 +320,7 @@ class RowChunk(StoredChunk):
         return slice(start, start + count)
 
     def dtype_of(self, name: str) -> DType:
-        """Return the dtype in which the table's array `name` is sent.
+        """Return the dtype in which the table's array `name` is sent: the key's for `VALUE`, and otherwise its own.
 
         Raise `ProtocolError` if there is no such array.
         """

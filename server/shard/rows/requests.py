@@ -40,7 +40,10 @@ def with_ids(entries: Sequence[ChunkEntry], frames: Sequence[Frame]) -> list[tup
 
 
 def read_rows(sender: str, message: ReadRows, chunk: StoredChunk) -> Send:
-    """Build the `State` reply to `ReadRows`, with the requested range of rows of one of the table's arrays."""
+    """Build the `State` reply to `ReadRows`, with the requested range of rows of one of the table's arrays.
+
+    Raises `ProtocolError` for a dense key, an unknown array, or a range beyond the table or larger than a frame.
+    """
     part = _row_chunk(chunk)
     name = message.name
     state = State(
