@@ -76,7 +76,10 @@ def _state_of(optimizer: torch.optim.Optimizer, tensors: Mapping[str, Tensor]) -
 
 
 def _load_state_of(optimizer: torch.optim.Optimizer, tensors: Mapping[str, Tensor], saved: Mapping[str, Any]) -> None:
-    """Replace the optimizer's state for these tensors by `saved`, and keep that of all other parameters."""
+    """Replace the optimizer's state for these tensors by `saved`, and keep that of all other parameters.
+
+    `saved` is keyed by name. A tensor that it lacks loses its state.
+    """
     state_dict = optimizer.state_dict()
     indices = _indices(optimizer, tensors)
     replaced = set(indices.values())

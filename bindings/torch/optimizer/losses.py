@@ -39,6 +39,8 @@ class MeanLoss:
     def of(self, loss: Any) -> Any:
         """Return the mean loss over the ranks that have one, as a tensor if `loss` is one. All ranks must call this.
 
+        It blocks in one `pushpull` of the store, in which a rank without a loss takes part too.
+
         A `loss` that is not a single number is returned unchanged.
         """
         scalar_tensor = loss.detach() if isinstance(loss, Tensor) and loss.numel() == 1 else None
