@@ -216,7 +216,10 @@ class Compressor(LifeCycle):
         return self._hook.stats()
 
     def has_error_feedback(self) -> bool:
-        """Return whether this rank has state, such as residuals, that no other rank's state can replace."""
+        """Return whether the "memory" in the hook's `state_dict`, such as residuals, is not empty.
+
+        No other rank's state can replace it.
+        """
         return bool(self._hook.state_dict()["memory"])
 
     @property
@@ -324,7 +327,8 @@ class Compressor(LifeCycle):
 def _warn_of_large_buffers(ddp: nn.parallel.DistributedDataParallel) -> None:
     """Warn if DDP broadcasts more bytes of buffers in each step than the compressed gradients take.
 
-    The broadcast is not turned off, because only the user knows whether the buffers are constant.
+    The gradients are assumed to take two bits per element, and buffers of up to `_FEW_BUFFER_BYTES` get no warning. The
+    broadcast is not turned off, because only the user knows whether the buffers are constant.
     """
     buffer_bytes = sum(buffer.nbytes for buffer in ddp.modules_buffers if has_elements(buffer))
 

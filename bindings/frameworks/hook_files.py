@@ -36,6 +36,7 @@ class HookFiles:
     """The hook files of one model in a directory. `number` distinguishes the model from others there."""
 
     def __init__(self, directory: Path, number: int) -> None:
+        """Keep the directory and the prefix of the model's file names. Nothing is read or created."""
         self._directory = directory
         self._prefix = f"codec_hook.{number}"
 
@@ -85,6 +86,7 @@ class HookFiles:
         return files
 
     def _file(self, rank: int) -> Path:
+        """Return the path `codec_hook.NUMBER.RANK.safetensors` in the directory, whether or not that file exists."""
         return self._directory / f"{self._prefix}.{rank}.safetensors"
 
     def _numbered(self, suffix: str) -> dict[int, Path]:

@@ -33,5 +33,8 @@ class Interval(int):
 
 
 def counted_from(first: int, length: int) -> int:
-    """Return an integer equal to `length`, for which `count % result` is `(count - first) % length`."""
+    """Return an integer equal to `length`, for which `count % result` is `(count - first) % length`.
+
+    It is the plain `length` if `first` is a multiple of that, and otherwise an `Interval`.
+    """
     return length if first % length == 0 else Interval(length, lambda count: (count - first) % length)
