@@ -105,8 +105,8 @@ def _is_number(cell: str) -> bool:
 def _rows(text: str) -> list[_Row]:
     """Split `text` into rows of cells and comments, using the delimiter that yields the most numbers.
 
-    The candidates are comma, semicolon, tab, `|` and space. Spaces and apostrophes that separate thousands are removed
-    first. A `#` starts a comment only at the start of a line, or after nothing but numbers.
+    The candidates are comma, semicolon, tab, `|` and space. Non-breaking spaces and apostrophes that separate thousands
+    are removed first. A `#` starts a comment only at the start of a line, or after nothing but numbers.
     """
     # Remove thousands separators, and DOS's end-of-file character.
     text = re.sub(r"(?<=\d)[\u00a0\u202f'](?=\d{3})|\x1a", "", text)
