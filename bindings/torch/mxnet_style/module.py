@@ -242,7 +242,9 @@ class Module:
     def _run_epoch(self, loader: Iterable[Any]) -> Iterator[float]:
         """Train for one epoch, and yield this worker's running mean loss after each of its batches.
 
-        At the end, the workers of a synchronous store merge their buffers.
+        With a torch optimizer, each loss is weighted by its batch's size, and this worker keeps stepping with zero
+        gradients until no worker has a batch left. At the end, the workers of a synchronous store merge their buffers,
+        except for a replacement.
         """
         self.net.train()
         total_loss = 0.0

@@ -24,6 +24,7 @@ class StepTable(Piggyback):
     """
 
     def __init__(self, name: str, rank: int, workers: int) -> None:
+        """Create the table, with a row for each of the `workers`, and keep `rank` as the row that `fill` writes."""
         super().__init__(name, (workers, _LAST_SIZE + 1))
         self._rank = rank
 
@@ -32,7 +33,7 @@ class StepTable(Piggyback):
         self.own[self._rank] = *flags, *np.array([size, last_size], np.float64).view(np.int64)
 
     def flags(self) -> list[bool]:
-        """Return the logical OR of the ranks' flags."""
+        """Return, for each flag, the logical OR over all ranks in the last round's result."""
         return [bool(column.any()) for column in self.result[:, :_SIZE].T]
 
     def mean_size(self) -> float | None:

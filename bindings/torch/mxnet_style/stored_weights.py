@@ -50,7 +50,10 @@ class StoredWeights:
         self._versions |= {name: version for name, version in self._parameters.versions().items() if name in names}
 
     def pull(self) -> None:
-        """Copy the store's weights into the model's trained parameters."""
+        """Copy the store's weights into the model's trained parameters, and take them as known.
+
+        A resumed job then also stops undoing early edits.
+        """
         tensors = self._parameters.tensors
         self._keys.store.pull([self._keys.prefix + name for name in tensors], [t.detach() for t in tensors.values()])
         self._edits.trust_next_edit()
@@ -138,7 +141,9 @@ class StoredWeights:
     def _warn_of_dropped(self, names: list[str], before: Mapping[str, Tensor], loaded: Mapping[str, Tensor]) -> None:
         """Warn if the pull has overwritten a large edit on this rank, because rank 0 did not make the same one.
 
-        `before` and `loaded` are the fingerprints from before and after the edit. Rank 0 never warns.
+        `before` and `loaded` are the fingerprints from before and after the edit. An edit counts if it exceeds a tenth
+        of the weights' norm, and the pull has moved them by more than 90 % of it. Only the first such parameter is
+        reported, after which `exchange` stops checking. Rank 0 never warns.
         """
         if self._keys.store.rank == 0:
             return

@@ -110,6 +110,12 @@ class Trainer:
         hierarchical: bool = True,
         detect_edits: bool = True,
     ) -> None:
+        """Validate the arguments, build the optimizer, join the store, and give all ranks rank 0's weights.
+
+        All ranks must call this, and their settings are compared. A store optimizer is set in the store, and a torch
+        optimizer gets step hooks that detect edits. The model's state and a torch optimizer are registered for
+        checkpoints, and loaded in a resumed job.
+        """
         if not isinstance(optimizer_params, Mapping | None):
             raise refused("optimizer_params", repr(optimizer_params), "a mapping such as {'lr': 0.1}")
         check_switch(detect_edits)
@@ -516,7 +522,10 @@ class Trainer:
         return optimizer
 
     def _checked_size(self, batch_size: float | None) -> float:
-        """Return `batch_size` as a float, or the number of workers for None. It must be positive."""
+        """Return `batch_size` as a float, or the number of workers for None.
+
+        Raises ParameterError unless it is a positive number.
+        """
         size = self.kvstore.num_workers if batch_size is None else batch_size
         return float(convert_value(size, Annotated[float, Meta(gt=0)], "batch_size", "Trainer"))
 
@@ -536,7 +545,8 @@ class Trainer:
     def _follow_model(self) -> None:
         """Detect changes of the model's structure, and train the parameters that it has now.
 
-        New parameters get rank 0's values.
+        New trained parameters get keys and rank 0's values, and new frozen tensors are equalized among the workers. A
+        torch optimizer is updated to match only if the Trainer has created it. Without a change, nothing is sent.
         """
         if change := self._parameters.refresh():
             self._define(change.defined)

@@ -264,7 +264,10 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         self._stepping.add_param_group(param_group)
 
     def __getattr__(self, name: str) -> Any:
-        """Delegate other attributes, such as the tables of hooks, to the wrapped optimizer."""
+        """Delegate other attributes, such as the tables of hooks, to the wrapped optimizer.
+
+        Names that begin with two underscores raise AttributeError, as do all names until `__init__` has finished.
+        """
         if name.startswith("__") or "_stepping" not in self.__dict__:
             raise AttributeError(f"{type(self).__name__!r} has no attribute {name!r}")
         return getattr(self.wrapped, name)

@@ -44,7 +44,10 @@ class ServerTable:
         store.set_optimizer(optimizer, keys=[self.key])
 
     def pull(self, ids: Tensor) -> Tensor:
-        """Return the rows with these ascending unique ids, as of the last round that this worker has pushed."""
+        """Pull from the store the values of the rows with these ascending unique ids, and return them.
+
+        This waits for the last round that this worker has pushed, and the rows are as of that round.
+        """
         return self.store.row_sparse_pull(self.key, row_ids=ids).values
 
     def set_learning_rate(self, learning_rate: float) -> None:
