@@ -164,6 +164,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         return self._cycle.loader
 
     def attach(self, trainer: Any) -> None:
+        """Attach to the Trainer as the base class does, and enclose each of its training loops in `_training`."""
         super().attach(trainer)
         if self._attached is not None:
             self._attached.around_training(partial(self._training, trainer))
@@ -172,9 +173,10 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
     @contextlib.contextmanager
     def _training(self, trainer: Any) -> Iterator[None]:
-        """Enclose one call of the Trainer's `train`: install the patches of shared data, and report exceptions.
+        """Enclose one call of the Trainer's `train`: install this run's first patches, and report exceptions.
 
-        It does nothing in a single process, or if this callback has been removed from the Trainer.
+        It wraps `on_train_begin`. With `share_data`, it also creates the `SharedData`, which wraps `on_step_end` and is
+        closed at the end. It does nothing in a single process, or if this callback has been removed from the Trainer.
         """
         if not self._cycle.has_store or self not in callbacks_of(trainer, LocalStepsCallback):
             yield
@@ -196,6 +198,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
     def _noting_exception(self) -> Iterator[None]:
         """Report an exception in the block to the job, and re-raise it.
 
+        It is reported only if local steps have started.
+
         The process may outlive the exception, as a notebook's kernel does.
         """
         try:
@@ -212,7 +216,10 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         return begin_with_bars_last(trainer, partial(event, *args, **kwargs))
 
     def _prepare(self, trainer: Any) -> None:
-        """Also choose FSDP2's mesh, for replicas of `replica_size` processes."""
+        """Patch the Trainer's initial broadcast and publishing as the base class does, and choose FSDP2's mesh.
+
+        The mesh is for replicas of `replica_size` processes.
+        """
         super()._prepare(trainer)
         choose_mesh(trainer.accelerator, self._cycle.settings.replica_size)
 
@@ -228,6 +235,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
     def on_train_begin(self, args: Any, state: Any, control: Any, model: Any = None, **others: Any) -> None:
         """Join the job, load this replica's state if the Trainer resumes, and patch the Trainer for this run.
+
+        In a single process, local steps do not start, and the Trainer is not patched.
 
         The class's docstring lists the errors.
         """
@@ -331,6 +340,9 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
     def _resume(self, run: TrainerRun | None, state: Any, optimizer: Any, scheduler: Any) -> None:
         """Register the optimizer and the scheduler, restore their state, and move the Trainer to the job's step.
 
+        The state comes from the Trainer's checkpoint or from the job's periodic one. With shared data, this starts that
+        data and its schedule, and otherwise it makes the Trainer's own loader skip to the job's step.
+
         The job's step need not be that of the checkpoint which this Trainer has loaded.
         """
         cycle = self._cycle
@@ -361,7 +373,11 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             self._data.start_schedule(cycle)
 
     def _save_state(self, trainer: Any) -> dict[str, Any]:
-        """Return the Trainer's state for a periodic checkpoint."""
+        """Return `save_state` of the Trainer for a periodic checkpoint, without writing anything.
+
+        The amounts that the `FinalReport` has added for other workers are passed on, so that the counters cover only
+        this worker.
+        """
         return save_state(trainer, None if self._report is None else self._report.added)
 
     def _begin_step(self, event: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -384,12 +400,15 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         self._is_epoch_empty = True
 
     def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Pass on the Trainer's current optimizer, which another callback may have replaced."""
+        """Add the Trainer's current optimizers to `LocalSteps`, since another callback may have replaced them."""
         if self._started:
             self._cycle.update_optimizers()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Count the step, also one that the gradient scaler skipped, and run a round if one is due.
+
+        It also flushes the deferred collectives before a log or at a round of fixed length, and merges the replicas if
+        training stops here.
 
         A round may wait for the other replicas. If another machine has stopped training, this Trainer is stopped too.
         """
@@ -411,12 +430,15 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
                 self._finish_resumably(self._run)
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Note whether the evaluation has seen the final model."""
+        """Let the `FinalReport`, if this run has one, note whether the evaluation has seen the final model."""
         if self._report is not None:
             self._report.after_evaluation()
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Merge the replicas after the last epoch, before the Trainer evaluates and saves."""
+        """Merge the replicas after the last epoch, before the Trainer evaluates and saves.
+
+        It also merges them if training is stopping. If a log is due, the deferred collectives are flushed first.
+        """
         if control.should_log:
             self._flush()
         is_last_epoch = self._data is None and math.ceil(state.epoch) >= state.num_train_epochs
@@ -424,7 +446,11 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             self._finish_resumably(self._run)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Make sure that all processes have one model, and undo the callback's changes to the Trainer."""
+        """Make sure that all processes have one model, and undo the callback's changes to the Trainer.
+
+        If the job has ended or a peer is gone after the last round, it only logs a warning, and this machine keeps its
+        own model.
+        """
         is_merged = self._run is not None and self._cycle.handle.final_model.is_finished
         try:
             self._agree_on_final_model(args)
@@ -438,7 +464,11 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         self._close()
 
     def _agree_on_final_model(self, args: Any) -> None:
-        """Give all processes the first process's model, which may be its best checkpoint, and export that model."""
+        """Give all processes the first process's model, which may be its best checkpoint, and export that model.
+
+        It finishes the local steps first. The model is then broadcast only if a replica has `load_best_model_at_end`
+        and the job admits no joiners. This is a collective.
+        """
         # The export has to be the last collective: if the link fails during it, a later one would raise.
         ends_with_finish = self._run is not None and self._admits_joiners()
         if ends_with_finish:
@@ -456,7 +486,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             self._report.adopt_best()
 
     def _admits_joiners(self) -> bool:
-        """Return whether workers may join the job. They take no part in broadcasts."""
+        """Return the store's `workers_replaceable`: whether workers may join, who take no part in broadcasts."""
         store = self._cycle.local.kvstore
         return (store if isinstance(store, StoreView) else store.checkpoints).workers_replaceable
 

@@ -37,6 +37,7 @@ class _ResumedEpochRunner:
     """
 
     def __init__(self, trainer: Any, step: int) -> None:
+        """Keep the Trainer and the number of steps to skip, and start the epoch count at 0."""
         self._trainer = trainer
         self._steps_to_skip = step
         self._epoch = 0

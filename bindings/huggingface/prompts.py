@@ -20,7 +20,10 @@ from kvstore.wording import setting
 
 
 def compares_completions(args: Any) -> bool:
-    """Return whether the trainer with these arguments ranks a group of completions for each prompt."""
+    """Return whether the trainer with these arguments ranks a group of completions for each prompt.
+
+    It does if `args` has `steps_per_generation`, and `num_generations` is above 1.
+    """
     return hasattr(args, "steps_per_generation") and (getattr(args, "num_generations", None) or 1) > 1
 
 
@@ -65,13 +68,19 @@ def prompt_loader(loader: Any, args: Any) -> DataLoader[Any] | None:
 
 
 def _collate_groups(collate: Callable[..., Any], size: int, rows: list[Any]) -> Any:
-    """Collate a batch in which each row is repeated `size` times in succession."""
+    """Collate a batch in which each row is repeated `size` times in succession.
+
+    Each repeat is a deep copy, and `collate` gets the list of all of them.
+    """
     # Each repeat is a deep copy, because trainers append to a row's messages.
     return collate([deepcopy(row) for row in rows for _ in range(size)])
 
 
 def _check_stream(dataset: Any, args: Any) -> None:
     """Raise ConfigError unless each step reads whole generations from one shard of this streamed dataset.
+
+    The gradient accumulation must be a multiple of `steps_per_generation` times `num_iterations`, the Trainer must have
+    one process, and the stream must not mix several files.
 
     TRL has already repeated the stream's rows, and the repeats must stay together.
     """

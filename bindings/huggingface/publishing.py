@@ -22,6 +22,8 @@ _would_publish = False
 def own_worker() -> int:
     """Return this process's worker number as the launcher has assigned it, or 0 without a launcher.
 
+    It comes from the environment variable of `worker_id`, or else from Slurm's rank if the tasks form no process group.
+
     It is known before the Trainer connects to the job.
     """
     if worker := os.environ.get(ENVIRONMENT["worker_id"]):
@@ -33,6 +35,8 @@ def own_worker() -> int:
 
 def install() -> None:
     """Keep all Trainers away from the Hub, on every worker but the first.
+
+    It patches the `Trainer` class, so that no repository is created and `push_to_hub` only saves locally.
 
     This takes effect even in the Trainer's constructor, so those workers need no token.
     """
