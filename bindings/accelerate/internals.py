@@ -72,7 +72,10 @@ def uses_fsdp2(accelerator: Any) -> bool:
 
 
 def set_mesh(accelerator: Any, replicas: int, shards: int) -> None:
-    """Have `prepare` use HSDP, with `replicas` replicas that are each sharded over `shards` processes."""
+    """Have `prepare` use HSDP, with `replicas` replicas that are each sharded over `shards` processes.
+
+    This replaces the `parallelism_config` and the `device_mesh` of `accelerator.state`, and is not undone.
+    """
     require("accelerate", accelerator, "state.parallelism_config", "state.device_mesh")
     config = sys.modules["accelerate"].ParallelismConfig(dp_replicate_size=replicas, dp_shard_size=shards)
     accelerator.state.parallelism_config = config
@@ -97,7 +100,10 @@ def save_first_replica(save: Callable[..., Any], *args: Any, **kwargs: Any) -> A
 
 
 def save_state_of_first_replica(patches: Patches, accelerator: Any) -> None:
-    """Under FSDP2, keep `save_state` from mixing replicas that differ."""
+    """Under FSDP2, keep `save_state` from mixing replicas that differ. Otherwise do nothing.
+
+    This wraps `save_state` in `save_first_replica` until `patches` is closed. Nothing is saved here.
+    """
     if uses_fsdp2(accelerator):
         patches.wrap(accelerator, "save_state", save_first_replica)
 
@@ -129,7 +135,10 @@ def custom_objects(accelerator: Any) -> list[Any]:
 
 
 def has_load_hooks_of_script(accelerator: Any) -> bool:
-    """Return whether `load_state` may have pre-hooks other than the one that `add_hooks` registers."""
+    """Return whether `load_state` may have pre-hooks other than the one that `add_hooks` registers.
+
+    That is so unless the accelerator has exactly one such hook. A missing private member also gives True.
+    """
     return len(getattr(accelerator, "_load_model_state_pre_hook", ())) != 1
 
 
@@ -145,7 +154,10 @@ def active_loader(accelerator: Any) -> Any:
 
 
 def stop_synchronizing_generators(patches: Patches, loader: Any) -> None:
-    """Omit the broadcast with which a prepared loader begins each pass. Generators that are equal stay equal."""
+    """Omit the broadcast with which a prepared loader begins each pass. Generators that are equal stay equal.
+
+    This sets the loader's `rng_types` to None until `patches` is closed.
+    """
     if getattr(loader, "rng_types", None) is not None:
         patches.set(loader, "rng_types", None)
 
@@ -167,6 +179,8 @@ def unsharded_batch_sampler(loader: Any) -> Any:
 
 def add_generator(batch_sampler: Any) -> None:
     """Give the sampler within `batch_sampler` a generator seeded with `torch.initial_seed()`, if it has none.
+
+    A sampler without a `generator` attribute is left alone.
 
     `prepare` does this only on a machine of several processes, but all machines have to draw the same batches.
     """
@@ -285,7 +299,11 @@ def extend_no_sync(patches: Patches, accelerator: Any, model: nn.Module, wrapper
 
 
 def step_for_all_processes(patches: Patches, accelerator: Any, processes: int, scheduler: Any) -> None:
-    """Have a prepared scheduler take one step for each process of the job, instead of each of this machine."""
+    """Have a prepared scheduler take one step for each process of the job, instead of each of this machine.
+
+    This wraps its `step` and sets its `split_batches`, until `patches` is closed. A scheduler that already has
+    `split_batches`, or does not step with the optimizer, is left alone.
+    """
     require("accelerate", scheduler, "split_batches", "step_with_optimizer", "scheduler")
 
     # Such a scheduler takes one step per call, or has already been patched.
@@ -293,7 +311,10 @@ def step_for_all_processes(patches: Patches, accelerator: Any, processes: int, s
         return
 
     def step(method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        """Step the scheduler once for each process of the job, or once if this batch only accumulates."""
+        """Step the scheduler once for each process of the job, or once if this batch only accumulates.
+
+        It stops early once a scheduler with `total_steps` has passed them.
+        """
         inner = scheduler.scheduler
         for _ in range(processes if accelerator.sync_gradients else 1):
             # OneCycleLR would raise an error beyond its last step.
@@ -355,7 +376,11 @@ def replace_initial_broadcast(accelerator: Any, own_tensors: Callable[[nn.Module
 
 
 def has_initial_broadcast(accelerator: Any) -> bool:
-    """Return whether `prepare` has DDP broadcast the whole model, which `replace_initial_broadcast` would avoid."""
+    """Return whether `prepare` has DDP broadcast the whole model, which `replace_initial_broadcast` would avoid.
+
+    It is False once the accelerator is patched, if accelerate lacks a member that the patch needs, or if the script's
+    DDP options have `init_sync`.
+    """
     if accelerator in _WITHOUT_BROADCAST or _missing_for_handler(accelerator):
         return False
     return "init_sync" not in _ddp_handler(accelerator).to_kwargs()

@@ -26,13 +26,17 @@ def directory_to_load(accelerator: Any, input_dir: Any) -> Path | None:
 
 
 def number_in(directory: Path) -> int | None:
-    """Return the first number in a directory's name, such as a step or an epoch."""
+    """Return the first number in a directory's name, such as a step or an epoch, or None if it has no digit."""
     match = re.search("[0-9]+", directory.name)
     return None if match is None else int(match.group())
 
 
 def find_flaw(accelerator: Any, directory: Path) -> str | None:
-    """Return a message that names a missing or truncated file which `load_state` needs, or None if there is none."""
+    """Return a message that names a missing or truncated file which `load_state` needs, or None if there is none.
+
+    It checks the files of the prepared models, optimizers and schedulers, of custom objects and of the scaler. The
+    models' files are skipped under FSDP2, or if the script has load hooks of its own.
+    """
     prepared = internals.prepared(accelerator)
     needed = []
     if internals.uses_fsdp2(accelerator):

@@ -67,6 +67,7 @@ class JobLoader:
         return getattr(self._shared, name)
 
     def __len__(self) -> int:
+        """Return the length of the `SharedLoader`."""
         return len(self._shared)
 
     def __iter__(self) -> Generator[Any, None, str]:
@@ -102,7 +103,10 @@ class JobLoader:
         return END_OF_PASS
 
     def before_backward(self, loss: Any) -> None:
-        """Before the script's first backward pass, check whether its loop reads batches ahead."""
+        """Before the script's first backward pass, check whether its loop reads batches ahead.
+
+        Later calls do nothing, and `loss` is not used.
+        """
         if not self._has_backward:
             self._has_backward = True
             self._passes.before_first_backward()
@@ -151,7 +155,10 @@ class JobLoader:
             )
 
     def _set_accumulation(self) -> None:
-        """If the job divides the accumulation, give the accelerator the number of batches in the current step."""
+        """If the job divides the accumulation, give the accelerator the number of batches in the current step.
+
+        At the first batch of a new step, this also restarts the accelerator's count of batches.
+        """
         shared = self._shared
         if shared.divides_accumulation:
             internals.set_accumulation(self._accelerator, shared.accumulation_steps, self._step != shared.steps_taken)
@@ -189,7 +196,7 @@ class SingleProcessLoader:
 
     @property
     def total_steps(self) -> int:
-        """The number of optimizer steps of the whole run."""
+        """The number of optimizer steps of the whole run, as the `DataSettings` give it for the prepared loader."""
         return self._settings.steps_of(self._loader)
 
     @property
@@ -203,6 +210,7 @@ class SingleProcessLoader:
         return self._steps() >= self.total_steps
 
     def set_epoch(self, epoch: int) -> None:
+        """Pass `epoch` on to the prepared loader's `set_epoch`."""
         self._loader.set_epoch(epoch)
 
     def __len__(self) -> int:

@@ -35,6 +35,9 @@ def include_state(accelerator: Any, cycle: LocalTraining, patches: Patches) -> N
 def _objects(accelerator: Any, cycle: LocalTraining) -> dict[str, Any]:
     """Return the objects whose state `include_state` saves, by the name under which it saves them.
 
+    They are the script's custom objects, the prepared loaders if they are stateful, and the loss scaler if there is
+    one.
+
     Custom objects are left out if they are prepared models or schedulers, or are registered with `LocalSteps`.
     """
     prepared = internals.prepared(accelerator)

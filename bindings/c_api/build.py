@@ -61,14 +61,17 @@ except Exception as error:
 
 
 def declarations(header: str) -> str:
-    """Return the text of a header without its preprocessor directives, which cffi cannot parse."""
+    """Return the text of a header without its preprocessor directives, which cffi cannot parse.
+
+    Blocks under `#ifdef __cplusplus` are dropped with their contents.
+    """
     # Drop the C++ blocks with their contents, and then the remaining directives.
     plain = re.sub(r"^#ifdef __cplusplus$.*?^#endif$", "", header, flags=re.MULTILINE | re.DOTALL)
     return re.sub(r"^#.*$", "", plain, flags=re.MULTILINE)
 
 
 def functions(header: str) -> list[str]:
-    """Return the names of the functions that a header declares."""
+    """Return the names of the functions that a header declares: those that begin with MX, outside comments."""
     without_comments = re.sub(r"/\*.*?\*/", "", header, flags=re.DOTALL)
     return re.findall(r"\b(MX\w+)\(", without_comments)
 

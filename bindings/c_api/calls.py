@@ -233,7 +233,10 @@ CALLS: Mapping[str, Callable[..., Any]] = MappingProxyType(
 
 
 def connect(library: Any, functions: Any) -> None:
-    """Bind the library's C functions to `CALLS`. The arguments are the `ffi` and `lib` of its cffi module."""
+    """Bind the library's C functions to `CALLS`. The arguments are the `ffi` and `lib` of its cffi module.
+
+    It also wraps `MXKVStoreCreate`, so that each success registers an exit handler that frees all stores.
+    """
 
     def create(type: Any, out: Any) -> int:
         """Run `MXKVStoreCreate`, and on success register the exit handler that frees the stores."""

@@ -64,7 +64,10 @@ class Timing:
 
     @property
     def counts(self) -> bool:
-        """Whether the number of backward passes alone determines when a gradient is final."""
+        """Whether the number of backward passes alone determines when a gradient is final.
+
+        That is so if `passes` is set and there is no `sync_when`.
+        """
         return self.passes is not None and self.sync_when is None
 
 
@@ -144,7 +147,7 @@ class GradientExchange:
 
     @property
     def in_flight(self) -> bool:
-        """Whether gradients are being replaced by their means, so that nothing may read or write them."""
+        """Whether a step has a ready gradient but no means yet, so that nothing may read or write the gradients."""
         return self._begun and not self._finished
 
     @property
@@ -154,7 +157,10 @@ class GradientExchange:
 
     @property
     def has_means(self) -> bool:
-        """Whether this step's exchange is finished, and the script has assigned no further gradients since."""
+        """Whether this step's exchange is finished, and the script has assigned no further gradients since.
+
+        Only parameters that no rank has used are checked: their gradients must still be None.
+        """
         return self._finished and all(self._parameters.tensors[name].grad is None for name in self._unused)
 
     def finish(self) -> None:
@@ -272,7 +278,10 @@ class GradientExchange:
         return self._flags
 
     def _wait(self) -> list[Exception]:
-        """Wait for all of the step's exchanges, so that no gradient is being written, and return their errors."""
+        """Wait for all of the step's exchanges, so that no gradient is being written, and return their errors.
+
+        It also forgets the recorded versions, and marks the step as awaited.
+        """
         handles = dict.fromkeys(handle for _, handle in self._sent.values() if handle is not None)
         if self._flags_handle is not None:
             handles[self._flags_handle] = None
@@ -282,7 +291,10 @@ class GradientExchange:
         return errors
 
     def _reset_step(self) -> None:
-        """Clear this step's bookkeeping, without communicating."""
+        """Clear this step's bookkeeping, without communicating.
+
+        Gradients that are ready but not yet taken stay in `_ready`, and the parameters' gradients are untouched.
+        """
         self._passes_seen.clear()
         self._sent.clear()
         self._ready_elements = 0
@@ -321,6 +333,9 @@ class GradientExchange:
 
     def _accumulated(self, name: str) -> None:
         """Handle autograd's accumulation of one gradient: if it is final, queue it, and send the batch once it is full.
+
+        If the last step has ended or its gradients were discarded, the exchange is restarted first. The last batch is
+        held back for the flags.
 
         This runs in an autograd thread. Raises ConfigError if the gradient has already been queued or sent in this
         step.
@@ -380,6 +395,8 @@ class GradientExchange:
     def await_means(self) -> None:
         """Wait for the means and assign them, at the very end of a step's last backward pass.
 
+        This does nothing if the step was already awaited, or if some gradients are unsent.
+
         Errors are raised here only with `sync_when`. Otherwise `step` raises them.
         """
         with defer_interrupts(), self._lock:
@@ -401,7 +418,11 @@ class GradientExchange:
         return self._begun and all(_replaced(old, tensors[name].grad) for name, old in ready)
 
     def _is_final(self, name: str) -> bool:
-        """Return whether a gradient can be sent at once. In the step's last pass, also queue `_backward_ended`."""
+        """Return whether a gradient can be sent at once. In the step's last pass, also queue `_backward_ended`.
+
+        The pass is the last if `sync_when()` says so or, without it, if the gradient has had `passes` passes. With
+        `passes=None` the result is always False, and gradients wait for the end of the pass.
+        """
         passes = self._timing.passes
         sync_when = self._timing.sync_when
 
@@ -444,6 +465,8 @@ class GradientExchange:
 
     def _send(self, gradients: dict[str, Tensor], flags: Piggyback | None = None) -> None:
         """Start exchanging the gradients from `_take`: the dense ones and `flags` together, and each sparse one alone.
+
+        This does nothing if `gradients` is empty, even with `flags`.
 
         Errors are left to `finish`, so that all ranks raise them at the same place.
         """
