@@ -30,13 +30,10 @@ _MAX_FINGERPRINT_EXCHANGES = 16
 def settings_of(
     params: Params, exempt: Collection[str], gradients: Sequence[GradientSpec], entries: Mapping[str, ParameterCuts]
 ) -> Settings:
-    """Return the hook's settings that all ranks must agree on, as strings.
+    """Return the hook's settings that all ranks must agree on, as four dicts of strings, without comparing them.
 
-    The result has four dicts: "compression_params", "exempt", "parameters of the bucket" and "loaded states". Nothing
-    is sent or compared here.
-
-    They cover the compression, the exempt parameters, the `gradients` of the next bucket, and the step and chunks of
-    each of the plan's `entries`.
+    The dicts cover the compression, the exempt parameters, the `gradients` of the next bucket, and the step and chunks
+    of each of the plan's `entries`.
     """
     exempt_names = {*exempt, *(gradient.name for gradient in gradients if gradient.exempt)}
     parameters = {}
