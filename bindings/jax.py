@@ -55,6 +55,8 @@ def broadcast(kv: KVStore, tree: Any, name: str = "") -> Any:
 def average(kv: KVStore, tree: Any, name: str = "") -> Any:
     """Average a pytree over all workers. Every rank must call it.
 
+    It blocks until all workers have pushed. A leaf's key is created in the store when it is first averaged.
+
     The leaves are compressed as set by `kv.set_gradient_compression`. Half precision is summed in float32.
 
     Args:

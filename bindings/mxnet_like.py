@@ -109,9 +109,11 @@ class NDArray(np.ndarray[Any, Any]):
         return int(self.asscalar())
 
     def __repr__(self) -> str:
+        """Return the `repr` of the values as a plain NumPy array, without MXNet's line of shape and device."""
         return repr(self.asnumpy())
 
     def __str__(self) -> str:
+        """Return the `str` of the values as a plain NumPy array."""
         return str(self.asnumpy())
 
     def __format__(self, form: str) -> str:
@@ -413,6 +415,7 @@ class KVStore:
         self._store.broadcast(key, value, _required_out(out), priority, **options)
 
     def _barrier(self) -> None:
+        """Block until all workers have called it, by the store's `barrier`. Scripts know it by MXNet's private name."""
         self._store.barrier()
 
     def _set_updater(self, updater: Callable[[Key, NDArray, NDArray], None]) -> None:
@@ -475,8 +478,10 @@ def _scheduled(name: str, scheduler: Scheduler, params: dict[str, Any]) -> Optim
     """Return the spec of the optimizer `name` with a schedule, choosing between their two rates as MXNet does.
 
     Cosine and polynomial decay, and every warm-up, keep the schedule's `base_lr`. Stepwise decay starts from the
-    optimizer's `learning_rate`. Unlike in MXNet, a default `base_lr` never replaces a rate that the script has given.
-    Conflicting rates get a warning.
+    optimizer's `learning_rate`, unless none is given and the optimizer is in `_WITHOUT_DEFAULT_RATE`. Unlike in MXNet,
+    a default `base_lr` never replaces a rate that the script has given. Conflicting rates get a warning.
+
+    Raises ParameterError if `scheduler` is not a `Scheduler`.
     """
     if not isinstance(scheduler, Scheduler):
         raise wrong_parameter(f"optimizer {name!r}", "lr_scheduler", scheduler, "a schedule of mx.lr_scheduler")
@@ -527,12 +532,19 @@ class _Optimizers:
         return make_spec(name, **params) if lr_scheduler is None else _scheduled(name, lr_scheduler, params)
 
     def __getattr__(self, name: str) -> Callable[..., OptimizerSpec]:
-        """Return a constructor of the optimizer `name` that accepts MXNet's positional arguments."""
+        """Return a constructor of the optimizer `name` that accepts MXNet's positional arguments.
+
+        A name that starts with an underscore raises AttributeError. Other names are validated only when the constructor
+        is called.
+        """
         if name.startswith("_"):
             raise AttributeError(name)
 
         def make(*values: Any, **params: Any) -> OptimizerSpec:
-            """Return the optimizer's spec from MXNet's positional and keyword arguments."""
+            """Return the optimizer's spec from MXNet's positional and keyword arguments.
+
+            A single positional argument that is a `Scheduler` or None is taken as `lr_scheduler`.
+            """
             # A single positional argument may be the schedule, as in `create`.
             if len(values) == 1 and isinstance(values[0], Scheduler | None):
                 return self.create(name, *values, **params)
@@ -750,7 +762,10 @@ def _integer_ids(given: Any) -> np.ndarray[Any, Any]:
 
 
 def _flattened(arrays: Any) -> list[Any]:
-    """Return the arrays of nested lists. A list of numbers counts as one array."""
+    """Return a flat list of the arrays in nested lists or tuples. The arrays themselves are unchanged.
+
+    A list of numbers, an empty list, or a value that is no list or tuple counts as one array.
+    """
     nested = isinstance(arrays, list | tuple) and not all(map(np.isscalar, arrays))
     return [array for inner in arrays for array in _flattened(inner)] if nested else [arrays]
 

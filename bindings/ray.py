@@ -63,7 +63,10 @@ class Job:
     """
 
     def __init__(self, workers: int, servers: int = 1) -> None:
-        """Start the actor that runs the scheduler and the servers on this node, without waiting for it."""
+        """Start the job's actor on this node, without waiting for it.
+
+        The actor starts the scheduler and the servers only at the first `enter`.
+        """
         on_this_node = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
         actor = ray.remote(RayJobServices).options(num_cpus=0, scheduling_strategy=on_this_node)
         self._services = actor.remote(workers, servers, ray.util.get_node_ip_address())
@@ -71,6 +74,9 @@ class Job:
 
     def enter(self, rank: int) -> None:
         """Set this process's environment, so that the next `kvstore.create` joins the job as worker `rank`.
+
+        It blocks until the actor has admitted the worker. The first call starts the scheduler and the servers. A rank
+        that enters again replaces its earlier worker, or starts a new job if the running one cannot take it.
 
         Args:
             rank: The worker's rank, from 0 to `workers - 1`. Any process that had this rank before must have exited.
@@ -136,6 +142,7 @@ class KVStoreBackend(Backend):  # type: ignore[misc]
     has_replica_groups = True  # Each worker is a group of its own, so Ray restarts only the worker that died.
 
     def __init__(self) -> None:
+        """Start without a job. `on_training_start` creates it."""
         self._job: Job | None = None
 
     def on_training_start(self, worker_group: Any, backend_config: KVStoreConfig) -> None:

@@ -30,7 +30,11 @@ _SMALL_MODEL_BYTES = 2**24
 
 
 def check_compression(accelerator: Any, model: nn.Module) -> None:
-    """Raise NotSupportedError or ConfigError for the setups in which the hook would compress nothing."""
+    """Raise NotSupportedError or ConfigError for the setups in which the hook would compress nothing.
+
+    These are parallelism other than DDP or FSDP2 with replicas, FSDP2 under `gradkv launch`, `DataParallel`, and
+    several processes without a process group. A plain single process passes.
+    """
     if internals.uses_fsdp2(accelerator):
         refuse_sharding_under_launch()
     _check_data_parallel(accelerator, model, "gradient compression")
@@ -61,6 +65,8 @@ def check_compression_resumes(accelerator: Any) -> None:
 def check_local_steps(accelerator: Any, model: nn.Module, replica_size: int | None) -> None:
     """Raise NotSupportedError or ConfigError unless the model has replicas that local steps can train.
 
+    It refuses DeepSpeed, FSDP1 and model parallelism, and checks FSDP2's device mesh against `replica_size`.
+
     Warn if several processes have no process group, because they then all get the same batches.
     """
     _check_data_parallel(accelerator, model, "local steps", replica_size)
@@ -71,15 +77,19 @@ def check_local_steps(accelerator: Any, model: nn.Module, replica_size: int | No
 
 
 def warn_of_dispatching(loaders: Iterable[Any], remedy: str) -> None:
-    """Warn if a data loader broadcasts each batch from rank 0, which is the default for an `IterableDataset`."""
+    """Warn if a data loader broadcasts each batch from rank 0, which is the default for an `IterableDataset`.
+
+    It logs one warning that recommends `remedy`, and only if there is a process group.
+    """
     if dist.is_initialized() and any(map(internals.dispatches_batches, loaders)):
         log.warning("rank 0 broadcasts every batch to all machines, which defeats local steps: pass %s", remedy)
 
 
 def warn_of_initial_broadcast(accelerator: Any, model: nn.Module) -> None:
-    """Warn if `prepare` has broadcast a large model to other machines.
+    """Warn, in the main process, if `prepare` has broadcast a large model to other machines.
 
-    The advice comes too late for this run, but not for the next.
+    A model is large if the parameters under its DDP wrappers exceed `_SMALL_MODEL_BYTES`. The advice comes too late for
+    this run, but not for the next.
     """
     local_processes = int(os.environ.get("LOCAL_WORLD_SIZE", accelerator.num_processes))
     crossed_machines = local_processes < accelerator.num_processes and internals.has_initial_broadcast(accelerator)
@@ -96,6 +106,10 @@ def warn_of_initial_broadcast(accelerator: Any, model: nn.Module) -> None:
 
 def _check_data_parallel(accelerator: Any, model: nn.Module, method: str, replica_size: int | None = None) -> None:
     """Raise NotSupportedError or ConfigError unless every process, or every replica under FSDP2, holds the model.
+
+    It refuses DeepSpeed, FSDP1, tensor, context and sequence parallelism, and sharding without accelerate's FSDP
+    plugin. It also checks the device mesh, by `check_mesh`. With the FSDP2 plugin, an unsharded `model` is a
+    ParameterError.
 
     `method` names the feature in the message.
     """

@@ -55,14 +55,20 @@ class _DdpStandIn:
 
         @torch.compiler.disable  # type: ignore[untyped-decorator]
         def before_forward(module: nn.Module, _: Any) -> None:
-            """Call `compressor.before_forward` before each forward pass of the model that records gradients."""
+            """Call `compressor.before_forward` before each forward pass of the model that records gradients.
+
+            Its first call joins the job, which gives all machines the same weights. Copies of the model are ignored.
+            """
             # A copy of the model has these hooks too, so compare the module.
             if module is model and torch.is_grad_enabled():
                 compressor.before_forward()
 
         @torch.compiler.disable  # type: ignore[untyped-decorator]
         def after_forward(module: nn.Module, _: Any, output: Any) -> None:
-            """Hook the outputs of a training forward pass, unless it runs under `no_sync`."""
+            """Hook the outputs of a forward pass, so that the backward pass through them ends with an average.
+
+            It does nothing under `no_sync`, with gradients disabled, or for a copy of the model.
+            """
             if module is model and torch.is_grad_enabled() and not self._is_accumulating:
                 self._watch(output)
 

@@ -81,7 +81,8 @@ class AcceleratorExtension:
     def before_training(self) -> None:
         """Resume with the other machines if this one has not called `load_state`, because it found no checkpoint.
 
-        It acts only under local steps, and only once.
+        It takes part in the job's decision on where to resume from. If the job chooses the first machine's checkpoint,
+        this restores that state and clears the gradients. It acts only under local steps, and only once.
         """
         cycle = self._local_training()
         if cycle is None or self._has_chosen_checkpoint:
@@ -148,7 +149,11 @@ class AcceleratorExtension:
         return next((cycle for cycle in self.cycles.values() if isinstance(cycle, LocalTraining)), None)
 
     def _save(self, models: Any, weights: Any, directory: str) -> None:
-        """Add each life cycle's files to `directory`. This is the accelerator's hook before `save_state`."""
+        """Add each life cycle's files to `directory`. This is the accelerator's hook before `save_state`.
+
+        It first checks that all ranks have called `save_state`. With local steps and replicas of several processes in
+        one process group, it ends with a barrier of the store.
+        """
         self._check_all_ranks_save(Path(directory))
         for cycle in self.cycles.values():
             cycle.save(Path(directory))
@@ -184,18 +189,22 @@ class AcceleratorExtension:
                     )
 
     def _restore(self, directory: Path) -> None:
-        """Restore each life cycle from `directory`, after accelerate has loaded its own files."""
+        """Restore each life cycle from `directory`, after accelerate has loaded its own files.
+
+        With gradient compression, it first raises NotSupportedError if this version of accelerate would lose FSDP2's
+        optimizer state.
+        """
         if self.count(Compressor):
             checks.check_compression_resumes(self._accelerator)
         for cycle in self.cycles.values():
             cycle.restore(directory, self._loaded_steps(cycle), strict=False)
 
     def _loaded_steps(self, cycle: LifeCycle) -> int:
-        """Return the step count of the checkpoint that was just loaded, or 0 if the run does not share its data.
+        """Return the step count of the checkpoint that was just loaded, or 0 without local steps and shared data.
 
-        accelerate saves no step count, so it is read from the optimizers or else the schedulers. The result is also 0
-        if that count is at or beyond this run's end: the checkpoint is then a finished training from which this one
-        starts.
+        accelerate saves no step count, so it is the largest `step` in the optimizers' state, or else the largest
+        position of a scheduler. The result is also 0 if that count is at or beyond this run's end: the checkpoint is
+        then a finished training from which this one starts.
         """
         if not isinstance(cycle, LocalTraining) or cycle.loader is None:
             return 0
@@ -210,11 +219,17 @@ class AcceleratorExtension:
         return steps if cycle.loader.ends_after(steps) else 0
 
     def _read_metrics(self) -> dict[str, float]:
-        """Return the communication metrics since the last call, or {} if there is no life cycle."""
+        """Return this rank's communication metrics since the last call or `add`, and begin a new interval.
+
+        The result is {} if there is no life cycle.
+        """
         return {} if self._metrics is None else self._metrics.read(time.monotonic())
 
     def _clear(self) -> None:
-        """Undo the patches and forget all life cycles, as part of `accelerator.free_memory`."""
+        """Undo the patches and forget all life cycles, as part of `accelerator.free_memory`.
+
+        It also resets the metrics and the decision on where to resume from. The hooks that `__init__` has added remain.
+        """
         self.patches.close()
         self.cycles = {}
         self._metrics = None

@@ -447,6 +447,8 @@ class LocalStepsHandle(FixedSettings):
     def register_average(self, average: Any) -> None:
         """Include a moving average of the weights in checkpoints, and have `finish` make it equal in all processes.
 
+        In a single process it only validates `average`.
+
         Call it before `accelerator.load_state`.
 
         Args:
@@ -462,6 +464,8 @@ class LocalStepsHandle(FixedSettings):
 
     def register_export(self, save: Callable[[str], object]) -> None:
         """Have `gradkv export` give the files that `save` writes, such as a model and its tokenizer.
+
+        In a single process it only validates `save`, which is then never called.
 
         In a job with periodic checkpoints, `finish` calls `save` in all processes of one process group, each with an
         empty folder. The first process's files are exported.
@@ -480,6 +484,8 @@ class LocalStepsHandle(FixedSettings):
     def finish(self) -> None:
         """Run a last, shorter round, so that all processes have one model.
 
+        In a single process it does nothing.
+
         Call it on every process. Training may continue afterwards.
         """
         if self._cycle is not None:
@@ -493,7 +499,9 @@ class LocalStepsHandle(FixedSettings):
     def _before_step(self) -> None:
         """Prepare for the optimizer's update: begin the step in the life cycle, and set the schedulers.
 
-        If replicas in one process group may take different numbers of steps, it also decouples their loader.
+        It first takes part in the job's decision on where to resume from, if this process has not yet. If replicas in
+        one process group may take different numbers of steps, it also decouples their loader. In a single process it
+        does nothing.
         """
         if self._cycle is not None:
             self._extension.before_training()
@@ -535,7 +543,10 @@ def _warn_if_unfinished(divergence: Divergence) -> None:
 
 
 def _register_scheduler(accelerator: Any, cycle: LocalTraining, prepared: Any) -> None:
-    """Include a prepared scheduler in periodic checkpoints, and record how often it steps per optimizer step."""
+    """Include a prepared scheduler in periodic checkpoints, and record how often it steps per optimizer step.
+
+    That is once per process if it steps with the optimizer and batches are not split, and otherwise once.
+    """
     if is_schedule(prepared.scheduler):
         stride = 1
         if prepared.step_with_optimizer and not prepared.split_batches:
@@ -546,7 +557,7 @@ def _register_scheduler(accelerator: Any, cycle: LocalTraining, prepared: Any) -
 
 
 def _accelerated_position(local: LocalSteps, processes: int) -> int:
-    """Return the position of a prepared scheduler, which takes one step per process in each optimizer step."""
+    """Return `local.steps * processes`, the position of a prepared scheduler, which steps once per process."""
     return local.steps * processes
 
 
@@ -573,7 +584,10 @@ def _check_arguments(accelerator: Any, model: nn.Module) -> None:
 
 
 def _ddp_of(accelerator: Any, model: nn.Module) -> list[nn.Module] | None:
-    """Return the DDP wrappers around `model`, or None if there may be a wrapper that `model` does not show."""
+    """Return the DDP wrappers around `model`, or None if there may be a wrapper that `model` does not show.
+
+    If none is found, the result is an empty list in a single process or under FSDP2, and otherwise None.
+    """
     wrappers = ddp_around(model)
     if wrappers or accelerator.num_processes == 1 or internals.uses_fsdp2(accelerator):
         return wrappers
