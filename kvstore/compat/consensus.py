@@ -30,7 +30,6 @@ def run_on_all_ranks(action: Callable[[], Any], *exchanges: Exchange) -> list[An
         failure = error
 
     # A process that has failed still takes part in every exchange, because they are collectives.
-    # %exchange@50 own message
     results = [result]
     for exchange in exchanges:
         try:
