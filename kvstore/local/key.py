@@ -223,9 +223,7 @@ class LocalKey:
         gradient = on_host(total)
         shape = self.template.shape
         next_step = self.step + 1
-        self.master, self.state = rule.checked_update(
-            key=self.key, shape=shape, offset=0, value=value, grad=gradient, state=self.state, step=next_step
-        )
+        self.master, self.state = rule.checked_update(self.key, shape, 0, value, gradient, self.state, next_step)
         self.step += 1
 
     def update_by(self, updater: Updater, total: Any) -> None:

@@ -222,7 +222,9 @@ class Optimizer(ABC, Generic[P]):
         """
         if state is None:
             state = self.create_state(value.size, value.dtype)
-        new_value = self.update(key=key, shape=shape, offset=offset, value=value, grad=grad, state=state, step=step)
+
+        # The arguments are positional, because a subclass may give the parameters other names.
+        new_value = self.update(key, shape, offset, value, grad, state, step)
 
         if not isinstance(new_value, np.ndarray) or new_value.shape != value.shape or new_value.dtype != value.dtype:
             text = f"{value.shape} and dtype {value.dtype}"

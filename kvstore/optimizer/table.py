@@ -159,13 +159,7 @@ class Table:
         for span in spans:
             chunk_state = {name: array[span] for name, array in state.items()}
             flat_gradient[span], chunk_state = rule.checked_update(
-                key=self.key,
-                shape=self._shape_for(rule),
-                offset=span.start,
-                value=value[span],
-                grad=flat_gradient[span],
-                state=chunk_state,
-                step=step,
+                self.key, self._shape_for(rule), span.start, value[span], flat_gradient[span], chunk_state, step
             )
             for name, array in state.items():  # The rule may have put new arrays into the dictionary.
                 array[span] = chunk_state[name]
@@ -187,7 +181,7 @@ class Table:
         gradient = total.values.reshape(-1)
 
         new_values, row_state = rule.checked_update(
-            key=self.key, shape=self._shape_for(rule), offset=0, value=value, grad=gradient, state=row_state, step=step
+            self.key, self._shape_for(rule), 0, value, gradient, row_state, step
         )
 
         # Write the values first: `write` also saves the old state of these rows for any checkpoint in progress.

@@ -139,6 +139,24 @@ def test_own_rule_with_own_parameters(registry: dict[str, Any]) -> None:
     assert find_optimizer("lars") is Lars
 
 
+def test_a_rule_may_give_its_parameters_other_names(registry):
+    @register_optimizer("renamed")
+    class Renamed(Optimizer):
+        def create_state(self, size, kind):
+            return {}
+
+        def update(self, name, _shape, _offset, w, g, _state, t):
+            return w - g
+
+        def checked_update(self, *arguments):
+            return super().checked_update(*arguments)
+
+    with kvstore.create("local") as kv:
+        kv.set_optimizer("renamed")
+        kv.init("w", np.ones(2, np.float32))
+        assert kv.pushpull("w", np.full(2, 3, np.float32)).tolist() == [-2, -2]
+
+
 def test_names_are_registered_once(registry: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match="'SGD' is already registered"):
         register_optimizer("SGD")(type("Mine", (Optimizer,), {}))
