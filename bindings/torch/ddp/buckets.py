@@ -133,6 +133,10 @@ class ParameterNames:
         return flat, gradients
 
 
+Names = ParameterNames
+"""The name of that class in hooks and DDP models that were pickled with gradkv 0.9 or earlier."""
+
+
 def _shape_in_memory(parameter: Tensor) -> tuple[int, ...]:
     """Return the shape that the parameter's gradient has in a DDP bucket.
 

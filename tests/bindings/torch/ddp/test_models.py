@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import pickle
+from pathlib import Path
 
 import pytest
 
@@ -238,6 +239,13 @@ def test_the_arguments_may_come_in_either_order():
     assert [hook.state_dict()["codec"] for hook in hooks] == ["2bit"] * 3
     with pytest.raises(ParameterError, match="process_group: got 'gloo'"):
         codec_hook(setting, "gloo")
+
+
+def test_a_hook_that_release_0_9_has_pickled_loads():
+    """The file has `(net, codec_hook("2bit", model=net, exempt="bias"))`, for a `torch.nn.Linear(2, 2)`."""
+    net, hook = torch.load(Path(__file__).with_name("hook-0.9.0.pt"), weights_only=False)
+    assert hook.state_dict()["codec"] == "2bit"
+    assert hook._names.name(net.bias) == "bias"
 
 
 def test_a_hook_can_be_copied_into_a_spawned_process():
