@@ -186,3 +186,10 @@ def test_the_earlier_module_of_torch_states_has_its_functions():
     states = importlib.import_module("kvstore.bindings.torch.states")
     for name in ("broadcast_optimizer_state", "broadcast_parameters", "load_states", "save_states"):
         assert getattr(states, name).__name__ == name
+
+
+def test_step_checkpoints_keep_the_earlier_name_of_note_result(monkeypatch):
+    steps, calls = kvstore.create("local").checkpoints.steps, []
+    monkeypatch.setattr(type(steps), "note_result", lambda self: calls.append(self))
+    steps.has_result()
+    assert calls == [steps]
