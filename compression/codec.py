@@ -509,7 +509,9 @@ class Codec(ABC):
         self.open(payload, ctx)
 
     def sum_encoded(self, payloads: Sequence[Payload], ctx: Context) -> Payload | None:
-        """Return None, which makes callers of the first codec interface decode the payloads and sum the results.
+        """Return None, so that the caller decodes the payloads and sums the results.
+
+        It exists for codecs that were written for earlier releases. A new codec need not override it.
 
         Args:
             payloads: Payloads of the same chunk.

@@ -69,7 +69,7 @@ def register(name: str, codec: str | type[Codec]) -> None:
     `gradkv launch`. `Codec` has an example.
 
     Args:
-        name: The codec's name, which must equal the `tag` of its parameter class.
+        name: The codec's name. Use the `tag` of its parameter class, by which servers look the codec up.
         codec: A subclass of `Codec`, or 'module:Class' to be imported on first use.
 
     Raises:

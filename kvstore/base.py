@@ -262,7 +262,7 @@ class BaseStore(ABC):
 
     @public
     def close(self) -> None:
-        """Complete pending pushes and leave the job. Later calls, other than `close`, raise `ClosedError`.
+        """Complete pending pushes and leave the job. Later calls that use the keys raise `ClosedError`.
 
         Raises:
             KVStoreError: An earlier push failed. Its error is raised after the worker has left the job.

@@ -1,7 +1,7 @@
 """The exceptions that gradkv raises.
 
-All are also available from `kvstore`: ``except kvstore.PeerLostError``. Their tracebacks end at the caller's line. Set
-KVSTORE_LOG=debug to include the internal frames.
+All are also available from `kvstore`: ``except kvstore.PeerLostError``. Tracebacks of a store's calls end at the
+caller's line. Set KVSTORE_LOG=debug to include the internal frames.
 
 Besides its message, an error has its details as attributes (``error.key``, ``error.rank``, ...). These are numbers and
 strings only, so errors can be sent between processes: see `to_wire`.
@@ -209,7 +209,7 @@ class ArrayError(KVStoreError, ValueError):
 class NonFiniteError(KVStoreError, ArithmeticError):
     """A gradient contains NaN or infinity, and no value was changed.
 
-    The details are `key`, `rank`, `count` and `round`.
+    The details are `key`, `rank` and `count`, and on a distributed store the aborted `round`.
 
     Example:
         import numpy as np

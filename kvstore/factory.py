@@ -297,6 +297,12 @@ def joined(name: str) -> KVStore | None:
     inherited through fork gives None, and an unknown name raises UnknownNameError.
 
     A process can join its job only once, so callers share the store.
+
+    Args:
+        name: The name that was given to `create`, such as 'dist_sync'.
+
+    Raises:
+        UnknownNameError: The name is unknown.
     """
     store = _JOINED.get(store_name(name))
     if store is not None:

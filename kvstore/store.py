@@ -668,23 +668,25 @@ class KVStore(BaseStore):
                 `weight_decay`, work too.
 
         Keyword Args:
-            learning_rate: The learning rate. Default: 0.001 for 'adam', 'adamw' and 'rmsprop', and 0.01 for 'sgd',
-                'nag', 'adagrad' and 'signum'. On an asynchronous store with the settings `staleness` and `smoothness`,
-                'theory' selects the largest rate that is proven to converge.
+            learning_rate: The learning rate. Default: 0.001 for 'adam', 'adamw' and 'rmsprop', 0.01 for 'sgd', 'nag',
+                'adagrad' and 'signum', and 0.7 for 'diloco'. On an asynchronous store with the settings `staleness` and
+                `smoothness`, 'theory' selects the largest rate that is proven to converge.
             wd: The weight decay. Default: 0.
             rescale_grad: The factor of the summed gradient, such as 1 / batch size. Default: 1.
             clip_gradient: The limit for the magnitude of each element after rescaling. Default: None, for no clipping.
-            lr_mult, wd_mult: Mappings from keys or glob patterns to factors of the learning rate and of the weight
-                decay. Default: None.
+            lr_mult: A mapping from keys or glob patterns to factors of the learning rate. Default: None.
+            wd_mult: A mapping from keys or glob patterns to factors of the weight decay. Default: None.
             schedule: A learning-rate schedule, such as `{'name': 'cosine', 'max_update': 1000}`. The names are
                 'constant', 'factor', 'multi_factor', 'poly' and 'cosine'. Default: None.
             lazy_update: If False, all rows of a row-sparse key are updated, not only the pushed rows. Default: True.
-            momentum: The momentum of 'sgd', 'nag' and 'signum'. Default: 0, but 0.9 for 'signum'.
-            beta1, beta2: The decay rates of the two moments of 'adam' and 'adamw'. Default: 0.9 and 0.999.
+            momentum: The momentum of 'sgd', 'nag', 'signum' and 'diloco'. Default: 0, but 0.9 for the last two.
+            beta1: The decay rate of the first moment of 'adam' and 'adamw'. Default: 0.9.
+            beta2: The decay rate of their second moment. Default: 0.999.
             epsilon: The term for numerical stability in 'adam', 'adamw' and 'rmsprop'. Default: 1e-8.
             eps: That term in 'adagrad'. Default: 1e-7. For 'adam' and 'adamw', it replaces `epsilon` and is added after
                 the bias correction, as in PyTorch.
-            gamma1, gamma2: The decay rates of the averages and of the centered step of 'rmsprop'. Default: 0.9.
+            gamma1: The decay rate of the averages of 'rmsprop'. Default: 0.9.
+            gamma2: The decay rate of its step, if it is `centered`. Default: 0.9.
             centered: Whether 'rmsprop' divides by the gradient's standard deviation instead of its root mean square.
                 Default: False.
             clip_weights: The limit for the magnitude of the values that 'rmsprop' produces. Default: None.
@@ -693,7 +695,7 @@ class KVStore(BaseStore):
         Raises:
             UnknownNameError: The optimizer or the schedule is unknown.
             ParameterError: A parameter is unknown or out of range. Nothing has changed.
-            MismatchError: This rank's arguments differ from rank 0's.
+            MismatchError: This rank's arguments differ from rank 0's. The other ranks do not raise it.
 
         Example:
             import numpy as np
@@ -864,8 +866,8 @@ class KVStore(BaseStore):
         missing.
 
         Args:
-            path: The file to write. On a distributed store, the lowest live rank writes `path`, and each rank writes
-                its local state to `path.rankN`.
+            path: The file to write. On a distributed store, the lowest live rank writes `path`, and each rank that
+                has local state, such as residuals, writes it to `path.rankN`.
 
         Raises:
             CheckpointError: A rank cannot write its file or serialize a registered object. Every rank raises it, and

@@ -57,10 +57,12 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             process if the job has a single machine.
         compression_params: The codec for the rounds: its name, or a mapping with its `type` and parameters. None sends
             full precision. Default: `{"type": "auto"}`, which sends two bits per element.
-        outer_lr: The learning rate of the outer optimizer, SGD with Nesterov momentum. Default: None, which means 1, or
-            0.7 if a nonzero `outer_momentum` is given without `outer_merge`.
+        outer_lr: The learning rate of the outer optimizer, SGD with Nesterov momentum. Default: None, which means 1.
+            With a merge other than "scaled", it means DiLoCo's 0.7 if `outer_momentum` is given and is not 0.
         outer_momentum: The momentum of the outer optimizer. Default: None, which leaves it to `auto_scale` if that is
-            on. Otherwise it is 0 without other `outer_*` settings, and up to 0.9 with them.
+            on, and otherwise means 0. There are two exceptions with a merge other than "scaled", a fixed `sync_every`
+            and no error feedback. With `outer_lr`, it is 0.9 in rounds of at least 50 steps. Without `outer_lr`, it
+            warms up to 0.5 over 16 rounds, if they have at least 30 steps.
         outer_merge: How the servers merge the pseudo-gradients: "scaled", "spectral" or "mean". Default: None, which
             means "scaled", or "mean" if `outer_lr` or `outer_momentum` is given or the codec uses error feedback.
         delay: The number of steps that overlap with a round, less than `sync_every`, or "auto" to follow the measured

@@ -70,18 +70,19 @@ class LocalSteps(FixedSettings):
         every: An alias of `sync_every`.
         sync_every: The number of steps per round, H in the paper. 'auto' takes the shortest round that the link and the
             CPU can hide, and adapts to them. Default: 100.
-        outer_lr: The learning rate of the outer optimizer, SGD with Nesterov momentum. Default: 1 with the scaled
-            merge. With another merge it is DiLoCo's 0.7 if `outer_momentum` is given; the guide to local steps has the
-            exceptions.
-        outer_momentum: The momentum of the outer optimizer. Default: 0 with the scaled merge. With another merge it is
-            DiLoCo's 0.9 if `outer_lr` is given; the guide to local steps has the exceptions.
+        outer_lr: The learning rate of the outer optimizer, SGD with Nesterov momentum. Default: None, which means 1.
+            With a merge other than "scaled", it means DiLoCo's 0.7 if `outer_momentum` is given and is not 0.
+        outer_momentum: The momentum of the outer optimizer. Default: None, which leaves it to `auto_scale` if that is
+            on, and otherwise means 0. There are two exceptions with a merge other than "scaled", a fixed `sync_every`
+            and no error feedback. With `outer_lr`, it is 0.9 in rounds of at least 50 steps. Without `outer_lr`, it
+            warms up to 0.5 over 16 rounds, if they have at least 30 steps.
         outer_merge: How the servers merge the pseudo-gradients. 'scaled' flattens the singular values of their mean and
             lengthens it, the more workers a round has. 'spectral' takes the square roots of the singular values and
             keeps about the norm; 'mean' is the plain mean. Default: 'scaled', or 'mean' if `outer_lr` or
             `outer_momentum` is given or the codec uses error feedback.
         auto_scale: True scales the job to its machines. The servers add outer momentum, and the script has to apply the
-            factors of `scaling` to its Adam. 'diversity' makes the factors follow the gradient diversity also with a
-            fixed `sync_every`. Default: False.
+            factors of `scaling` to its Adam. 'diversity' makes the factors follow how much the workers' updates differ,
+            also with a fixed `sync_every`. Default: False.
         compression_params: The codec of the pseudo-gradients and its parameters, as a mapping such as
             `{'type': 'qsgd', 'bits': 4}` or as text. None sends full precision. Default: `{'type': 'auto'}`, two bits
             per element in both directions.
@@ -111,6 +112,7 @@ class LocalSteps(FixedSettings):
         ConfigError: The store is asynchronous or a gossip store.
         ParameterError: A parameter is out of range, or a codec with error feedback is combined with momentum or a merge
             other than the mean.
+        NotSupportedError: Compression is requested on the store 'local', which has none. Use 'device'.
         ArrayError: An array is read-only or not floating-point.
         MismatchError: The workers' settings differ, or the job's checkpoint belongs to a later training run. Nothing
             has changed.

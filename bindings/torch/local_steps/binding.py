@@ -117,18 +117,21 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
             (see `add_ddp`). Default: None, which searches for wrappers if the process has a process group.
         sync_every: The number of optimizer steps between rounds. "auto" takes the shortest round whose communication
             and CPU work can overlap with training, and keeps adapting it. Default: None, which means 100.
-        outer_lr: The learning rate of the outer optimizer, SGD with Nesterov momentum. Default: None, which means 1, or
-            0.7 if a nonzero `outer_momentum` is given without `outer_merge`.
+        outer_lr: The learning rate of the outer optimizer, SGD with Nesterov momentum. Default: None, which means 1.
+            With a merge other than "scaled", it means DiLoCo's 0.7 if `outer_momentum` is given and is not 0.
         outer_momentum: The momentum of the outer optimizer. Default: None, which leaves it to `auto_scale` if that is
-            on. Otherwise it is 0 without other `outer_*` settings, and up to 0.9 with them.
+            on, and otherwise means 0. There are two exceptions with a merge other than "scaled", a fixed `sync_every`
+            and no error feedback. With `outer_lr`, it is 0.9 in rounds of at least 50 steps. Without `outer_lr`, it
+            warms up to 0.5 over 16 rounds, if they have at least 30 steps.
         outer_merge: How the servers merge the pseudo-gradients. "scaled" flattens the singular values of their mean,
             and lengthens it with the number of replicas. "spectral" takes the square roots of the singular values, and
             keeps about the norm. "mean" is the plain mean. Default: None, which means "scaled", or "mean" if `outer_lr`
             or `outer_momentum` is given or the codec uses error feedback.
         auto_scale: True scales Adam's learning rate and beta1, and the outer momentum, to the job's machines; see
             `scaling`. The optimizer's `param_groups` keep the script's values. "diversity" makes the factors follow the
-            gradient diversity also with a fixed `sync_every`. Default: None, which means True with `sync_every="auto"`,
-            unless an `outer_*` setting is given or the job resumes from a checkpoint without it.
+            gradient diversity, which is how much the machines' updates differ, also with a fixed `sync_every`. Default:
+            None, which means True with `sync_every="auto"`, unless an `outer_*` setting is given or the job resumes
+            from a checkpoint without it.
         round_deadline: Seconds, a `timedelta`, or a duration such as "2min". That long after its first push, a round
             completes without the late replicas. They catch up and skip steps, so loop `while local.steps < total`.
             Default: None, with which a round waits for all replicas.
@@ -170,6 +173,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         ParameterError: A setting is invalid, or a codec with error feedback is combined with outer momentum or with a
             merge other than the mean.
         UnknownNameError: The codec or the store is not registered.
+        NotSupportedError: Compression is requested on the store 'local', which has none. Use 'device'.
         ConfigError: The store is asynchronous, or the model would still communicate between replicas in every step.
         MismatchError: The workers' settings differ. Or the configuration or the frozen weights are not those of the job
             or of its checkpoint, or that checkpoint belongs to a later training run.

@@ -61,6 +61,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         UnknownNameError: The codec or the store is not registered.
         MismatchError: The ranks differ in `compression_params`, `hierarchical`, `detect_edits` or `exclude`.
         ConfigError: The store is asynchronous.
+        NotSupportedError: Compression is requested on the store 'local', which has none. Use 'device'.
         JoinError: The store cannot join its job.
 
     Example:

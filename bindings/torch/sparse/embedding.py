@@ -50,7 +50,8 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
     workers. All ranks create their tables in the same order and step equally often; they may call `forward` any number
     of times.
 
-    The table is not in `state_dict`. Periodic checkpoints and `kvstore.save` include it.
+    The table is not in `state_dict`. Periodic checkpoints and `kvstore.save` include it. The module's only parameter
+    is `anchor`, which has no elements, and ties the table to the optimizer's steps.
 
     Args:
         num_embeddings: The number of rows.
