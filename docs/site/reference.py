@@ -22,7 +22,12 @@ class Anything(type):
     def __getattr__(cls, name: str) -> Any:
         if name.startswith("__"):
             raise AttributeError(name)
-        return Anything(name, (), {"__call__": lambda self, function: function})  # an instance may be a decorator
+        members = {"__module__": repr(cls), "__call__": lambda self, function: function}  # an instance may decorate
+        return Anything(name, (), members)
+
+    def __repr__(cls) -> str:
+        """Return the dotted name of the real object, which signatures show."""
+        return cls.__name__ if cls.__module__ == __name__ else f"{cls.__module__}.{cls.__name__}"
 
     def __getitem__(cls, argument: object) -> Any:
         return cls
@@ -90,13 +95,18 @@ def setup(app: Sphinx) -> dict[str, bool]:
 
     def read(app: Sphinx, what: str, name: str, found: Any, options: Any, lines: list[str]) -> None:
         lines[:] = as_restructured_text(lines)
-        if what == "property":
+        if what in ("property", "attribute"):
             lines[:0] = ["..", ""]  # an empty comment, else napoleon takes what stands before a colon for a type
 
     def read_help(app: Sphinx, command: Any, lines: list[str]) -> None:
         """What has lines of its own in the help of a command is code."""
         lines[:] = with_code_announced([line.replace("| ", "    ", line.startswith("| ")) for line in lines])
 
+    def skip(app: Sphinx, what: str, name: str, member: Any, is_skipped: bool, options: Any) -> bool | None:
+        """Leave out the fields of a named tuple, which its class describes."""
+        return True if (member.__doc__ or "").startswith("Alias for field number") else None
+
+    app.connect("autodoc-skip-member", skip)
     app.connect("autodoc-process-docstring", read, priority=100)  # before napoleon
     app.connect("autodoc-process-signature", plain_signature)
     app.connect("sphinx-click-process-description", read_help)

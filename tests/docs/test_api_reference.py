@@ -51,6 +51,7 @@ def shown_callables(text: str) -> Iterator[tuple[str, Any]]:
         yield path, thing
 
         owners = [base for base in getattr(thing, "__mro__", ()) if base.__module__.startswith("kvstore")]
+        owners = [base for base in owners if not base.__module__.startswith("kvstore.compat")]  # no page shows those
         for name in {name for owner in owners for name in vars(owner) if not name.startswith("_")}:
             member = getattr(thing, name)
             is_documented = inspect.isroutine(member) and member.__doc__ and PLUMBING not in member.__doc__
