@@ -102,7 +102,7 @@ class KVStore(BaseStore):
     def participation(self) -> Participation:
         """The interface through which `LocalSteps` catches up with rounds that this worker has missed.
 
-        `KVStore` itself returns a shared `Participation` that never misses a round.
+        A single-process store has a shared `Participation` that never misses a round.
         """
         return self._participation
 
@@ -110,18 +110,15 @@ class KVStore(BaseStore):
     def group(self) -> Group:
         """The group for collectives among the workers that began the job, which bindings use.
 
-        `KVStore` itself returns a new `SingleProcessGroup`, and a distributed store overrides that.
-
-        On a replacement worker, its collectives do not wait for the other workers.
+        On a single-process store, this process is its only member. On a replacement worker, its collectives do not wait
+        for the other workers.
         """
         return SingleProcessGroup()
 
     def group_at_round(self, deadline: float | None = None) -> Group:
         """Return a group for collectives among the current workers, including replacement workers.
 
-        `KVStore` itself returns `group` and ignores `deadline`, and a distributed store overrides that.
-
-        All workers must be at the same `round`.
+        All workers must be at the same `round`. A single-process store returns `group`, and ignores `deadline`.
 
         Args:
             deadline: The seconds after which an all-gather completes without the workers that are late. No later
@@ -137,7 +134,7 @@ class KVStore(BaseStore):
     def checkpoints(self) -> Checkpoints:
         """The interface through which bindings take part in this store's checkpoints.
 
-        `KVStore` itself creates a single-process `Checkpoints` on first use, and keeps it.
+        A single-process store creates it on first use, and keeps it.
         """
         if self._checkpoints is None:
             from kvstore.checkpoint.interface import Checkpoints  # it needs NumPy
@@ -151,20 +148,20 @@ class KVStore(BaseStore):
     def timings(self) -> Timings:
         """The job's `timings` setting: a model that replaces measured times in tests and benchmarks.
 
-        `KVStore` itself parses KVSTORE_TIMINGS from the environment on each access.
+        A single-process store parses KVSTORE_TIMINGS from the environment on each access.
         """
         return timings_in_environment()
 
     def restore_optimizer_settings(self) -> None:
         """In a resumed job, replace the settings of the optimizer that was just set by the checkpoint's settings.
 
-        It does nothing in a new job. `KVStore` itself always does nothing, and only a distributed store overrides that.
+        It does nothing in a new job, or on a single-process store.
         """
 
     def server_optimizer(self) -> OptimizerSpec | None:
         """Return the specification of the servers' optimizer, which may have come from a checkpoint.
 
-        `KVStore` itself always returns None, and a distributed store overrides that.
+        A distributed store asks server 0 for it, so the result has the current learning rate.
 
         Returns:
             The `OptimizerSpec`, or None if no optimizer is set or the store has no servers.
@@ -174,7 +171,7 @@ class KVStore(BaseStore):
     def schedule_position(self) -> int:
         """Return the position of the optimizer's learning-rate schedule.
 
-        `KVStore` itself always returns 0. The local and distributed stores override that.
+        Every built-in store overrides this default, which returns 0.
 
         Returns:
             The largest update count of the optimizer's keys, or 0 if the optimizer has no schedule.
@@ -196,8 +193,6 @@ class KVStore(BaseStore):
     def differing_dtypes(self, arrays: Mapping[Any, Any]) -> dict[Any, DType]:
         """Find the floating-point arrays whose precision on this rank differs from rank 0's.
 
-        `KVStore` itself always returns an empty dictionary, and a distributed store overrides that.
-
         Every rank calls it just before it broadcasts these keys, so that it can convert the arrays.
 
         Args:
@@ -211,7 +206,7 @@ class KVStore(BaseStore):
     def borrow_pulled_copy(self, key: Key) -> Any:
         """Borrow this worker's copy of a key's value, which compressed pulls update with differences.
 
-        `KVStore` itself keeps no copies and always returns None, and a distributed store overrides that.
+        A single-process store keeps no copies, and always returns None.
 
         Call it after `broadcast`. `HeldCopy.lend` has the rules for the borrower.
 
@@ -226,7 +221,7 @@ class KVStore(BaseStore):
     def take_pulled_differences(self, key: Key) -> list[EncodedDifference] | None:
         """Return and forget the differences that pulls have added to the copy from `borrow_pulled_copy`.
 
-        `KVStore` itself always returns None, and a distributed store overrides that.
+        A single-process store always returns None.
 
         Args:
             key: The key whose copy was borrowed.
@@ -275,7 +270,7 @@ class KVStore(BaseStore):
     def workers(self) -> tuple[int, ...]:
         """The ranks of the active workers: all except those that were lost or have left.
 
-        `KVStore` itself returns all ranks below `num_workers`, and a distributed store overrides that.
+        A single-process store returns all ranks below `num_workers`.
 
         Check it between two steps to decide whether to reshard the data.
         """
@@ -488,7 +483,7 @@ class KVStore(BaseStore):
     def sync_initial_values(self, names: Sequence[Key], values: Sequence[Any], in_place: bool) -> list[Any]:
         """Broadcast rank 0's values for a binding that does not pull them again.
 
-        `KVStore` itself just calls `broadcast`, and a distributed store overrides that.
+        A single-process store just calls `broadcast`.
 
         Unlike with `broadcast`, a value that all ranks share need not be sent: the store may hold zeros in its place.
 
@@ -602,7 +597,7 @@ class KVStore(BaseStore):
     def row_sparse_pull(self, key: Keys, out: Array = None, row_ids: Array = None, priority: int = 0) -> Any:
         """Fetch rows of row-sparse keys, at the version that `pull` returns. Each worker may ask for different rows.
 
-        `KVStore` itself always raises NotSupportedError. The stores with row-sparse keys override that.
+        Every built-in `KVStore` overrides this default, which raises NotSupportedError.
 
         Args:
             key: A row-sparse key, a list of them, or a mapping from such keys to the arrays that receive the rows.

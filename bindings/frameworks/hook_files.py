@@ -130,7 +130,7 @@ def read_hook_file(path: Path) -> tuple[dict[str, Any], int]:
 
 
 def _latest_complete_label(labelled: Mapping[int, Mapping[_Label | None, Path]]) -> _Label | None:
-    """Return the label of the latest checkpoint for which every rank in `labelled` has a file, or None."""
+    """Return the label of the latest checkpoint for which each of its own ranks in `labelled` has a file, or None."""
     # The candidates are the labels of the lowest rank, the latest first.
     for label in labelled[min(labelled)] if labelled else ():
         # Files of higher ranks are left from a larger job.

@@ -107,7 +107,10 @@ def equalize(
 
 
 def _check_layouts(summaries: Gathered[_Summary], own_rank: int, own: _Summary, topic: str) -> None:
-    """Raise MismatchError if any rank's tensor names, dtypes or shapes differ from the root's."""
+    """Raise MismatchError if any rank's tensor names, dtypes or shapes differ from the root's.
+
+    Only checksums are compared, so the error names the first such rank, but no tensor.
+    """
     root = summaries.root
     for rank, summary in [*summaries.items(), (own_rank, own)]:
         if summary.layout != summaries[root].layout:
