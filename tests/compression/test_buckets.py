@@ -118,8 +118,8 @@ def test_what_cannot_be_honored_is_refused_before_anything_changes(make_job):
 @pytest.mark.parametrize("bucket", [512, 1000, 10**6])
 def test_the_ddp_hook_cuts_between_buckets(machines, bucket):
     plan = pytest.importorskip("kvstore.bindings.torch.ddp.reduce.plan")
-    gradients = [plan.Gradient(str(n), (n,), F4) for n in (100, 10_000, 700_001, 3_000_000)]
-    pieces = plan.Plan(parse_params({"type": "qsgd", "bucket_size": bucket}), machines).next_round(gradients)
+    gradients = [plan.GradientSpec(str(n), (n,), F4) for n in (100, 10_000, 700_001, 3_000_000)]
+    pieces = plan.PiecePlan(parse_params({"type": "qsgd", "bucket_size": bucket}), machines).next_round(gradients)
     for gradient in gradients:
         lengths = [piece.n for piece in pieces if piece.gradient is gradient]
         assert sum(lengths) == gradient.n

@@ -61,7 +61,7 @@ def test_a_model_that_cannot_be_serialized_skips_the_checkpoint(start, tmp_path,
 def test_a_model_is_not_serialized_again_while_it_is_being_written(start, monkeypatch):
     (kv,) = start(every=2).stores
     local, serialize, may_write = local_steps(kv), Mock(return_value=STATE), threading.Event()
-    monkeypatch.setattr("kvstore.distributed.checkpoint.periodic.write_part", lambda *_: may_write.wait(30))
+    monkeypatch.setattr("kvstore.distributed.checkpoint.periodic.write_part", lambda **_: may_write.wait(30))
     kv.keep(NAME, serialize, replicated=True)
     for _ in range(6):
         local.step(local.start)
@@ -75,7 +75,7 @@ def test_a_slow_writer_is_reported_only_beyond_its_pauses(make_job, tmp_path, mo
     for bound in ("MIN", "USUAL", "MAX"):
         monkeypatch.setattr(f"{module}.{bound}_INTERVAL_SECONDS", 0.0)
     monkeypatch.setattr(f"{module}.PAUSE_BUDGET", 0.0 if is_late else 600.0)
-    monkeypatch.setattr(f"{module}.write_part", lambda *_: may_write.wait(30))
+    monkeypatch.setattr(f"{module}.write_part", lambda **_: may_write.wait(30))
     (kv,) = make_job(1, checkpoint_dir=str(tmp_path)).stores
     local = local_steps(kv)
     kv.keep(NAME, lambda: STATE, replicated=True)

@@ -105,7 +105,8 @@ def test_another_optimizer_starts_without_state_and_with_its_own_rate(job, caplo
     for script in job().parallel(lambda store: Script(store, 0.03, kind).train()):
         script.assert_settings(0.03)
         assert min(script.seen) > 0
-    assert "which starts without state: the checkpoint of round" in caplog.text and "that of torch.AdamW" in caplog.text
+    assert "which starts without state: the checkpoint of round" in caplog.text
+    assert "contains the state of torch.AdamW" in caplog.text
 
 
 def test_state_of_0_6_0_is_told_from_that_of_bitsandbytes(monkeypatch):
