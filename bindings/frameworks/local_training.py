@@ -252,7 +252,7 @@ class LocalTraining(LifeCycle):
         A script that reads the data itself knows its position only from the framework's checkpoint. So for such a
         script that checkpoint takes precedence over a periodic one.
         """
-        # `replaces` is true for a replacement worker. `joined_at` is nonzero if the job was already under way or
+        # `replaces` is true for a replacement worker. `joined_at` is nonzero if the job was already running or
         # resumed.
         store = self.local.kvstore
         return bool(store.replaces or (store.joined_at and self.loader is not None))

@@ -47,7 +47,7 @@ class Subject(StrEnum):
     WEIGHTS = "frozen model"
     DATA = "data"
     OPTIMIZER = "optimizer"
-    """Its differences are only reported, so no worker waits for another's part."""
+    """Differences in this subject are only reported, so no worker waits for another's part."""
 
     @property
     def topic(self) -> str:

@@ -198,7 +198,7 @@ def _leaves(tree: Mapping[Any, Any], path: str = "") -> Iterator[tuple[Key, Any]
     The key of an inner leaf is its path, such as 'layer/weight'.
     """
     for name, value in tree.items():
-        # An inner name is validated by itself, and again as part of its path.
+        # An inner name is validated alone, and again as part of its path.
         key = check_key(f"{path}{check_key(name)}") if path else check_key(name)
         if isinstance(value, Mapping):
             yield from _leaves(value, f"{key}/")

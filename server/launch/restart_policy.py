@@ -426,7 +426,7 @@ class RestartPolicy:
         if job.roster.lost_servers:
             return True
 
-        # A positive code means that the worker exited by itself, and a negative one that a signal killed it.
+        # A positive code means that the worker exited with an error, and a negative one that a signal killed it.
         if exit.code > 0:
             return any(process.role is not Role.WORKER for process in job.suspended)
         return not self._others_train(job)

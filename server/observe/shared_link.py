@@ -17,7 +17,7 @@ from kvstore.network.report import Report
 PUSH_SLOWDOWN = 1.8
 """The factor by which the median worker's pushes must be slower than its peak bandwidth to suggest the limit."""
 EXCHANGE_SLOWDOWN = 2.5
-"""The same factor for every worker's exchanges.
+"""The factor by which every worker's exchanges must be slower than its peak bandwidth to suggest the limit.
 
 A push and its pull may follow each other, so even a worker alone can take twice the time of one direction.
 """

@@ -28,7 +28,7 @@ _SMALL = 16 * BLOCK
 _LARGE = 1 << 22
 """From this many elements, copying a tensor into a bucket costs more than the operations that it saves."""
 _LARGE_ON_HOST = 1 << 18
-"""The same limit for tensors on the CPU."""
+"""From this many elements, a tensor on the CPU is not copied into a bucket. It replaces `_LARGE` there."""
 
 
 def fingerprint(tensor: Tensor) -> Tensor:

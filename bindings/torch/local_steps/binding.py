@@ -412,7 +412,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
               which rounds delayed training, including compression, and `straggler_seconds` is the part of it that was
               spent waiting for other workers.
         """
-        # A simulated clock stands still until the first step, so avoid a division by zero.
+        # A simulated clock does not advance until the first step, so avoid a division by zero.
         seconds = max(self._steps.clock() - self._steps.began, 1e-9)
         return {
             "rounds": self._link.status.rounds,

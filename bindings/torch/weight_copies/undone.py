@@ -52,7 +52,10 @@ class Evidence(NamedTuple):
     from_before: float = 0.0
     """The distance of the next step's result from the weights before the round."""
     from_extrapolated: float = 0.0
-    """Its distance from the weights before the round plus the previous step, which momentum would repeat."""
+    """The distance of the next step's result from the weights before the round plus the previous step.
+
+    Momentum would repeat that step.
+    """
     early_step: float = 0.0
     """The change from the first sample to the second."""
     progress: float = 0.0

@@ -18,7 +18,7 @@ MAX_LINE_BYTES = 1 << 16
 REDRAW = 1.0
 """The minimum seconds between two shown states of a progress bar, which redraws its line by carriage returns."""
 REDRAW_IN_FILE = 30.0
-"""The same interval for output that is not a terminal, where each state takes a line."""
+"""The minimum seconds between two shown states of a progress bar outside a terminal, where each takes a line."""
 
 _WRITE_POLL_SECONDS = 0.25
 """Seconds to wait for a slow reader before checking again for an interruption."""

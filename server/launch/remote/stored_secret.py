@@ -48,7 +48,7 @@ def write_secret(directory: Path, secret: str) -> None:
     Raises:
         OSError: The file cannot be written, or its file system cannot restrict it to its owner.
     """
-    # Create the file anew, so that it cannot keep an earlier file's permissions.
+    # Create a new file, so that it cannot keep an earlier file's permissions.
     path = directory / FILE
     path.unlink(missing_ok=True)
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)

@@ -132,7 +132,7 @@ class ReplicaCheckpoints:
         if not per_process.needs_all_processes(stateful, self._parameters):
             return stateful
 
-        # All processes count alike, so the number gives the proxy the same name in each.
+        # All processes have the same count, so it gives the proxy the same name in each.
         self._per_process += 1
         name = f"registered {self._per_process}"
         layout = self._layout
