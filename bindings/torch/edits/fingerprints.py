@@ -28,7 +28,7 @@ _SMALL = 16 * BLOCK
 _LARGE = 1 << 22
 """From this many elements, copying a tensor into a bucket costs more than the operations that it saves."""
 _LARGE_ON_HOST = 1 << 18
-"""From this many elements, a tensor on the CPU is not copied into a bucket. It replaces `_LARGE` there."""
+"""From this many elements, a CPU tensor whose size is a multiple of `BLOCK` is not copied into a bucket."""
 
 
 def fingerprint(tensor: Tensor) -> Tensor:
