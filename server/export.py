@@ -15,8 +15,8 @@ from kvstore.checkpoint.final import FOLDER, PACK_BYTES, TRAINED, Block, File, M
 from kvstore.checkpoint.finished import has_finished
 from kvstore.checkpoint.format import atomic_write, safetensors_layout
 from kvstore.checkpoint.periodic import PeriodicCheckpoint, complete, job_hash, latest_round, parts_in, run_of
-from kvstore.compat import final_weights
 from kvstore.errors import CheckpointError, ConfigError
+from kvstore.migrations import final_weights
 from kvstore.values.dtypes import NDArray
 from kvstore.values.state import VALUE
 

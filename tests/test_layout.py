@@ -31,7 +31,7 @@ OWNERS: dict[str, tuple[str, ...]] = {
         "compression/batched/",
         "compression/kernels/torch/",
         "kvstore/compat/discovery.py",
-        "kvstore/compat/torch_files.py",
+        "kvstore/migrations/torch_files.py",
         "kvstore/launchers/process_group.py",
         "kvstore/local_steps/rounds/device.py",
         "kvstore/launchers/torchrun.py",
@@ -66,7 +66,7 @@ LAYERS = (
     ("server", "bindings"),
 )
 """Modules and folders of `kvstore`, ground first: each imports itself and what stands before its line, nothing else."""
-ADAPTERS = "compat"
+ADAPTERS = ("compat", "migrations")
 """This folder has adapters for every layer, so it belongs to none."""
 
 INSPECTING = {
@@ -228,13 +228,13 @@ def layer_name(module: str) -> str:
 
 def test_import_direction() -> None:
     height = {name: number for number, names in enumerate(LAYERS) for name in names}
-    assert {layer_name(module.name) for module in product()} == {*height, ADAPTERS}
+    assert {layer_name(module.name) for module in product()} == {*height, *ADAPTERS}
     wrong = []
     for module in product():
         importer = layer_name(module.name)
         for target in {found.target for found in imports(module) if below(found.target, "kvstore")}:
             imported = layer_name(target)
-            if imported != importer and ADAPTERS not in (importer, imported) and height[imported] >= height[importer]:
+            if imported != importer and not {importer, imported} & {*ADAPTERS} and height[imported] >= height[importer]:
                 wrong.append(f"{module.path} imports {target}")
     assert wrong == []
 
@@ -289,7 +289,7 @@ def test_only_the_reader_of_old_files_unpickles_and_nothing_pickles() -> None:
         for node in ast.walk(module.tree)
         if isinstance(node, ast.Attribute) and pickling.fullmatch(name := ast.unparse(node))
     }
-    assert found == {("kvstore/compat/torch_files.py", "torch.load")}
+    assert found == {("kvstore/migrations/torch_files.py", "torch.load")}
 
 
 def test_the_torch_binding_does_not_import_the_bindings_of_frameworks() -> None:

@@ -16,8 +16,8 @@ from kvstore.bindings.torch.checkpoint.serialize import deserialize, save_states
 from kvstore.checkpoint.format import MAX_HEADER
 from kvstore.checkpoint.layouts import staged
 from kvstore.checkpoint.versions import current_name, discard, previous_in, previous_versions, supersede, versions
-from kvstore.compat.torch_files import load_pickled
 from kvstore.errors import CheckpointError
+from kvstore.migrations.torch_files import load_pickled
 
 FILE_VERSION = 1
 

@@ -10,7 +10,7 @@ from kvstore.bindings.torch.checkpoint.paged import load_state_dict
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors
 from kvstore.bindings.torch.checkpoint.serialize import check_version
 from kvstore.bindings.torch.model.parameters import is_sharded
-from kvstore.compat.torch_files import load_pickled
+from kvstore.migrations.torch_files import load_pickled
 
 VERSION = 2
 """The format version of `state_dict`, which is {'version': 2, 'parts': their states by name}.

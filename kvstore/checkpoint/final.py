@@ -16,7 +16,7 @@ once all of them have arrived.
 ID is a hash of the job and of the trained tensors, so a best model does not overwrite the floor's tensors.
 
 This describes version 3. Version 2 has a file block-SHA256 for each piece, and one manifest without a number.
-`kvstore.compat.final_weights` reads version 1.
+`kvstore.migrations.final_weights` reads version 1.
 """
 
 from __future__ import annotations

@@ -6,10 +6,7 @@
 | `codecs` | codecs with `check` and `decode_add` |
 | `consensus` | bindings that call `run_on_all_ranks` with exchanges |
 | `demo` | the command `kvstore-server demo` |
-| `journal`, `torch_files` | earlier gossip journals; checkpoint files that were written with `torch.save` |
 | `scaling_rules` | resumed jobs that began with the scaling rule of 0.6, 0.7 or 0.8 |
-| `final_weights` | `gradkv export` of a job of 0.8.0 |
-| `optimizer_state` | the first format of a torch optimizer's state |
 | `framework_members` | the members that PyTorch's `LocalSteps` had for the bindings of frameworks |
 | `discovery` | scripts that give `LocalSteps` no `optimizer` or `ddp`: it searches the heap |
 | `trainer_search` | scripts that do not `attach` their callback to the Trainer: it searches the call stack |

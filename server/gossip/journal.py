@@ -42,7 +42,7 @@ class JournalWorker(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 class Journal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The saved state of a coordinator. `ranks` counts the ranks given out, and `final` is the last final model.
 
-    A change of these fields needs a new `version`, and a reader for the old one in `kvstore/compat/journal.py`.
+    A change of these fields needs a new `version`, and a reader for the old one in `kvstore/migrations/journal.py`.
     """
 
     version: Literal[3] = 3
@@ -84,7 +84,7 @@ def _decode(text: bytes) -> Journal:
     try:
         return msgspec.json.decode(text, type=Journal)
     except msgspec.ValidationError:
-        from kvstore.compat.journal import migrate_journal
+        from kvstore.migrations.journal import migrate_journal
 
         if journal := migrate_journal(text):
             return journal

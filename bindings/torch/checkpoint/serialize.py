@@ -42,8 +42,8 @@ from kvstore.bindings.torch.model.parameters import (
 )
 from kvstore.checkpoint.format import atomic_write
 from kvstore.checkpoint.memory import ReusedMemory
-from kvstore.compat.optimizer_state import FORMAT_1, TAGS_1, saved_shapes
 from kvstore.errors import CheckpointError, KVStoreError
+from kvstore.migrations.optimizer_state import FORMAT_1, TAGS_1, saved_shapes
 from kvstore.values.arrays import describe, host_view
 from kvstore.values.dtypes import NDArray
 

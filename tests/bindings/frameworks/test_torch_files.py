@@ -9,7 +9,7 @@ from kvstore.errors import CheckpointError
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
-from kvstore.compat.torch_files import load_pickled  # noqa: E402
+from kvstore.migrations.torch_files import load_pickled  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
