@@ -121,8 +121,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
             (`scale`).
         smoothness: the Lipschitz constant L of the loss's gradient, used to check the learning rate.
         rate_limit: a bandwidth limit per worker, in MB/s in each direction.
-        snapshot_dir: the checkpoint directory, '' for none. A job resumes from it if it holds a checkpoint.
-        snapshot_every: the rounds between checkpoints; 0 for one every 2 s to 15 min, depending on the model's size.
+        checkpoint_dir: the checkpoint directory, '' for none. A job resumes from it if it holds a checkpoint.
+        checkpoint_every: the rounds between checkpoints; 0 for one every 2 s to 15 min, depending on the model's size.
         checkpoint_upload_rate: the MB/s at which the checkpoint directory uploads files in the background, or 0 if it
             has stored a file once that is closed. Default: 5 on a FUSE mount that may have a write cache, else 0.
         resume: a checkpoint directory or saved file to resume from. The supervisor replaces it by the checkpoint it
@@ -185,8 +185,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     on_stale: OnStale = OnStale.BLOCK
     smoothness: Positive | None = None
     rate_limit: Annotated[Positive, MEGABYTES_PER_SECOND.meta] | None = None
-    snapshot_dir: str = ""
-    snapshot_every: Annotated[int, msgspec.Meta(ge=0)] = 0
+    checkpoint_dir: str = ""
+    checkpoint_every: Annotated[int, msgspec.Meta(ge=0)] = 0
     checkpoint_upload_rate: (
         Annotated[float, msgspec.Meta(ge=0, le=MAX_POSITIVE_SETTING), MEGABYTES_PER_SECOND.meta] | None
     ) = None
@@ -258,14 +258,11 @@ _OF_MXNET = {
     "server_id": "DMLC_SERVER_ID",
 }
 """The settings whose environment variables have MXNet's names."""
-KEYWORDS = {"checkpoint_dir": "snapshot_dir", "checkpoint_every": "snapshot_every"}
-"""Documented keywords of settings whose fields have an older name, which is accepted too."""
-_NAMED = {**_OF_MXNET, **{field: f"KVSTORE_{name.upper()}" for name, field in KEYWORDS.items()}}
+_NAMED = {**_OF_MXNET, "imports": "KVSTORE_IMPORT"}  # The latter is named after the flag `--import`.
 """The settings whose variable is not `KVSTORE_` followed by the field's name."""
-_NAMED["imports"] = "KVSTORE_IMPORT"  # It is named after the flag `--import`.
 ENVIRONMENT = {name: _NAMED.get(name, f"KVSTORE_{name.upper()}") for name in Config.__struct_fields__}
 """The environment variable of each field of `Config`."""
-OLD_VARIABLES = {"snapshot_dir": "KVSTORE_SNAPSHOT_DIR", "snapshot_every": "KVSTORE_SNAPSHOT_EVERY"}
+OLD_VARIABLES = {"checkpoint_dir": "KVSTORE_SNAPSHOT_DIR", "checkpoint_every": "KVSTORE_SNAPSHOT_EVERY"}
 """Aliases of variables, which apply only if the variable in `ENVIRONMENT` is not set."""
 STATE_DIR = "KVSTORE_STATE_DIR"
 """The variable that names a machine's state directory. No launcher passes it on to another machine."""
@@ -294,12 +291,11 @@ def _as_text(value: object) -> str:
 
 
 def _field_of(keyword: str) -> str:
-    """Return the name of the `Config` field for a keyword, resolving its spelling and the aliases in `KEYWORDS`.
+    """Return the name of the `Config` field for a keyword, resolving its spelling.
 
     An unknown keyword is not refused here.
     """
-    name = canonical(keyword, (*ENVIRONMENT, *KEYWORDS))
-    return KEYWORDS.get(name, name)
+    return canonical(keyword, tuple(ENVIRONMENT))
 
 
 def _tidied(name: str, value: object) -> object:
@@ -362,10 +358,8 @@ def read_config(
             f"To start each process manually, provide these missing settings:\n{listed}"
         )
 
-    # Errors name a setting by its documented keyword.
     values = {name: _tidied(name, value) for name, value in values.items()}
-    keyword_of = {field: keyword for keyword, field in KEYWORDS.items()}
-    config = convert_parameters(Config, values, "a distributed store", ENVIRONMENT, keyword_of)
+    config = convert_parameters(Config, values, "a distributed store", ENVIRONMENT)
     _check(config, gossip=required == REQUIRED_FOR_GOSSIP)
     return config
 
@@ -446,7 +440,7 @@ def _check(config: Config, gossip: bool) -> None:
         raise wrong_parameter("--proxy or KVSTORE_PROXY", "proxy", shown, allowed)
 
     parse_timings(config.timings)
-    refuse_url("--checkpoint-dir or KVSTORE_CHECKPOINT_DIR", "checkpoint_dir", config.snapshot_dir)
+    refuse_url("--checkpoint-dir or KVSTORE_CHECKPOINT_DIR", "checkpoint_dir", config.checkpoint_dir)
     refuse_url("--resume or KVSTORE_RESUME", "resume", config.resume)
     if config.dead_after < 2 * config.heartbeat:
         raise refused("dead_after", f"at least twice KVSTORE_HEARTBEAT, {2 * config.heartbeat}")

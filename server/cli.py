@@ -665,13 +665,13 @@ def _run_server(config: Config, imports: tuple[str, ...], ready_fd: int | None =
     set_up_log(config)
 
     # A manually started job cannot resume, so refuse a directory that already holds a complete checkpoint.
-    if config.snapshot_dir and not config.resume and Path(config.snapshot_dir).is_dir():
+    if config.checkpoint_dir and not config.resume and Path(config.checkpoint_dir).is_dir():
         from kvstore.checkpoint.periodic import complete, parts_in
 
-        if checkpoints := complete(parts_in(Path(config.snapshot_dir))):
+        if checkpoints := complete(parts_in(Path(config.checkpoint_dir))):
             raise ConfigError(
-                f"{config.snapshot_dir} holds a checkpoint of round {checkpoints[-1].round}, and a job that is started "
-                "manually cannot resume: use `gradkv launch`, torchrun, srun or Ray, or an empty directory"
+                f"{config.checkpoint_dir} holds a checkpoint of round {checkpoints[-1].round}, and a job that is "
+                "started manually cannot resume: use `gradkv launch`, torchrun, srun or Ray, or an empty directory"
             )
 
     return run_server(config, imports=imports or config.modules, ready=partial(_tell_launcher, ready_fd))

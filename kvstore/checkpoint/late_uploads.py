@@ -35,8 +35,8 @@ def upload_rate(config: Config) -> float:
     """
     if config.checkpoint_upload_rate is not None:
         return config.checkpoint_upload_rate
-    is_own = config.snapshot_dir and not config.gateway  # A joined machine gets the rate from its launcher.
-    return ASSUMED_RATE if is_own and mount_of(Path(config.snapshot_dir)).may_upload_late else 0.0
+    is_own = config.checkpoint_dir and not config.gateway  # A joined machine gets the rate from its launcher.
+    return ASSUMED_RATE if is_own and mount_of(Path(config.checkpoint_dir)).may_upload_late else 0.0
 
 
 def upload_seconds(size: int, rate: float) -> float:

@@ -13,7 +13,7 @@ from kvstore.network.addresses import is_loopback, outward_host, resolve
 
 Job: TypeAlias = dict[str, Any]
 """The settings that all processes of a job share, by the names of `Config`."""
-SHARED = ("root_uri", "root_port", "job", "secret", "num_workers", "num_servers", "snapshot_dir", "resume")
+SHARED = ("root_uri", "root_port", "job", "secret", "num_workers", "num_servers", "checkpoint_dir", "resume")
 """The names of the settings in a `Job`."""
 LOOPBACK = "127.0.0.1"
 RETRY = 0.1

@@ -66,4 +66,4 @@ def _marker(job: Job) -> Path:
 
     It is named like a checkpoint's temporary file, so the next job removes a marker that a killed job has left.
     """
-    return Path(job["snapshot_dir"]) / f".gradkv-start-{job['job']}.tmp"
+    return Path(job["checkpoint_dir"]) / f".gradkv-start-{job['job']}.tmp"

@@ -72,7 +72,7 @@ class Slurm:
         marker.
         """
         job = defaults | self.new_job(config)
-        if job["snapshot_dir"]:
+        if job["checkpoint_dir"]:
             wait_for_scheduler(lambda: job, timeout)
             job["resume"] = read_marker(job, timeout)
         return job

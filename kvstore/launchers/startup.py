@@ -74,7 +74,7 @@ def launched_job(settings: dict[str, Any], *, gossip: bool = False) -> Iterator[
         os.environ.update(environment_of(**job, worker_id=place.rank, local_rank=place.local_rank))
 
         # The variables hold the resolved paths, which the caller's own values must not override.
-        for name in ("checkpoint_dir", "snapshot_dir", "resume"):
+        for name in ("checkpoint_dir", "resume"):
             settings.pop(name, None)
         yield
         on_failure.pop_all()
@@ -119,12 +119,12 @@ def _start(
     timeout = start_timeout(config)
 
     # Without a checkpoint directory, a `resume` that is not a file serves as one.
-    directory = "" if gossip else config.snapshot_dir or ("" if Path(config.resume).is_file() else config.resume)
+    directory = "" if gossip else config.checkpoint_dir or ("" if Path(config.resume).is_file() else config.resume)
     job: Job = {
         "root_uri": scheduler_address(place, config),
         "num_workers": place.workers,
         "num_servers": 0 if gossip else config.num_servers or place.hosts,
-        "snapshot_dir": directory and str(Path(directory).resolve()),
+        "checkpoint_dir": directory and str(Path(directory).resolve()),
         "resume": "" if gossip else config.resume,
     }
 
@@ -138,7 +138,7 @@ def _start(
     share = SupervisorShare(scheduler=place.rank == 0, servers=server_ranks)
     if adapter.is_first_on_machine(job, timeout) and (share.scheduler or share.servers):
         # A machine without the scheduler first checks that it sees rank 0's checkpoint directory.
-        if job["snapshot_dir"] and not share.scheduler:
+        if job["checkpoint_dir"] and not share.scheduler:
             read_marker(job, timeout)
         supervisor = SupervisorHandle({**settings, **job, "checkpoint_dir": None}, share, timeout)
         on_failure.callback(supervisor.stop)
@@ -150,7 +150,7 @@ def _start(
 
     # The marker must exist before the job is published, since the other ranks then look for it.
     if place.rank == 0:
-        if job["snapshot_dir"] and place.workers > 1:
+        if job["checkpoint_dir"] and place.workers > 1:
             until_joined.enter_context(marked(job))
         adapter.publish(job, config, timeout)
     return job

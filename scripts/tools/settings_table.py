@@ -11,7 +11,7 @@ from inspect import cleandoc
 from pathlib import Path
 from textwrap import dedent
 
-from kvstore.config import ENVIRONMENT, KEYWORDS, Config
+from kvstore.config import ENVIRONMENT, Config
 from kvstore.local_steps.settings import DECLARATIONS, Interface
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
@@ -26,13 +26,12 @@ INTERFACES = {
 
 def job_settings() -> list[str]:
     defaults = dict(zip(Config.__struct_fields__, Config.__struct_defaults__, strict=True))
-    keyword_of = {field: keyword for keyword, field in KEYWORDS.items()}
     attributes = dedent(cleandoc(Config.__doc__ or "").partition("Args:\n")[2].partition("\n\n")[0])
     rows = []
     for names, meaning in re.findall(r"^(\w+(?:, \w+)*): (.*(?:\n .*)*)", attributes, re.MULTILINE):
         fields = names.split(", ")
         variables = ", ".join(f"`{ENVIRONMENT[field]}`" for field in fields)
-        keywords = ", ".join(f"`{keyword_of.get(field, field)}`" for field in fields)
+        keywords = ", ".join(f"`{field}`" for field in fields)
         shown = ["none" if defaults[field] in ("", None) else f"`{defaults[field]}`" for field in fields]
         values = "" if set(shown) == {"none"} else ", ".join(shown)
         rows.append(f"| {variables} | {keywords} | {values} | {' '.join(meaning.split())} |\n")

@@ -71,7 +71,7 @@ def write_checkpoint(kind: str, optimizer: str, path: Path) -> dict[str, Any]:
 def write_job(folder: Path) -> Any:
     """Write the checkpoint of two workers, and their snapshot if the release has snapshots."""
     has_snapshots = "--resume" in subprocess.check_output([*SERVER, "launch", "--help"], text=True, cwd=folder)
-    options = ["--snapshot-dir", "snapshot", "--snapshot-every", str(SAVED)] if has_snapshots else []
+    options = ["--checkpoint-dir", "snapshot", "--checkpoint-every", str(SAVED)] if has_snapshots else []
     launch = [*SERVER, "launch", "-n", "2", "-s", "1", *options, "--", sys.executable, __file__, "--worker"]
     subprocess.run(launch, cwd=folder, check=True, timeout=PATIENCE)
     results = [folder / f"{rank}.json" for rank in range(2)]

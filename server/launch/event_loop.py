@@ -417,7 +417,7 @@ class EventLoop:
         """
         settings = {
             "root_port": self._scheduler_port,
-            "snapshot_dir": self._plan.checkpoint_dir,
+            "checkpoint_dir": self._plan.checkpoint_dir,
             "resume": self._plan.env.get(ENVIRONMENT["resume"], ""),
         }
         failure = None

@@ -147,8 +147,8 @@ def launch(options: Mapping[str, Any]) -> int:
 
     for text in filter(None, (plan.remark(os.environ), gpus.remark(local_workers), _short_timeout(config))):
         _say(text)
-    if config.snapshot_dir and not plan.gossip:
-        _try_checkpoint_dir(Path(config.snapshot_dir), must_exist=config.snapshot_dir == plan.resume)
+    if config.checkpoint_dir and not plan.gossip:
+        _try_checkpoint_dir(Path(config.checkpoint_dir), must_exist=config.checkpoint_dir == plan.resume)
 
     # If the same command would resume the job at the same port, a `join` can wait for that. The secret must then stay
     # the same.
@@ -290,9 +290,9 @@ def _check_checkpoint_options(options: Mapping[str, Any], config: Config) -> Non
         )
 
     has_temporary_dir = config.max_restarts and (config.remote_workers < config.num_workers or config.max_workers)
-    has_directory = config.snapshot_dir or has_temporary_dir or (config.resume and not Path(config.resume).is_file())
+    has_directory = config.checkpoint_dir or has_temporary_dir or (config.resume and not Path(config.resume).is_file())
     if given not in ([], ["resume"]) and not has_directory:
-        raise ConfigError(f"--checkpoint-every {config.snapshot_every} needs a --checkpoint-dir")
+        raise ConfigError(f"--checkpoint-every {config.checkpoint_every} needs a --checkpoint-dir")
 
 
 def _try_checkpoint_dir(directory: Path, must_exist: bool) -> None:
@@ -324,7 +324,7 @@ def _with_temporary_checkpoints(plan: LaunchPlan, run: Callable[[LaunchPlan], in
     directory = tempfile.mkdtemp(prefix="kvstore-checkpoints-")
     code = 1
     try:
-        code = run(replace(plan, env={**plan.env, **environment_of(snapshot_dir=directory)}, keeps_checkpoints=False))
+        code = run(replace(plan, env={**plan.env, **environment_of(checkpoint_dir=directory)}, keeps_checkpoints=False))
     finally:
         if code not in (0, SIGNAL_EXIT_BASE + signal.SIGINT) and (last_round := _latest_round(directory)):
             _say(f"--resume {directory} resumes from round {last_round}")

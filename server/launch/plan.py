@@ -224,7 +224,7 @@ class LaunchPlan:
     @property
     def checkpoint_dir(self) -> str:
         """The directory in which servers write checkpoints; '' if they do not."""
-        return self.env.get(ENVIRONMENT["snapshot_dir"], "")
+        return self.env.get(ENVIRONMENT["checkpoint_dir"], "")
 
     @property
     def summary(self) -> str:
@@ -371,9 +371,9 @@ def plan_of(config: Config, env: Mapping[str, str] | None = None, **fields: Any)
     # A value that starts with "[" is a supervisor's choice of checkpoint, not a user's path.
     resume = "" if config.resume.startswith("[") else config.resume
     env = dict(env or {})
-    directory = config.snapshot_dir or ("" if Path(resume).is_file() else resume)
+    directory = config.checkpoint_dir or ("" if Path(resume).is_file() else resume)
     if not fields["gossip"]:
-        env |= environment_of(snapshot_dir=directory or None, snapshot_every=config.snapshot_every or None)
+        env |= environment_of(checkpoint_dir=directory or None, checkpoint_every=config.checkpoint_every or None)
 
     return LaunchPlan(
         env=env,

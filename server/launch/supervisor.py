@@ -170,7 +170,7 @@ def _with_checkpoint(plan: LaunchPlan, err: Sink) -> LaunchPlan:
     if start.resume:
         disk_of(start.directory, plan.job, start.resume).claim()
         say(err, f"resuming from {start.description}; later rounds will be repeated")
-    return replace(plan, env={**plan.env, **environment_of(snapshot_dir=start.directory, resume=start.resume)})
+    return replace(plan, env={**plan.env, **environment_of(checkpoint_dir=start.directory, resume=start.resume)})
 
 
 def _plan_of_restart(plan: LaunchPlan, remote: RemoteWorkers, err: Sink) -> LaunchPlan:

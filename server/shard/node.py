@@ -203,9 +203,9 @@ class ServerStateMachine(MemberStateMachine):
 
     def _checkpoint_dir(self) -> Path:
         """Return the job's checkpoint directory. Raise `ConfigError` if this server was not given one."""
-        if not self._config.snapshot_dir:
+        if not self._config.checkpoint_dir:
             raise ConfigError(f"{self.member.name} has no checkpoint directory: set KVSTORE_CHECKPOINT_DIR for it too")
-        return Path(self._config.snapshot_dir)
+        return Path(self._config.checkpoint_dir)
 
     def _take_checkpoint(self, message: TakeSnapshot) -> Future[None]:
         """Capture this server's part of a periodic checkpoint, and return the future that answers the request.

@@ -63,7 +63,7 @@ def train_in_threads(case, folder, resumes):
     path = str(folder / "checkpoint")
     start = find_starting_point(path * (case.way == "periodic"), path * (case.way == "resume" and resumes))
     every = SAVE // SYNC_EVERY + 1 if case.binding.endswith("local_steps") else SAVE  # due only once
-    settings = {"snapshot_dir": start.directory, "snapshot_every": every, "resume": start.resume}
+    settings = {"checkpoint_dir": start.directory, "checkpoint_every": every, "resume": start.resume}
     job = Job()
     try:
         job.start(2, 1, "dist_sync", {"timeout": 30.0, "transport": "tcp", **settings}, average=False)

@@ -58,6 +58,6 @@ def test_a_fault_at_each_write_leaves_a_whole_checkpoint(name, fault, make_job, 
         if not workers:
             check(kvstore.create("device"))
         elif name == "periodic":
-            make_job(workers, 2, snapshot_dir=str(disk.folder), snapshot_every=1).parallel(check)
+            make_job(workers, 2, checkpoint_dir=str(disk.folder), checkpoint_every=1).parallel(check)
         else:
             make_job(workers).parallel(check)

@@ -75,7 +75,7 @@ class DistCheckpoints(Checkpoints):
         self._settings = settings
         self._keys = keys
         self._group = settings.group
-        self.periodic = bool(config.snapshot_dir)
+        self.periodic = bool(config.checkpoint_dir)
         self.round_offset = 0
         """The number of rounds that the training had before this job."""
         self.resumption: Resumption | None = None
@@ -160,7 +160,7 @@ class DistCheckpoints(Checkpoints):
             return MachinePlacement(local_workers, local_servers / len(servers))
 
         # Without access to the job's checkpoint folder, this worker writes to its machine's own disk.
-        folder = Path(config.snapshot_dir)
+        folder = Path(config.checkpoint_dir)
         if config.gateway or not os.path.isdir(folder):  # noqa: PTH112  # `Path.is_dir` may raise
             keeps_copy = self._writer.local_copy is not None
             return MachinePlacement(

@@ -46,9 +46,9 @@ class OwnFiles:
         self._member = member
         self._rank = member.rank or 0
         self._job = job_hash(member.job)
-        self._folder = Path(config.snapshot_dir)
+        self._folder = Path(config.checkpoint_dir)
         self._resumed = resumed(config.resume)[0] if config.resume else None
-        self.local_disk = disk_of(config.snapshot_dir, member.job, config.resume)
+        self.local_disk = disk_of(config.checkpoint_dir, member.job, config.resume)
         self._unconfirmed: list[Path] = []
         """The files that this worker has written to the directory without seeing any file of the servers there."""
         self._is_local = False
@@ -143,7 +143,7 @@ class OwnFiles:
 
         The search covers the checkpoint directory, then the local disk, and in an elastic job the resumed checkpoint.
         """
-        found = latest_worker_state(self._folder, self._job, ranks) if self._config.snapshot_dir else None
+        found = latest_worker_state(self._folder, self._job, ranks) if self._config.checkpoint_dir else None
         return found or self._latest_on_local_disk(ranks) or self._resumed_in_elastic_job(ranks)
 
     def _latest_on_local_disk(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:

@@ -125,10 +125,10 @@ class PeriodicWriter:
         if config.gateway and config.local_checkpoints:
             self.local_copy = LocalCopy(worker.settings, state_machine.member.job, config.resume, own_files.local_disk)
 
-        self._folder = Path(config.snapshot_dir)
+        self._folder = Path(config.checkpoint_dir)
         self._num_servers = config.num_servers
         self._earlier_jobs = jobs_resumed(config.resume)
-        self._every = config.snapshot_every
+        self._every = config.checkpoint_every
         """The number of rounds between two checkpoints, if the user has set one."""
         self._upload_rate = upload_rate(config)
         self._uploading_workers = 1 if config.gateway else config.num_workers - config.remote_workers

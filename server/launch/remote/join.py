@@ -114,7 +114,7 @@ def launcher_timeout(config: Config, has_answered: bool, has_finished: bool) -> 
         return config.timeout, "KVSTORE_TIMEOUT"
 
     tolerates_lost_workers = config.min_workers > 0 or not config.num_servers
-    may_restart = (tolerates_lost_workers or bool(config.snapshot_dir)) and not has_finished
+    may_restart = (tolerates_lost_workers or bool(config.checkpoint_dir)) and not has_finished
     if may_restart and config.join_timeout and config.join_timeout > silence_limit(config):
         return config.join_timeout, "KVSTORE_JOIN_TIMEOUT"
     return silence_limit(config), "KVSTORE_DEAD_AFTER"
@@ -405,7 +405,7 @@ class _JoinClient:
         The text says how long this machine waits and how to resume on the first machine. It ends with the instructions
         for a takeover, or says that this machine has no copy to take over from.
         """
-        if not self.config.snapshot_dir:
+        if not self.config.checkpoint_dir:
             return ""
         return (
             f"this machine waits up to {timeout:g} s for the first machine ({setting}). If that has restarted, run the "
@@ -516,15 +516,15 @@ class _JoinClient:
         `resume` is its KVSTORE_RESUME. If the job has checkpoints, this machine's copies are first claimed for it.
         Raises `ConfigError` if the command cannot be run.
         """
-        if self.config.snapshot_dir:
+        if self.config.checkpoint_dir:
             # This import is deferred because it loads NumPy.
             from kvstore.checkpoint.local_disk import disk_of
 
-            self.disk = disk_of(self.config.snapshot_dir, assignment.job, resume)
+            self.disk = disk_of(self.config.checkpoint_dir, assignment.job, resume)
             self.disk.claim()
 
             # Check now: during an outage, it could hang.
-            self.has_mount = mount_of(Path(self.config.snapshot_dir)).is_shared
+            self.has_mount = mount_of(Path(self.config.checkpoint_dir)).is_shared
 
         # Remember the ranks, which this `join` asks for again if it loses its slot.
         self.survivors = assignment.remote_workers

@@ -22,7 +22,7 @@ from kvstore.server.launch.remote.token import settings_in
 if TYPE_CHECKING:
     from kvstore.checkpoint.periodic import PeriodicCheckpoint
 
-_WITH_OPTION = (ENVIRONMENT["snapshot_dir"], ENVIRONMENT["snapshot_every"])
+_WITH_OPTION = (ENVIRONMENT["checkpoint_dir"], ENVIRONMENT["checkpoint_every"])
 """The variables that the command sets through options of their own, and so not through `--env`."""
 
 
@@ -51,7 +51,7 @@ def takeover_command(
         has_shared_mount: Whether the old checkpoint directory is on a shared file system.
         hides_token: Whether to add `--no-token`.
     """
-    old_directory = Path(config.snapshot_dir)
+    old_directory = Path(config.checkpoint_dir)
     directory = (
         old_directory / f"takeover-{copy.job}"
         if has_shared_mount
@@ -72,7 +72,7 @@ def takeover_command(
         "--gpus-per-worker": gpus_per_worker,
         "--resume": copy.folder,
         "--checkpoint-dir": directory,
-        "--checkpoint-every": config.snapshot_every,
+        "--checkpoint-every": config.checkpoint_every,
     }
     words = ["gradkv", "launch", *_local_steps_options(config.local_steps)]
     words += [str(word) for option, value in options.items() if value for word in (option, value)]

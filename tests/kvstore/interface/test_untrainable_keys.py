@@ -126,7 +126,7 @@ def test_a_job_resumes_from_a_periodic_checkpoint(make_job, tmp_path):
             wait_for_snapshot(kv)
         return results
 
-    whole, _ = make_job(2, snapshot_dir=str(tmp_path), snapshot_every=3).parallel(train)
+    whole, _ = make_job(2, checkpoint_dir=str(tmp_path), checkpoint_every=3).parallel(train)
     assert [loss for _, loss in whole] == [2, 4, 6, 8, 10]
     assert make_job(2, 2, resume=find_starting_point(str(tmp_path), "").resume).parallel(train) == [whole[3:]] * 2
 

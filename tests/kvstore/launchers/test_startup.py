@@ -60,7 +60,7 @@ def shares(monkeypatch, port):
 
     def start(settings, share, timeout):
         started.append(share)
-        return Mock(settings={"root_port": port, "resume": "[chosen]" if settings["snapshot_dir"] else ""})
+        return Mock(settings={"root_port": port, "resume": "[chosen]" if settings["checkpoint_dir"] else ""})
 
     monkeypatch.setattr(startup, "SupervisorHandle", start)
     return started
@@ -123,7 +123,7 @@ def test_the_supervisor_s_refusal_is_raised_in_the_worker(tmp_path):
 
 def test_a_job_beside_a_separate_one_leaves_its_checkpoints_alone(store, shares, tmp_path, monkeypatch):
     monkeypatch.setattr(os, "environ", of_torchrun(0) | {"KVSTORE_CHECKPOINT_DIR": str(tmp_path)})
-    monkeypatch.setattr(startup, "BESIDE_SEPARATE_JOBS", {"snapshot_dir": "", "resume": ""})
+    monkeypatch.setattr(startup, "BESIDE_SEPARATE_JOBS", {"checkpoint_dir": "", "resume": ""})
     with launched_job({}):
         assert os.environ["KVSTORE_CHECKPOINT_DIR"] == os.environ["KVSTORE_RESUME"] == ""
 
@@ -158,7 +158,7 @@ def test_a_silent_store_of_torchrun_is_named(monkeypatch):
 
 
 def test_a_checkpoint_directory_that_cannot_be_marked_is_refused(tmp_path):
-    job = {"snapshot_dir": str(tmp_path / "removed"), "job": "j", "resume": ""}
+    job = {"checkpoint_dir": str(tmp_path / "removed"), "job": "j", "resume": ""}
     with pytest.raises(CheckpointError, match="removed is not writable"), marked(job):
         pass
 

@@ -168,7 +168,7 @@ def test_the_momentum_warms_up_identically_on_any_number_of_servers_and_across_a
         wait_for_snapshot(store)
         return weights["w"].tolist(), store.joined_at
 
-    (whole, _), _ = make_job(2, 1, chunk_elements=512, snapshot_dir=str(tmp_path), snapshot_every=3).parallel(train)
+    (whole, _), _ = make_job(2, 1, chunk_elements=512, checkpoint_dir=str(tmp_path), checkpoint_every=3).parallel(train)
     resumed = make_job(2, 3, chunk_elements=512, resume=resume_text(latest_whole(tmp_path)))
     assert resumed.parallel(train) == [(whole, 3)] * 2
 

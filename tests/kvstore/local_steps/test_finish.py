@@ -71,5 +71,5 @@ def test_the_step_count_survives_a_short_round_and_another_interval(make_job, tm
     def resume(store):
         return store.joined_at, kvstore.LocalSteps(store, start(), 100).steps, store.user_state
 
-    make_job(2, 1, snapshot_dir=str(tmp_path), snapshot_every=3).parallel(train)
+    make_job(2, 1, checkpoint_dir=str(tmp_path), checkpoint_every=3).parallel(train)
     assert make_job(2, 1, resume=resume_text(latest_whole(tmp_path))).parallel(resume) == [(3, 12, {"epoch": 1})] * 2

@@ -80,7 +80,7 @@ def expected(steps: int) -> dict[str, Any]:
 @pytest.mark.parametrize("seed", range(12))
 def test_a_snapshot_is_one_moment_between_two_steps(seed: int, make_cluster: MakeCluster, tmp_path: Path) -> None:
     faults = Faults(delay=(0.001, 0.3), duplicate=0.05, disconnect=0.01 if seed % 2 else 0.0)
-    cluster = make_cluster(seed, 3, 2, faults, snapshot_dir=str(tmp_path), snapshot_every=4)
+    cluster = make_cluster(seed, 3, 2, faults, checkpoint_dir=str(tmp_path), checkpoint_every=4)
     cluster.set_optimizer("sgd", learning_rate=1, momentum=0.5)
     for key in ("w", "slow", "frozen"):
         cluster.init(key, np.zeros(ELEMENTS, np.float32))
@@ -108,7 +108,7 @@ def test_a_snapshot_is_one_moment_between_two_steps(seed: int, make_cluster: Mak
 @pytest.mark.parametrize("seed", range(6))
 def test_two_workers_ask_for_the_same_snapshot(seed: int, make_cluster: MakeCluster, tmp_path: Path) -> None:
     """Rank 0 was replaced, and rank 1 has not heard of it yet: both are answered, so both can ask for the next one."""
-    cluster = make_cluster(seed, 3, 2, Faults(delay=(0.001, 0.3)), snapshot_dir=str(tmp_path), snapshot_every=4)
+    cluster = make_cluster(seed, 3, 2, Faults(delay=(0.001, 0.3)), checkpoint_dir=str(tmp_path), checkpoint_every=4)
     cluster.set_optimizer("sgd", learning_rate=1, momentum=0.5)
     for key in ("w", "slow"):
         cluster.init(key, np.zeros(ELEMENTS, np.float32))
@@ -140,7 +140,7 @@ def test_by_default_a_smaller_model_gets_snapshots_more_often(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    cluster = make_cluster(workers=1, servers=1, snapshot_dir=str(tmp_path))
+    cluster = make_cluster(workers=1, servers=1, checkpoint_dir=str(tmp_path))
     cluster.init("w", np.zeros(ELEMENTS, np.float32))
     cluster.set_optimizer("sgd", learning_rate=1)
     (worker,) = cluster.workers
@@ -163,7 +163,7 @@ def test_by_default_a_smaller_model_gets_snapshots_more_often(
 
 @pytest.mark.parametrize("seed", range(6))
 def test_a_worker_that_starts_slowly_is_in_the_first_checkpoint(seed, make_cluster, tmp_path):
-    cluster = make_cluster(seed, 2, 2, Faults(delay=(0.001, 0.3)), snapshot_dir=str(tmp_path), snapshot_every=1)
+    cluster = make_cluster(seed, 2, 2, Faults(delay=(0.001, 0.3)), checkpoint_dir=str(tmp_path), checkpoint_every=1)
     cluster.set_optimizer("sgd", learning_rate=1)
     writers = []
     for worker in cluster.workers:  # rank 0 has announced and pushed before rank 1 declares the key
@@ -181,7 +181,7 @@ def test_a_worker_that_starts_slowly_is_in_the_first_checkpoint(seed, make_clust
 
 
 def test_a_joiner_is_not_told_of_earlier_checkpoints(make_cluster, tmp_path):
-    cluster = make_cluster(workers=2, servers=1, min_workers=1, snapshot_dir=str(tmp_path), snapshot_every=1)
+    cluster = make_cluster(workers=2, servers=1, min_workers=1, checkpoint_dir=str(tmp_path), checkpoint_every=1)
     cluster.init("w", np.zeros(ELEMENTS, np.float32))
     leader, lost = cluster.workers
     writer_of(cluster, leader, Calls(leader)).before_push([leader.keys["w"]], {})

@@ -269,11 +269,11 @@ def test_a_gossip_worker_behind_a_tunnel_is_warned_that_it_needs_an_address(sett
 @pytest.mark.parametrize(
     ("settings", "has_answered", "has_finished", "expected"),
     [
-        ({"snapshot_dir": "saved"}, True, False, (900.0, "KVSTORE_JOIN_TIMEOUT")),
+        ({"checkpoint_dir": "saved"}, True, False, (900.0, "KVSTORE_JOIN_TIMEOUT")),
         ({"min_workers": 1}, True, False, (900.0, "KVSTORE_JOIN_TIMEOUT")),
         ({}, True, False, (37.0, "KVSTORE_DEAD_AFTER")),
-        ({"snapshot_dir": "saved"}, True, True, (37.0, "KVSTORE_DEAD_AFTER")),
-        ({"snapshot_dir": "saved"}, False, False, (60.0, "KVSTORE_TIMEOUT")),
+        ({"checkpoint_dir": "saved"}, True, True, (37.0, "KVSTORE_DEAD_AFTER")),
+        ({"checkpoint_dir": "saved"}, False, False, (60.0, "KVSTORE_TIMEOUT")),
     ],
 )
 def test_join_waits_long_for_a_launcher_that_may_restart_its_worker(settings, has_answered, has_finished, expected):

@@ -324,7 +324,7 @@ class Layout:
         # Each process publishes its machine, and the ranks with which it shares the model.
         widest_ddp = max(ddps, key=lambda ddp: len(wrappers.ranks_of(ddp)), default=None)
         model_ranks = shards or ([rank] if widest_ddp is None else wrappers.ranks_of(widest_ddp))
-        checkpoint_path = config.resume or config.snapshot_dir
+        checkpoint_path = config.resume or config.checkpoint_dir
         # A checkpoint in which every process of a subgroup is a worker needs such a job to continue.
         per_process = bool(
             rank == 0
@@ -367,7 +367,7 @@ class Layout:
 
         # A store that the script creates later must not use these jobs' ports, checkpoints or dashboard.
         next_port = config.root_port and config.root_port + self.shards
-        BESIDE_SEPARATE_JOBS.update(snapshot_dir="", resume="", dashboard="off", root_port=next_port)
+        BESIDE_SEPARATE_JOBS.update(checkpoint_dir="", resume="", dashboard="off", root_port=next_port)
 
     def _start_separate_job(self, name: str, config: Config) -> None:
         """Create the store of a new job for the processes at this position in all replicas.
@@ -382,7 +382,7 @@ class Layout:
         if position and not self.job_per_shard:
             return
 
-        self._checkpoint_paths = {config.snapshot_dir, config.resume} - {""}
+        self._checkpoint_paths = {config.checkpoint_dir, config.resume} - {""}
         if used := self._checkpoint_paths & _USED_CHECKPOINTS:
             raise ConfigError(
                 f"a second training run would resume from the first one's checkpoint in {min(used)}: start each run "
@@ -490,7 +490,7 @@ def _check_sharded(replicas: list[list[int]], config: Config) -> None:
         raise ConfigError(
             f"the model is sharded over {sizes} processes: shard it the same way on every machine, or {USE_LAUNCH}"
         )
-    if config.snapshot_dir or config.resume:
+    if config.checkpoint_dir or config.resume:
         raise ConfigError(
             "under torchrun alone, periodic checkpoints do not cover a sharded model: unset KVSTORE_CHECKPOINT_DIR and "
             f"KVSTORE_RESUME, and call local.save_checkpoint and local.load_checkpoint, or {USE_LAUNCH}"

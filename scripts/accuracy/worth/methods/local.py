@@ -93,7 +93,7 @@ def train(
         if join_at:
             job_settings = {"max_workers": count, "initial_workers": initial_workers, "min_workers": 1}
         elif resume_at:
-            job_settings = {"snapshot_dir": folder, "snapshot_every": 1}
+            job_settings = {"checkpoint_dir": folder, "checkpoint_every": 1}
             if any(attempt(FromStep(resume_at, interrupt), job_settings)):
                 raise SystemExit(f"--resume-at: the job has ended before step {resume_at}; give an earlier one")
         workers = attempt(FromStep(join_at, may_join.set), job_settings)

@@ -140,7 +140,7 @@ def test_a_periodic_checkpoint_resumes_exactly(callback: Any, make_job: Any, tmp
         wait_for_snapshot(kv)
         return model.weight.tolist()
 
-    undisturbed = make_job(snapshot_dir=str(tmp_path), snapshot_every=2).parallel(train)
+    undisturbed = make_job(checkpoint_dir=str(tmp_path), checkpoint_every=2).parallel(train)
     assert make_job(resume=resume_text(latest_whole(tmp_path))).parallel(train) == undisturbed
 
 

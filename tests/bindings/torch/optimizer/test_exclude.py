@@ -59,7 +59,7 @@ def test_each_rank_resumes_with_its_own_parameters_and_their_momentum(make_job, 
         wait_for_snapshot(store)
         return weights
 
-    periodic = {"snapshot_dir": str(tmp_path), "snapshot_every": 3} if way == "periodic" else {}
+    periodic = {"checkpoint_dir": str(tmp_path), "checkpoint_every": 3} if way == "periodic" else {}
     whole = make_job(2, 1, **periodic).parallel(partial(run, resumed=False))
     resume = {"resume": resume_text(latest_whole(tmp_path))} if periodic else {}
     assert make_job(2, 1, **resume).parallel(partial(run, resumed=True)) == whole

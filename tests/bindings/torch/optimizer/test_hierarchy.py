@@ -197,7 +197,7 @@ def test_a_periodic_checkpoint_resumes_bit_for_bit(on_machines, tmp_path):
         wait_for_snapshot(store)
         return weights, store.joined_at
 
-    whole = on_machines("aab", train, snapshot_dir=str(tmp_path), snapshot_every=3)
+    whole = on_machines("aab", train, checkpoint_dir=str(tmp_path), checkpoint_every=3)
     weights, starts = zip(*whole, *on_machines("aab", train, resume=resume_text(latest_whole(tmp_path))), strict=True)
     the_same(weights)
     assert starts == (0, 0, 0, 3, 3, 3)

@@ -293,7 +293,7 @@ def test_a_resumed_script_that_loads_its_initial_weights_again_keeps_its_progres
         wait_for_snapshot(store)
         return resumed, run.weights()
 
-    make_job(2, 1, snapshot_dir=str(tmp_path), snapshot_every=2).parallel(partial(train, steps=12))
+    make_job(2, 1, checkpoint_dir=str(tmp_path), checkpoint_every=2).parallel(partial(train, steps=12))
     for resumed, end in make_job(2, 1, resume=resume_text(latest_whole(tmp_path))).parallel(partial(train, steps=4)):
         assert not torch.equal(resumed["0.weight"], model(1)[0].weight)
         assert_same(end, resumed)
@@ -313,7 +313,7 @@ def test_in_a_resumed_job_the_step_of_another_trainer_is_no_edit(make_job, tmp_p
             wait_for_snapshot(store)
         return (start - net[0].weight).mean().item()
 
-    make_job(2, 1, snapshot_dir=str(tmp_path), snapshot_every=2, timings=NO_WAITS).parallel(partial(train, steps=6))
+    make_job(2, 1, checkpoint_dir=str(tmp_path), checkpoint_every=2, timings=NO_WAITS).parallel(partial(train, steps=6))
     caplog.clear()
     job = make_job(2, 1, resume=resume_text(latest_whole(tmp_path)), timings=NO_WAITS)
     moved = job.parallel(partial(train, steps=2))

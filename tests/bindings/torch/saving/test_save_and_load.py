@@ -66,7 +66,9 @@ def test_load_and_resume_continue_bit_for_bit_from_either_layout(make_job, tmp_p
     make_job = partial(make_job, timings=NO_WAITS)
     directory.mkdir()
     every = 3 if way == "LocalSteps" else 6
-    undisturbed = make_job(2, 2, snapshot_dir=str(directory), snapshot_every=every).parallel(partial(work, save=file))
+    undisturbed = make_job(2, 2, checkpoint_dir=str(directory), checkpoint_every=every).parallel(
+        partial(work, save=file)
+    )
     weights = [result[-1] for result in undisturbed]
     caplog.clear()
     expected = [(7, {"step": 7}, own) for own in weights]
@@ -122,7 +124,7 @@ def test_each_rank_gets_its_own_state_back_beside_a_replicated_model(make_job, t
         return own.item()
 
     (directory := tmp_path / "periodic").mkdir()
-    make_job(2, snapshot_dir=str(directory), snapshot_every=2).parallel(partial(work, value=10))
+    make_job(2, checkpoint_dir=str(directory), checkpoint_every=2).parallel(partial(work, value=10))
     for path in (tmp_path / "saved", directory):
         assert make_job(2, resume=find_starting_point("", str(path)).resume).parallel(partial(work, value=0)) == [
             10,

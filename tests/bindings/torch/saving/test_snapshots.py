@@ -73,7 +73,7 @@ def test_a_resumed_training_ends_bit_for_bit(
     make_job: Any, tmp_path: Path, way: str, codec: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     work = partial(train, way=way, codec=codec)
-    undisturbed = make_job(2, 2, snapshot_dir=str(tmp_path), snapshot_every=5, timings=NO_WAITS).parallel(work)
+    undisturbed = make_job(2, 2, checkpoint_dir=str(tmp_path), checkpoint_every=5, timings=NO_WAITS).parallel(work)
     caplog.clear()  # kernels may have been compiled
     resumed = make_job(2, 3, resume=resume_text(latest_whole(tmp_path)), timings=NO_WAITS).parallel(work)
     assert resumed == [[5, digest] for _, digest in undisturbed]
@@ -83,7 +83,7 @@ def test_a_resumed_training_ends_bit_for_bit(
 def test_the_model_is_a_part_of_the_snapshot_and_reaches_new_ranks(
     make_job: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    make_job(snapshot_dir=str(tmp_path), snapshot_every=3).parallel(partial(train, keeps=False))
+    make_job(checkpoint_dir=str(tmp_path), checkpoint_every=3).parallel(partial(train, keeps=False))
     assert caplog.text.count("call register_state(scheduler)") == 1
     latest_whole(tmp_path).part(1).unlink()
     first, second = make_job(2, resume=resume_text(latest_whole(tmp_path))).parallel(train)
@@ -106,7 +106,7 @@ def test_a_rank_added_on_resume_is_told_that_its_scheduler_has_no_state(
             local.step()
             wait_for_snapshot(kv)
 
-    make_job(1, 1, snapshot_dir=str(tmp_path), snapshot_every=5).parallel(work)
+    make_job(1, 1, checkpoint_dir=str(tmp_path), checkpoint_every=5).parallel(work)
     make_job(2, 1, resume=resume_text(latest_whole(tmp_path))).parallel(work)
     assert "worker 1 resumes at round 5 without the state of LambdaLR" in caplog.text
     assert "worker 0 resumes" not in caplog.text
@@ -117,7 +117,7 @@ def test_a_job_that_loses_a_server_and_then_a_worker_ends_bit_for_bit(
     make_job: Any, run_job: Any, preloaded: list[str]
 ) -> None:
     (_, digest), _ = make_job(2).parallel(train)
-    options = ["--snapshot-every", "3", "--restarts", "2"]
+    options = ["--checkpoint-every", "3", "--max-restarts", "2"]
     with run_job.start(train_until_killed, uses=[train, wait_for_snapshot], options=options, python=preloaded) as job:
         for number, role in ((4, "server"), (7, "worker")):
             job.wait_for(f"waiting{number}.0"), job.wait_for(f"waiting{number}.1")
@@ -191,7 +191,7 @@ def test_what_else_a_script_has_goes_on(make_job: Any, tmp_path: Path, case: str
             wait_for_snapshot(kv)
         return net.weight.tolist(), mean.module.weight.tolist()
 
-    undisturbed = make_job(snapshot_dir=str(tmp_path), snapshot_every=4).parallel(work)
+    undisturbed = make_job(checkpoint_dir=str(tmp_path), checkpoint_every=4).parallel(work)
     assert make_job(resume=resume_text(latest_whole(tmp_path))).parallel(work) == undisturbed
 
 
@@ -199,18 +199,18 @@ def test_an_inner_optimizer_that_is_lost_is_told_of(
     make_job: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     work = partial(train, way="LocalSteps", keeps=False)
-    make_job(snapshot_dir=str(tmp_path), snapshot_every=5).parallel(work)
+    make_job(checkpoint_dir=str(tmp_path), checkpoint_every=5).parallel(work)
     make_job(resume=resume_text(latest_whole(tmp_path))).parallel(work)
     assert caplog.text.count("optimizer starts without state") == 1
 
 
 def test_a_missing_folder_is_named_each_time(make_job: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    make_job(snapshot_dir=str(tmp_path / "removed"), snapshot_every=4).parallel(train)
+    make_job(checkpoint_dir=str(tmp_path / "removed"), checkpoint_every=4).parallel(train)
     assert caplog.text.count(f"worker 0 cannot find the directory {tmp_path / 'removed'}") == 2
 
 
 def test_a_forgotten_scheduler_is_told_of_long_before_the_first_snapshot(
     make_job: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    make_job(snapshot_dir=str(tmp_path), snapshot_every=1000).parallel(partial(train, keeps=False))
+    make_job(checkpoint_dir=str(tmp_path), checkpoint_every=1000).parallel(partial(train, keeps=False))
     assert caplog.text.count("call register_state(scheduler)") == 1

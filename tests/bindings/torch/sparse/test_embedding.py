@@ -162,7 +162,7 @@ def train_until(rounds, store="dist_sync", kills=False):
 
 def test_a_periodic_checkpoint_outlasts_other_servers_and_a_killed_worker(make_job, run_job, preloaded, tmp_path):
     (folder := tmp_path / "checkpoints").mkdir()
-    (store,) = make_job(1, 2, snapshot_dir=str(folder), snapshot_every=3).stores
+    (store,) = make_job(1, 2, checkpoint_dir=str(folder), checkpoint_every=3).stores
     _, *expected = train_until(5, store)
     wait_for_snapshot(store)
     options = ["--resume", str(folder), "--max-restarts", "1", "--checkpoint-every", "100"]

@@ -92,7 +92,7 @@ def test_a_job_that_resumed_from_a_file_restarts_from_its_own_checkpoints(make_j
         return kv.joined_at
 
     start = find_starting_point(str(directory), str(file))
-    assert make_job(resume=start.resume, snapshot_dir=start.directory, snapshot_every=4).parallel(train) == [1]
+    assert make_job(resume=start.resume, checkpoint_dir=start.directory, checkpoint_every=4).parallel(train) == [1]
     assert "round 4" in find_starting_point(str(directory), str(file)).description
     job.parallel(lambda kv: step_and_save(kv, file))
     with pytest.raises(ConfigError, match="does not continue"):

@@ -43,7 +43,7 @@ def start(tmp_path):
         found = job.serve(workers, 1, settings | {"checkpoint_dir": str(saved), "resume": resume})
         job.config = read_config({}, **found)
         absent = str(tmp_path / "absent")
-        job.remote = structs.replace(job.config, snapshot_dir=absent, resume=resume.replace(str(saved), absent))
+        job.remote = structs.replace(job.config, checkpoint_dir=absent, resume=resume.replace(str(saved), absent))
         ranks = range(job.config.initial_workers or workers)
         configs = [structs.replace(job.remote if rank in remote else job.config, worker_id=rank) for rank in ranks]
         with ThreadPoolExecutor(workers) as pool:
@@ -144,7 +144,7 @@ def test_an_unwritable_disk_is_one_warning(start, state, caplog, tmp_path):
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_a_directory_of_the_same_name_is_shared_only_if_the_servers_write_there(tmp_path, state, is_shared):
     (saved := tmp_path / "saved").mkdir()
-    files = OwnFiles(Config(snapshot_dir=str(saved), gateway=True), SimpleNamespace(rank=1, job="a", incarnation=0))
+    files = OwnFiles(Config(checkpoint_dir=str(saved), gateway=True), SimpleNamespace(rank=1, job="a", incarnation=0))
     for number in (1, 2, 3):
         checkpoint = PeriodicCheckpoint(saved, number, job_hash("a"), 1)
         files.write(checkpoint, Checkpoint())

@@ -95,7 +95,7 @@ def test_what_the_script_does_not_take_up_is_told_once(
 def test_without_an_optimizer_there_is_one_warning_and_training_goes_on(
     make_job: MakeJob, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    store = make_job(snapshot_dir=str(tmp_path), snapshot_every=1).stores[0]
+    store = make_job(checkpoint_dir=str(tmp_path), checkpoint_every=1).stores[0]
     store.init("w", np.zeros(4, np.float32))
     for _ in range(5):
         store.pushpull("w", np.ones(4, np.float32))
@@ -107,7 +107,7 @@ def test_without_an_optimizer_there_is_one_warning_and_training_goes_on(
 
 
 def test_a_resumed_job_counts_on(make_job: MakeJob, saved: str, tmp_path: Path) -> None:
-    store = make_job(resume=saved, snapshot_dir=str(tmp_path), snapshot_every=3).stores[0]
+    store = make_job(resume=saved, checkpoint_dir=str(tmp_path), checkpoint_every=3).stores[0]
     store.set_optimizer("sgd", learning_rate=0.5, momentum=0.5)
     store.init("w", np.zeros(4, np.float32))
     for _ in range(4):  # the snapshot is taken as the next round begins
@@ -134,7 +134,7 @@ def train(codec: str, total: int = 6) -> Callable[[Any], bytes]:
 def test_compression_goes_on_bit_for_bit(
     make_job: MakeJob, tmp_path: Path, codec: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    undisturbed = make_job(2, 2, snapshot_dir=str(tmp_path), snapshot_every=3).parallel(train(codec))
+    undisturbed = make_job(2, 2, checkpoint_dir=str(tmp_path), checkpoint_every=3).parallel(train(codec))
     caplog.clear()  # kernels may have been compiled
     assert make_job(2, 1, resume=resume_text(latest_whole(tmp_path))).parallel(train(codec)) == undisturbed
     assert not caplog.messages
@@ -146,7 +146,7 @@ def test_all_ranks_write_when_the_clock_of_rank_0_says_so(
     monkeypatch.setattr(
         "kvstore.distributed.checkpoint.periodic.MIN_INTERVAL_SECONDS", 30.0
     )  # no other one, however slow this is
-    job = make_job(3, 2, snapshot_dir=str(tmp_path))
+    job = make_job(3, 2, checkpoint_dir=str(tmp_path))
     job.parallel(train("2bit", 2))
     job.stores[0]._checkpoints._writer._last_time -= 30
     job.parallel(train("2bit"))
@@ -157,7 +157,7 @@ def test_all_ranks_write_when_the_clock_of_rank_0_says_so(
 def test_files_of_workers_that_are_damaged_missing_or_left_over(
     make_job: MakeJob, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    make_job(2, snapshot_dir=str(tmp_path), snapshot_every=1).parallel(train("2bit", 5))
+    make_job(2, checkpoint_dir=str(tmp_path), checkpoint_every=1).parallel(train("2bit", 5))
     assert {path.name.partition(".")[0] for path in tmp_path.iterdir()} == {"round-3", "round-4"}
     caplog.clear()
     latest = latest_whole(tmp_path)
@@ -185,14 +185,14 @@ def test_a_snapshot_follows_where_its_round_is_left_out(make_job: MakeJob, tmp_p
         store.pushpull("w", np.ones((100, 100), np.float32))
         wait_for_snapshot(store)
 
-    make_job(2, snapshot_dir=str(tmp_path), snapshot_every=3).parallel(work)
+    make_job(2, checkpoint_dir=str(tmp_path), checkpoint_every=3).parallel(work)
     assert latest_whole(tmp_path).round == 4
 
 
 def test_it_is_told_once_that_new_keys_hold_snapshots_up(
     make_job: MakeJob, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    store = make_job(snapshot_dir=str(tmp_path)).stores[0]
+    store = make_job(checkpoint_dir=str(tmp_path)).stores[0]
     train("2bit")(store)
     store.init("new", np.zeros(4, np.float32))
     store._checkpoints._writer._step_began -= 61
@@ -202,7 +202,7 @@ def test_it_is_told_once_that_new_keys_hold_snapshots_up(
 
 
 def test_a_worker_that_has_sent_its_whole_residual_has_not_lost_its_file(make_job: MakeJob, tmp_path: Path) -> None:
-    store = make_job(snapshot_dir=str(tmp_path), snapshot_every=2).stores[0]
+    store = make_job(checkpoint_dir=str(tmp_path), checkpoint_every=2).stores[0]
     train("2bit", 3)(store)
     store.clear_gradient_compression()
     for _ in range(2):

@@ -143,6 +143,8 @@ def test_a_resumed_job_keeps_its_merge(make_job, tmp_path, sync_every, source, b
             store.save(tmp_path / "servers")
         return weights["w"]
 
-    make_job(2, 1, snapshot_dir=str(tmp_path), snapshot_every=2).parallel(lambda store: train(store, 3, **began_with))
+    make_job(2, 1, checkpoint_dir=str(tmp_path), checkpoint_every=2).parallel(
+        lambda store: train(store, 3, **began_with)
+    )
     resumed = make_job(2, 2, **({"resume": resume_text(latest_whole(tmp_path))} if source == "periodic" else {}))
     np.testing.assert_allclose(resumed.parallel(lambda store: train(store, 4)), [4 * step] * 2, rtol=0.05)

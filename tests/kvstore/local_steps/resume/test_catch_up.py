@@ -125,7 +125,7 @@ def test_deadline_does_not_complete_a_round_with_fewer_than_min_workers(make_job
 
 
 def test_periodic_checkpoint_has_the_weights_and_step_of_a_round_that_a_worker_missed(make_job, tmp_path):
-    job = make_job(2, 2, chunk_elements=4096, snapshot_dir=str(tmp_path), snapshot_every=3)
+    job = make_job(2, 2, chunk_elements=4096, checkpoint_dir=str(tmp_path), checkpoint_every=3)
     punctual, late = job.parallel(lambda store: Trainer(store, round_deadline=0.1))
     expected = {name: array.copy() for name, array in punctual.train(12).weights.items()}
     wait_for_snapshot(punctual.train(16).store)

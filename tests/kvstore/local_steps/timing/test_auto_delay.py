@@ -183,7 +183,7 @@ def test_training_continues_while_the_snapshot_is_encoded(make_job, may_encode, 
         local.step(weights)
         return weights["w"]
 
-    settings = {"snapshot_dir": str(tmp_path)} if has_checkpoints else {}
+    settings = {"checkpoint_dir": str(tmp_path)} if has_checkpoints else {}
     (weights,) = make_job(1, 1, chunk_elements=4096, queue_bytes=65536, **settings).parallel(train)
     assert (weights == 2 + 2).all()
 

@@ -94,7 +94,7 @@ def test_a_resumed_job_begins_with_its_rounds(make_job, tmp_path, settings, work
             wait_for_snapshot(store)
         return trainer.lengths[90]
 
-    length, _ = make_job(2, 1, snapshot_dir=str(tmp_path), snapshot_every=1).parallel(train)
+    length, _ = make_job(2, 1, checkpoint_dir=str(tmp_path), checkpoint_every=1).parallel(train)
     resumed = make_job(workers, 1, resume=resume_text(latest_whole(tmp_path)))
     trainers = resumed.parallel(lambda store: Auto(store, **settings).finish(140))
     assert length > 6 and set(trainers[-1].lengths.values()) == {length}
@@ -257,4 +257,4 @@ def test_checkpoints_are_announced_a_round_ahead_once_a_delay_is_set(make_job, t
         trainer.train(20)
         return announced
 
-    assert make_job(1, 1, snapshot_dir=str(tmp_path)).parallel(train) == [[9, 27]]
+    assert make_job(1, 1, checkpoint_dir=str(tmp_path)).parallel(train) == [[9, 27]]

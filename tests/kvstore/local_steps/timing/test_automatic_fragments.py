@@ -160,7 +160,7 @@ def test_a_resumed_job_has_the_progress_that_the_fragments_had_not_sent(make_job
         Trainer(store).train(6 * EVERY + 5)
         wait_for_snapshot(store)
 
-    make_job(2, 1, snapshot_dir=str(tmp_path), snapshot_every=1).parallel(train)
+    make_job(2, 1, checkpoint_dir=str(tmp_path), checkpoint_every=1).parallel(train)
     resumed = make_job(2, 1, resume=resume_text(latest_whole(tmp_path)))
     trainers = resumed.parallel(lambda store: Trainer(store))
     assert trainers[0].local.steps > SPLIT_AT

@@ -64,7 +64,7 @@ def written(make_job, tmp_path):
     """Both kinds of checkpoint after round 2, by two servers. Round 3 has run since."""
     folder = tmp_path / "periodic"
     folder.mkdir()
-    kv = make_job(1, 2, chunk_elements=64, snapshot_dir=str(folder), snapshot_every=2).stores[0]
+    kv = make_job(1, 2, chunk_elements=64, checkpoint_dir=str(folder), checkpoint_every=2).stores[0]
     start(kv)
     train(kv, ROUNDS[:2])
     kv.save(tmp_path / "saved.ckpt")

@@ -138,7 +138,9 @@ def test_a_job_with_other_workers_reads_the_rest(make_job, tmp_path, periodic, w
             script.local.load_checkpoint(tmp_path)
         return script.local.steps, script.complete_epoch().seen
 
-    before = make_job(2, **({"snapshot_dir": str(tmp_path), "snapshot_every": "3"} if periodic else {})).parallel(save)
+    before = make_job(2, **({"checkpoint_dir": str(tmp_path), "checkpoint_every": "3"} if periodic else {})).parallel(
+        save
+    )
     after = make_job(workers, **({"resume": resume_text(latest_whole(tmp_path))} if periodic else {})).parallel(resume)
     counted = indices(*(seen[: after[0][0]] for seen in before))
     assert counted and set(counted + indices(*(seen for _, seen in after))) == set(range(SIZE))

@@ -73,7 +73,7 @@ def test_checkpoints_have_the_excluded_tensors_of_each_rank(make_job, tmp_path, 
         assert run.local.steps == (8 if way == "periodic" else 6)
         return run.train(13).values()
 
-    whole = make_job(2, 1, snapshot_dir=str(tmp_path), snapshot_every=2).parallel(first)
+    whole = make_job(2, 1, checkpoint_dir=str(tmp_path), checkpoint_every=2).parallel(first)
     resume = {"resume": resume_text(latest_whole(tmp_path))} if way == "periodic" else {}
     assert make_job(2, 1, **resume).parallel(second) == whole
 

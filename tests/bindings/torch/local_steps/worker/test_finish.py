@@ -118,7 +118,7 @@ def test_after_a_resume_that_leaves_no_step_to_take(make_job, tmp_path):
         Run(store).train(12)
         wait_for_snapshot(store)
 
-    make_job(2, 1, snapshot_dir=str(tmp_path), snapshot_every=2).parallel(first)
+    make_job(2, 1, checkpoint_dir=str(tmp_path), checkpoint_every=2).parallel(first)
     results = make_job(2, 1, resume=resume_text(latest_whole(tmp_path))).parallel(lambda s: Run(s).train(8).finish())
     (first, final), (second, same) = results
     assert final == same == first != second
@@ -243,7 +243,7 @@ def test_a_job_that_was_stopped_trains_on_when_it_resumes(make_job, tmp_path):
         run = Run(store)
         return run.local.steps, run.local.should_stop, run.train(12).local.should_stop
 
-    make_job(2, 1, heartbeat=0.05, snapshot_dir=str(tmp_path), snapshot_every=2).parallel(stop)
+    make_job(2, 1, heartbeat=0.05, checkpoint_dir=str(tmp_path), checkpoint_every=2).parallel(stop)
     assert make_job(2, 1, resume=resume_text(latest_whole(tmp_path))).parallel(resume) == [(8, False, False)] * 2
 
 

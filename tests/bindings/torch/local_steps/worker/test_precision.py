@@ -100,7 +100,7 @@ def test_a_joiner_of_another_dtype_trains(make_job, dtypes, lost):
 @SCHEDULES
 @pytest.mark.costly
 def test_a_job_resumes_with_the_dtypes_swapped(make_job, tmp_path, dtypes, schedule):
-    job = make_job(2, snapshot_dir=str(tmp_path), snapshot_every=2)
+    job = make_job(2, checkpoint_dir=str(tmp_path), checkpoint_every=2)
     job.parallel(lambda kv: wait_for_snapshot(Run(kv, dtypes[kv.rank], **schedule).train(11).store))
     job = make_job(2, resume=resume_text(latest_whole(tmp_path)))
     runs = job.parallel(lambda kv: Run(kv, dtypes[1 - kv.rank], **schedule))

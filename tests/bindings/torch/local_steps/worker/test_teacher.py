@@ -115,7 +115,7 @@ def periodic_job(make_job, folder, work, workers=2, every=2):
         wait_for_snapshot(store)
         return result
 
-    job = make_job(workers, 1, snapshot_dir=str(folder), snapshot_every=every)
+    job = make_job(workers, 1, checkpoint_dir=str(folder), checkpoint_every=every)
     results = job.parallel(checkpointed)
     return results, resume_text(latest_whole(folder))
 
