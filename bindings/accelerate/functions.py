@@ -192,8 +192,7 @@ def use_local_steps(
         **settings: Further settings, which `kvstore.bindings.torch.LocalSteps` describes: `delay`, `fragments`,
             `outer_lr`, `outer_momentum`, `outer_merge`, `auto_scale`, `compression_params`, `balance`,
             `round_deadline`, `outlier_factor`, `cpu_offload`, `run_name`, `kvstore`, `replica_size`, `auto_resume`,
-            `exclude`, `weight_copies`, `sync_frozen` and `detect_edits`, and the aliases `every`, `learning_rate` and
-            `momentum`.
+            `exclude`, `weight_copies`, `sync_frozen` and `detect_edits`.
 
     Returns:
         The handle of the run. It follows the optimizer's steps automatically.

@@ -45,7 +45,7 @@ from kvstore.bindings.torch.model.parameters import Exclusion
 from kvstore.bindings.torch.model.sharding import independent_replicas
 from kvstore.errors import ConfigError, ParameterError
 from kvstore.local_steps.rounds.bits import DefaultCodec, is_default_codec
-from kvstore.local_steps.settings import STANDARD_NAMES, Interface, Settings, names_of
+from kvstore.local_steps.settings import Interface, Settings, names_of
 from kvstore.terminal import inform
 from kvstore.wording import is_configured_by_launcher, setting
 
@@ -115,7 +115,7 @@ class LocalTraining(LifeCycle):
             arguments["exclude"] = list(arguments["exclude"])
 
         self.settings = Settings.parse(arguments, interface)
-        self.given = {STANDARD_NAMES[name] for name in arguments}
+        self.given = set(arguments)
         self._interface = interface
         self.loader: SharedLoader | None = None
         self._randomness: OwnRandomness | None = None

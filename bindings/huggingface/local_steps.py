@@ -71,7 +71,6 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
     sent then, so a worker with other frozen parameters is refused.
 
     Args:
-        every: An alias of `sync_every`. Default: None.
         sync_every: The number of optimizer steps between rounds, or "auto" for the shortest round whose communication
             can overlap with training. Default: None, which means 100.
         share_data: True divides the training data among the processes that are present, and ends the job and its
@@ -86,9 +85,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         **settings: Further settings, which `kvstore.bindings.torch.LocalSteps` describes: `delay`, `fragments`,
             `outer_lr`, `outer_momentum`, `outer_merge`, `auto_scale`, `compression_params`, `balance`,
             `round_deadline`, `outlier_factor`, `cpu_offload`, `run_name`, `kvstore`, `replica_size`, `auto_resume`,
-            `exclude`, `weight_copies`, `sync_frozen` and `detect_edits`, and the aliases `learning_rate` and
-            `momentum`. Here `sync_frozen` defaults to None, and `run_name` to the Trainer's `output_dir`. The optimizer
-            and the DDP wrapper come from the Trainer.
+            `exclude`, `weight_copies`, `sync_frozen` and `detect_edits`. Here `sync_frozen` defaults to None, and
+            `run_name` to the Trainer's `output_dir`. The optimizer and the DDP wrapper come from the Trainer.
 
     Raises:
         ParameterError: A setting is unknown or invalid. The codec, and settings that depend on the codec or the model,
@@ -116,9 +114,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
     def __init__(
         self,
-        every: Interval | None = None,
-        *,
         sync_every: Interval | None = None,
+        *,
         share_data: bool = False,
         divide_accumulation: bool | None = None,
         gather_within_replica: bool = False,

@@ -71,8 +71,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             `delay="auto"` needs them.
         **settings: Further settings, which `kvstore.bindings.torch.LocalSteps` describes: `auto_scale`, `balance`,
             `round_deadline`, `outlier_factor`, `cpu_offload`, `run_name`, `auto_resume`, `exclude`, `weight_copies`,
-            `sync_frozen` and `detect_edits`, and the aliases `learning_rate` and `momentum`. Here `run_name` defaults
-            to the Trainer's `default_root_dir`. The optimizers and the DDP wrapper come from the Trainer.
+            `sync_frozen` and `detect_edits`. Here `run_name` defaults to the Trainer's `default_root_dir`. The
+            optimizers and the DDP wrapper come from the Trainer.
 
     Raises:
         ParameterError: A setting is unknown or invalid. The codec is checked only in `fit`.

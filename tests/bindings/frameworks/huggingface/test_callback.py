@@ -54,7 +54,7 @@ def test_only_trainable_parameters_are_averaged(callback: Any, make_job: Any, mo
             model.weight.fill_(kv.rank)
             model.bias.fill_(kv.rank)
         model.weight.requires_grad = False  # as beneath LoRA's adapters
-        local, state = callback(every=2, kvstore=kv, compression_params=None), SimpleNamespace(max_steps=4)
+        local, state = callback(sync_every=2, kvstore=kv, compression_params=None), SimpleNamespace(max_steps=4)
         local.on_train_begin(ALONE, state, None, model=model, optimizer=None)
         found = []
         for _ in range(4):
@@ -130,7 +130,7 @@ def test_a_periodic_checkpoint_resumes_exactly(callback: Any, make_job: Any, tmp
         model = torch.nn.Linear(3, 1)
         adam = torch.optim.Adam(model.parameters())
         schedule = torch.optim.lr_scheduler.LinearLR(adam, total_iters=8)
-        local = callback(every=2, kvstore=kv, compression_params=None)
+        local = callback(sync_every=2, kvstore=kv, compression_params=None)
         state = SimpleNamespace(max_steps=8, global_step=0)
         local.on_train_begin(ALONE, state, None, model=model, optimizer=adam, lr_scheduler=schedule)
         for _ in range(state.global_step, state.max_steps):
