@@ -51,7 +51,6 @@ from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
 from kvstore.bindings.torch.model.parameters import Exclude, Source, refused
 from kvstore.bindings.torch.weight_copies.copies import WeightCopies
 from kvstore.bindings.torch.weight_copies.named import Names
-from kvstore.compat.framework_members import EarlierFrameworkMembers
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
 from kvstore.group.description import Subject
@@ -77,7 +76,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, IterableDataset
 
 
-class LocalSteps(FixedSettings, EarlierFrameworkMembers):
+class LocalSteps(FixedSettings):
     """Trains replicas of a model independently, and synchronizes them every `sync_every` steps.
 
     This is DiLoCo (arXiv 2311.08105). In a round, each replica pushes its pseudo-gradient: the global weights minus its
@@ -93,13 +92,18 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
 
     Args:
         model: A module, wrapped or not, or parameters with or without names. Frozen parameters are not sent in rounds.
-        every: An alias of `sync_every`. Default: None.
+        sync_every: The number of optimizer steps between rounds. "auto" takes the shortest round whose communication
+            and CPU work can overlap with training, and keeps adapting it. Default: None, which means 100.
         kvstore: A synchronous store, or the name of one. No other binding may use it. Default: "dist_sync".
         compression_params: The codec for the rounds: its name, or a mapping with its `type` and parameters.
             `gradkv codecs` lists the codecs. None sends full precision. Default: `{"type": "auto"}`, which sends two
             bits per element.
-        learning_rate: An alias of `outer_lr`. Default: None.
-        momentum: An alias of `outer_momentum`. Default: None.
+        outer_lr: The learning rate of the outer optimizer, SGD with Nesterov momentum. Default: None, which means 1.
+            With a merge other than "scaled", it means DiLoCo's 0.7 if `outer_momentum` is given and is not 0.
+        outer_momentum: The momentum of the outer optimizer. Default: None, which leaves it to `auto_scale` if that is
+            on, and otherwise means 0. There are two exceptions with a merge other than "scaled", a fixed `sync_every`
+            and no error feedback. With `outer_lr`, it is 0.9 in rounds of at least 50 steps. Without `outer_lr`, it
+            warms up to 0.5 over 16 rounds, if they have at least 30 steps.
         delay: The number of steps between starting a round and applying its result, less than `sync_every`. Training
             continues meanwhile. "auto" follows the measured duration of the rounds, up to a third of `sync_every`.
             `sync_every="auto"` allows only "auto" and 0. Default: None, which means 0, or "auto" with
@@ -112,17 +116,9 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
             `add_interval`. Until then the script may rely on every value of `steps`.
         optimizer: The inner optimizer, or a sequence of them, or () if there is none yet (see `add_optimizer`). Its
             steps are observed to detect edits, and its state is reset if the replica is faulty. `register_state`
-            includes it in checkpoints. Default: None, which hooks and searches for all optimizers of the process.
+            includes it in checkpoints. It is required. Default: None, which is refused.
         ddp: The DDP wrapper, or a sequence of them, if `model` neither is nor contains it. Pass () if there is none
             (see `add_ddp`). Default: None, which searches for wrappers if the process has a process group.
-        sync_every: The number of optimizer steps between rounds. "auto" takes the shortest round whose communication
-            and CPU work can overlap with training, and keeps adapting it. Default: None, which means 100.
-        outer_lr: The learning rate of the outer optimizer, SGD with Nesterov momentum. Default: None, which means 1.
-            With a merge other than "scaled", it means DiLoCo's 0.7 if `outer_momentum` is given and is not 0.
-        outer_momentum: The momentum of the outer optimizer. Default: None, which leaves it to `auto_scale` if that is
-            on, and otherwise means 0. There are two exceptions with a merge other than "scaled", a fixed `sync_every`
-            and no error feedback. With `outer_lr`, it is 0.9 in rounds of at least 50 steps. Without `outer_lr`, it
-            warms up to 0.5 over 16 rounds, if they have at least 30 steps.
         outer_merge: How the servers merge the pseudo-gradients. "scaled" flattens the singular values of their mean,
             and lengthens it with the number of replicas. "spectral" takes the square roots of the singular values, and
             keeps about the norm. "mean" is the plain mean. Default: None, which means "scaled", or "mean" if `outer_lr`
@@ -170,8 +166,8 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
             does not under `gradkv launch -- torchrun --standalone`.
 
     Raises:
-        ParameterError: A setting is invalid, or a codec with error feedback is combined with outer momentum or with a
-            merge other than the mean.
+        ParameterError: `optimizer` is missing, a setting is invalid, or a codec with error feedback is combined with
+            outer momentum or with a merge other than the mean.
         UnknownNameError: The codec or the store is not registered.
         NotSupportedError: Compression is requested on the store 'local', which has none. Use 'device'.
         ConfigError: The store is asynchronous, or the model would still communicate between replicas in every step.
@@ -203,20 +199,17 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
     def __init__(
         self,
         model: Source,
-        every: Interval | None = None,
+        sync_every: Interval | None = None,
         kvstore: Store = "dist_sync",
         compression_params: Compression | None = AUTO,
-        learning_rate: float | None = None,
-        momentum: float | None = None,
+        outer_lr: float | None = None,
+        outer_momentum: float | None = None,
         delay: Delay | None = None,
         fragments: int | None = None,
         balance: bool | None = None,
         *,
         optimizer: Optimizer | Iterable[Optimizer] | None = None,
         ddp: nn.Module | Iterable[nn.Module] | None = None,
-        sync_every: Interval | None = None,
-        outer_lr: float | None = None,
-        outer_momentum: float | None = None,
         outer_merge: Merge | None = None,
         auto_scale: AutoScaleSetting = None,
         round_deadline: float | str | timedelta | None = None,
@@ -230,9 +223,13 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         cpu_offload: bool = False,
         run_name: str | None = None,
     ) -> None:
-        # A script may have passed its optimizer as the second positional argument.
-        if isinstance(every, Optimizer):
-            raise refused("every", type(every).__name__, "a number of steps: write LocalSteps(model, optimizer=...)")
+        # Python's own error for a required keyword would not say what to write.
+        if optimizer is None:
+            allowed = (
+                "the optimizer that trains the model, as a keyword: LocalSteps(model, optimizer=optimizer). If it is "
+                "created later, pass optimizer=(), and call local.add_optimizer(optimizer) before its first step"
+            )
+            raise refused("optimizer", None, allowed)
         settings = Settings.parse(settings_among(locals()), Interface.TORCH)
         settings.check_codec()
 
@@ -496,7 +493,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         """Include objects other than the model in checkpoints, such as the inner optimizer and its scheduler.
 
         In a resumed job and on a replacement worker, this call also loads their state. Call it before the first step.
-        From then on, call `local.step()` after their own `step`. `keep` is an alias.
+        From then on, call `local.step()` after their own `step`.
 
         Args:
             *stateful_objects: Objects of this process with `state_dict` and `load_state_dict`.
@@ -512,8 +509,6 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         self._steps.settings.update_schedules()
         self._copies.align()
         self._steps.scale_optimizers()
-
-    keep = register_state
 
     def register_average(self, average: Any) -> None:
         """Include a moving average of the weights in checkpoints, and have `finish` make it equal in all processes.

@@ -5,11 +5,10 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 
 from kvstore.bindings.torch.description.optimizer import Hyperparameters
-from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
 from kvstore.bindings.torch.local_steps.collectives import CollectiveWatch
 from kvstore.bindings.torch.local_steps.data.samples import Samples, warn_if_elastic
@@ -22,7 +21,6 @@ from kvstore.bindings.torch.local_steps.replica.layout import Layout
 from kvstore.bindings.torch.local_steps.worker.recovery import recover
 from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
 from kvstore.bindings.torch.model.parameters import Parameters, is_sharded
-from kvstore.errors import ParameterError
 from kvstore.group.description import Part, Subject
 from kvstore.local_steps.auto_scale.rule import Scaling
 from torch.profiler import record_function
@@ -78,7 +76,7 @@ class ReplicaSteps:
         self.scale_optimizers()
 
     def scale_optimizers(self, will_scale: bool = False) -> None:
-        """Hook the given optimizers, or else the registered ones, so that they apply the factors of `auto_scale`.
+        """Hook the given optimizers so that they apply the factors of `auto_scale`.
 
         This does nothing if `auto_scale` is off, unless `will_scale` says that it is about to be turned on.
         """
@@ -86,10 +84,6 @@ class ReplicaSteps:
             return
 
         self.inner_scaling.add(self._optimizers.given)
-        if not self._optimizers.are_given:
-            for stateful in self._checkpoints.registered:
-                with suppress(ParameterError):  # The object is not an optimizer.
-                    self.inner_scaling.add([unwrap(stateful)])
 
     def note_obstacle(self) -> None:
         """Tell the worker's engine why `auto_scale` cannot be applied to the optimizers known so far, or that it can.

@@ -20,7 +20,6 @@ from typing import Any, NamedTuple
 import torch
 from kvstore.bindings.torch.checkpoint.serialize import check_version
 from kvstore.bindings.torch.edits import checksum
-from kvstore.bindings.torch.edits.hooks import StepObserver
 from kvstore.bindings.torch.internals import takes_hooks
 from kvstore.bindings.torch.model.parameters import Parameters, as_stored, has_elements
 from kvstore.bindings.torch.weight_copies.named import NamedCopies, Names
@@ -86,7 +85,7 @@ class _Copy(NamedTuple):
     owner: _OptimizerCopies
 
 
-class WeightCopies(StepObserver):
+class WeightCopies:
     """Finds the weight copies in a model's optimizers, and moves them along when gradkv writes the weights.
 
     Create it before the initial broadcast. It holds optimizers weakly.
@@ -136,11 +135,6 @@ class WeightCopies(StepObserver):
             self._hooks.append(optimizer.register_state_dict_post_hook(_weak_hook(self._on_save)))
             self._hooks.append(optimizer.register_load_state_dict_pre_hook(_weak_hook(self._on_load)))
         return True
-
-    def before_step(self, optimizer: Any) -> None:
-        """Add an unknown optimizer that steps the model's parameters. This serves scripts that have passed none."""
-        if optimizer not in self._known and self._parameters.names_in(optimizer):
-            self.add(optimizer)
 
     def masters_of(self, optimizer: Any) -> list[Tensor]:
         """Return the weight copies that are among this optimizer's own parameters.

@@ -84,7 +84,7 @@ class ProcessEdits:
 
         This does nothing if an unobserved optimizer seems to be training, or Schedule-Free is in evaluation mode.
         """
-        if self._optimizers.are_given and self._steps_since_optimizer >= UNOBSERVED_FROM:
+        if self._steps_since_optimizer >= UNOBSERVED_FROM:
             return  # Another optimizer's progress would look like an edit, and rank 0's would replace the mean.
         if self._optimizers.copies.awaits_train_mode:
             return  # The weights that Schedule-Free has swapped in for an evaluation would look like an edit too.
@@ -129,7 +129,7 @@ class ProcessEdits:
 
     def _warn_of_unobserved_optimizer(self) -> None:
         """Warn once if none of the given optimizers has stepped the model in `WARN_FROM` steps."""
-        if self._steps_since_optimizer < WARN_FROM or not self._warns_of_unobserved or not self._optimizers.are_given:
+        if self._steps_since_optimizer < WARN_FROM or not self._warns_of_unobserved:
             return
 
         self._warns_of_unobserved = False
