@@ -56,7 +56,6 @@ def decisions():
         parts_before=8,
         parts_after=8,
         max_parts=8,
-        rule_version=3,
         learning_rate=1e-4,
     )
     for diversity, cosine in [(3, 0.7), (7.5, 0.1), (7.5, 0), (4, 0.6)]:

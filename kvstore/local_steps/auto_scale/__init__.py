@@ -6,7 +6,6 @@ without them.
 | file | purpose |
 |---|---|
 | `rule` | the factors for the learning rate, Adam's beta1 and the outer momentum |
-| `versions` | the rule that a job follows, by the release that began it |
 | `machine_count` | the piggyback that counts the machines by speed |
 | `diversity`, `coordinates` | measures on a sample how much the updates differ between workers, and between rounds |
 | `gain` | the factor of the learning rate that follows these two measurements |

@@ -13,14 +13,13 @@ COORDINATES = 1024
 """The number of sampled weights. They give the gradient diversity to within about 6 %."""
 
 
-def fixed_slices(sizes: Mapping[Key, int], step: int) -> Iterator[tuple[Key, slice]]:
+def fixed_slices(sizes: Mapping[Key, int]) -> Iterator[tuple[Key, slice]]:
     """Yield evenly spaced slices of the flattened arrays, with up to `COORDINATES` elements in total.
 
     Each item is a key and one strided slice. The samples are divided among the arrays in proportion to their sizes,
     with the largest arrays capped. An array that gets no sample is omitted.
 
-    The slices are the same at every `step`, so that successive rounds can be compared. `sizes` has each array's number
-    of elements.
+    The slices depend only on `sizes`, each array's number of elements, so that successive rounds can be compared.
     """
     # No array counts for more than the third largest. The two embeddings may hold most weights, and the rows of rare
     # tokens move steadily at any learning rate.

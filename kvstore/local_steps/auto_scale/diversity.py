@@ -21,8 +21,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from kvstore.local_steps.arrays import read
-from kvstore.local_steps.auto_scale.coordinates import COORDINATES
-from kvstore.local_steps.auto_scale.versions import RULE_VERSION, rule_of_version
+from kvstore.local_steps.auto_scale.coordinates import COORDINATES, fixed_slices
 from kvstore.piggyback import Piggyback
 from kvstore.shared_types import Key
 from kvstore.values.contribution import DevicePseudoGradient, PseudoGradient
@@ -60,17 +59,14 @@ class Diversity(Piggyback):
         self.direction = b""
         self._rank = rank
 
-    def sample(
-        self, gradients: Mapping[Key, PseudoGradient | DevicePseudoGradient], step: int, version: int = RULE_VERSION
-    ) -> None:
-        """Fill this worker's table from a sample of its pseudo-gradients, for the round that begins at `step`.
+    def sample(self, gradients: Mapping[Key, PseudoGradient | DevicePseudoGradient]) -> None:
+        """Fill this worker's table from a sample of its pseudo-gradients.
 
-        The scaling rule of `version` chooses the slices. They are copied to the host and passed to `set_coordinates`.
+        `fixed_slices` chooses the elements. They are copied to the host and passed to `set_coordinates`.
         """
         # Sort the keys, so that all workers sample the same coordinates.
         sizes = {key: gradients[key].size for key in sorted(gradients, key=str)}
-        slices = rule_of_version(version).sample_slices(sizes, step)
-        samples = {key: gradients[key].elements(sample_slice) for key, sample_slice in slices}
+        samples = {key: gradients[key].elements(sample_slice) for key, sample_slice in fixed_slices(sizes)}
         on_host = dict(read(samples))
 
         # The empty array keeps `concatenate` valid if nothing was sampled.

@@ -41,13 +41,7 @@ def batches_per_step(accumulation: int, parts: float) -> int:
     return max(round(accumulation / parts), 1)
 
 
-def next_division(
-    current: Division,
-    machines: float,
-    accumulation: int,
-    diversity: float | None = None,
-    halve_above: float = ORTHOGONAL,
-) -> Division:
+def next_division(current: Division, machines: float, accumulation: int, diversity: float | None = None) -> Division:
     """Choose how many optimizer steps to take per accumulation in the next round.
 
     The parts double while the machines' updates agree, and halve while they are nearly orthogonal. If the limit has
@@ -58,7 +52,6 @@ def next_division(
         machines: N, the sum of the machines' speeds.
         accumulation: The smallest number of batches in the accumulation of any machine.
         diversity: The gradient diversity of a round with the current parts, or None if there is none.
-        halve_above: The disagreement above which the parts halve.
     """
     # There are at most as many parts as machines, and each part has a whole number of batches.
     fewest_batches = math.ceil(accumulation / round(machines))
@@ -71,7 +64,7 @@ def next_division(
     elif diversity is not None and max_parts > 1:
         if disagreement(diversity, machines) < AGREEING:
             wanted_parts *= 2
-        elif disagreement(diversity, machines) > halve_above:
+        elif disagreement(diversity, machines) > ORTHOGONAL:
             wanted_parts /= 2
 
     # A step has a whole number of batches.

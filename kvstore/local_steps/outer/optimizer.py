@@ -16,8 +16,7 @@ from kvstore.compression.kernels.choose import kernels_for
 from kvstore.compression.kernels.reference import outer as reference
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.compression.registry import feedback_enabled, make_codec
-from kvstore.local_steps.auto_scale.rule import count_machines
-from kvstore.local_steps.auto_scale.versions import rule_of_version
+from kvstore.local_steps.auto_scale.rule import count_machines, scaling_for
 from kvstore.local_steps.outer.default_scaled_merge import scaled_merge
 from kvstore.local_steps.outer.optional_spectral_merge import flatten_spectra
 from kvstore.optimizer.rules import Decay, MomentumParams, MomentumRule, Rates
@@ -141,10 +140,8 @@ class Diloco(MomentumRule[DilocoParams]):
                 length = max(work.length for work in pushes.work)
                 diversity = min((work.diversity for work in pushes.work if work.diversity), default=None)
                 parts = min(work.parts for work in pushes.work)
-                version = min(work.rule_version for work in pushes.work)
                 gain = min(work.gain for work in pushes.work)
-                rule = rule_of_version(version)
-                return rule.scaling_for(_machines_of(pushes), length, diversity, parts, gain=gain).outer_momentum
+                return scaling_for(_machines_of(pushes), length, diversity, parts, gain=gain).outer_momentum
 
         warmup = self.params.momentum_warmup
         warmup_share = 1.0 if warmup is None else min(1.0, (step - 1) / warmup)

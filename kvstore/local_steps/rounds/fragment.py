@@ -159,8 +159,7 @@ class Fragment:
                 chunk_elements=chunk_elements,
             )
             if self.index == 0 and self._schedule.diversity is not None:
-                version = self._schedule.auto.agreement.rule_version
-                self._schedule.diversity.sample(computed, self.last_start(steps), version)
+                self._schedule.diversity.sample(computed)
             gradients.update(computed)
             return True
 

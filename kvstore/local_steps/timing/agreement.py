@@ -22,7 +22,8 @@ class Agreement:
     A choice takes effect at the step `pivot`, so lengths and parts have one value before it and one from there on.
     Fractions are multiples of 1/1000 (see `quantize`), so a worker that reads them from a table has the same bits.
 
-    Checkpoints store the fields in this order. Earlier formats end sooner, and the defaults supply the rest.
+    Checkpoints store the fields in this order. Earlier formats end sooner, and the defaults supply the rest. These are
+    the values of a new job, so a job that resumes without a gain starts from 1, and measures it in its next round.
     """
 
     pivot: int
@@ -40,8 +41,6 @@ class Agreement:
     backoff: int = 1
     """The `slack_rounds` after which rounds shrink. It quadruples whenever a shortening has to be undone."""
 
-    rule_version: int = 0
-    """The version of the scaling rule. A job keeps the version of the release that began it."""
     diversity: float = 1.0
     """The last measured gradient diversity. Updates count as equal at first, since a few long steps can ruin a run."""
     parts_before: float = 1.0
@@ -80,18 +79,26 @@ class Agreement:
     def to_integers(self) -> list[int]:
         """Return the fields, in their order, as the integers that tables and checkpoints hold.
 
-        Fractions are in thousandths, flags are 0 or 1, and the learning rate is its float32 bits.
+        Fractions are in thousandths, flags are 0 or 1, and the learning rate is its float32 bits. The version of the
+        scaling rule is inserted among them.
         """
-        return [_to_integer(field.name, getattr(self, field.name)) for field in fields(self)]
+        integers = [_to_integer(field.name, getattr(self, field.name)) for field in fields(self)]
+        integers.insert(_RULE_VERSION_INDEX, _RULE_VERSION)
+        return integers
 
     @classmethod
     def from_integers(cls, integers: Sequence[int]) -> Agreement:
         """Return the agreement that `to_integers` stored. Fields beyond the end of `integers` get their defaults."""
         names = [field.name for field in fields(cls)]
-        return cls(**{name: _from_integer(name, integer) for name, integer in zip(names, integers, strict=False)})
+        values = [*integers[:_RULE_VERSION_INDEX], *integers[_RULE_VERSION_INDEX + 1 :]]
+        return cls(**{name: _from_integer(name, integer) for name, integer in zip(names, values, strict=False)})
 
 
-STORED_INTEGERS = len(fields(Agreement))
+_RULE_VERSION = 3
+"""The number of the scaling rule, which is part of the stored layout. Readers skip it: every job follows one rule."""
+_RULE_VERSION_INDEX = 7
+"""The position of that number among the stored integers, after `backoff`."""
+STORED_INTEGERS = len(fields(Agreement)) + 1
 """The length of the list that `Agreement.to_integers` returns."""
 _FRACTIONS = frozenset({"diversity", "parts_before", "parts_after", "max_parts", "gain"})
 """The fields that are stored in thousandths."""

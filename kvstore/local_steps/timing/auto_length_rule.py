@@ -13,7 +13,6 @@ from dataclasses import dataclass, replace
 from statistics import median_high
 from typing import NamedTuple
 
-from kvstore.local_steps.auto_scale.versions import RULE_VERSION
 from kvstore.local_steps.timing.agreement import Agreement
 from kvstore.local_steps.timing.speeds import Speeds, round_for_stragglers
 
@@ -132,7 +131,7 @@ class LengthRule:
         Its rounds are as short as allowed, since speeds and costs are still unknown.
         """
         length = self.round_up_length(1)
-        return Agreement(pivot=0, length_before=length, length_after=length, rule_version=RULE_VERSION)
+        return Agreement(pivot=0, length_before=length, length_after=length)
 
     def estimate(self, parameters: int, step_seconds: float, workers: int = 2) -> int:
         """Return the length of a round for a model of this size, from assumed instead of measured costs.

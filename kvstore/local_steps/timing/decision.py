@@ -17,7 +17,6 @@ from dataclasses import dataclass, field, replace
 from kvstore.local_steps.auto_scale.division import next_division
 from kvstore.local_steps.auto_scale.gain import next_gain, persistence
 from kvstore.local_steps.auto_scale.rule import scaling_for
-from kvstore.local_steps.auto_scale.versions import rule_of_version
 from kvstore.local_steps.timing.agreement import Agreement, convert_steps, quantize
 from kvstore.local_steps.timing.auto_length_rule import LengthRule, RoundCosts
 
@@ -84,8 +83,7 @@ def next_agreement(current: Agreement, reports: RoundReports, rule: LengthRule) 
 
     # 1. The gain follows the updates, and so do the parts.
     if reports.updates is not None:
-        if rule_of_version(current.rule_version).has_gain:
-            agreement = _with_next_gain(agreement, reports, reports.updates)
+        agreement = _with_next_gain(agreement, reports, reports.updates)
         agreement = _with_next_parts(agreement, reports, reports.updates)
 
         # 2. More parts make steps shorter. The rounds get more steps, so that they last as long as before.
@@ -151,6 +149,5 @@ def _with_next_parts(agreement: Agreement, reports: RoundReports, updates: Updat
         machines=updates.machines,
         accumulation=accumulation,
         diversity=None if is_outdated else updates.diversity,
-        halve_above=rule_of_version(agreement.rule_version).halve_parts_above,
     )
     return agreement.with_division(division)

@@ -20,7 +20,6 @@ import numpy as np
 from kvstore.local_steps.auto_scale.diversity import Diversity
 from kvstore.local_steps.auto_scale.division import next_division
 from kvstore.local_steps.auto_scale.machine_count import MachineCounter
-from kvstore.local_steps.auto_scale.versions import rule_of_version
 from kvstore.local_steps.rounds.assignment import Split
 from kvstore.local_steps.time_split import LapTimer, RoundTiming, TimeSplit
 from kvstore.local_steps.timing.agreement import Agreement, convert_steps
@@ -208,14 +207,12 @@ class AgreementPiggyback(Piggyback):
     def follows_diversity(self) -> bool:
         """Whether `auto_scale` is active and adapts its factors and the parts to the measured gradient diversity."""
         is_scaled = self.auto_scale is not None and not self.auto_scale.obstacle
-        return (
-            is_scaled and self.diversity is not None and rule_of_version(self.agreement.rule_version).follows_diversity
-        )
+        return is_scaled and self.diversity is not None
 
     @property
     def may_raise_gain(self) -> bool:
         """Whether the job may raise a learning rate that it finds too low."""
-        return self.follows_diversity and rule_of_version(self.agreement.rule_version).has_gain and not self.keeps_steps
+        return self.follows_diversity and not self.keeps_steps
 
     def note_optimizer(self, rate: float, beta1: float) -> None:
         """Record the script's learning rate and beta1 in this step, for the next report.
@@ -386,8 +383,8 @@ class AgreementPiggyback(Piggyback):
         reports = RoundReports(workers=worker_reports, updates=self._update_statistics())
         self.agreement = next_agreement(current, reports, self.rule)
 
-        # The next round's cosine needs this round's mean update, which only a rule with a gain uses.
-        if self.diversity is not None and reports.updates and rule_of_version(current.rule_version).has_gain:
+        # The next round's cosine needs this round's mean update.
+        if self.diversity is not None and reports.updates:
             self.diversity.keep_direction()
         self._adopt_costs(reports)
 

@@ -13,8 +13,7 @@ from contextlib import contextmanager
 
 from kvstore.local_steps.auto_scale.diversity import Diversity
 from kvstore.local_steps.auto_scale.machine_count import MachineCounter
-from kvstore.local_steps.auto_scale.rule import Scaling
-from kvstore.local_steps.auto_scale.versions import rule_of_version
+from kvstore.local_steps.auto_scale.rule import Scaling, scaling_for
 from kvstore.local_steps.settings import Delay, Settings, check_delay
 from kvstore.local_steps.time_split import RoundTiming, TimeSplit
 from kvstore.local_steps.timing.auto_length_rule import LengthRule, longest_delay
@@ -105,7 +104,7 @@ class Schedule:
             return Scaling()
 
         agreement = self.auto.agreement
-        return rule_of_version(agreement.rule_version).scaling_for(
+        return scaling_for(
             machines=self.auto_scale.machines,
             sync_every=self.length,
             diversity=self._diversity,
@@ -163,7 +162,6 @@ class Schedule:
             is_scaled=is_scaled,
             diversity=self._diversity,
             parts=self.parts_at(last_step),
-            rule_version=self.auto.agreement.rule_version,
             gain=self.auto.agreement.gain,
         )
 

@@ -114,7 +114,7 @@ __all__ = [
     "WriteState",
 ]
 
-PROTOCOL_VERSION = 24
+PROTOCOL_VERSION = 25
 
 Message: TypeAlias = (
     Register

@@ -2,7 +2,7 @@
 
 A job follows a seeded script of joins, departures, stragglers, missed tables, link changes and resumes. It drives each
 worker's `Schedule` as the engine does, without a store. The record has what is sent, stored or applied, so it does not
-depend on how the rule is written. A change of the rule needs a new `RULE_VERSION`, and must not change these lines.
+depend on how the rule is written. Only a deliberate change of the rule may change these lines.
 
     python -m tests.kvstore.local_steps.auto_scale.recorded_jobs > recorded_jobs.jsonl
 """
@@ -30,13 +30,6 @@ ROUNDS = 36
 SEEDS = range(8)
 SIZES = {"embedding": 3000, "matrix": 900, "head": 500, "bias": 40}
 
-# A job gets an earlier version of the rule only from a checkpoint, which each release wrote in its own format.
-CHECKPOINTS = {
-    0: '{"format":1,"agreement":[36,12,21,0,0,0,2]}',
-    1: '{"format":2,"agreement":[36,12,21,0,0,0,2,1,3500,4000,2000,4000]}',
-    2: '{"format":3,"agreement":[36,12,9,0,0,0,2,2,3500,8000,8000,8000,17]}',
-    3: None,
-}
 SETTINGS = (
     Settings("auto", "auto", balance=True),
     Settings("auto", "auto", fragments=1),
@@ -46,8 +39,8 @@ SETTINGS = (
 
 
 class Job:
-    def __init__(self, version, seed):
-        self.random = random.Random(100 * seed + version)
+    def __init__(self, seed):
+        self.random = random.Random(100 * seed + 3)
         self.noise = np.random.RandomState(seed)  # Unlike the newer generators, it is promised never to change.
         self.settings = SETTINGS[seed % len(SETTINGS)]
         self.measures_diversity = seed % 8 != 5
@@ -59,7 +52,7 @@ class Job:
         self.rate = 1e-5
         self.speeds = [self.random.choice([1, 1, 1, 0.8, 0.4, 0.1]) if rank else 1 for rank in range(SLOTS)]
         self.change_conditions()
-        self.start(self.random.choice([2, 3, 4, 8, 8]), 36 if version < 3 else 0, CHECKPOINTS[version])
+        self.start(self.random.choice([2, 3, 4, 8, 8]), step=0, checkpoint=None)
 
     def draw_update(self):
         return self.noise.standard_normal(sum(SIZES.values()))
@@ -130,7 +123,7 @@ class Job:
             update = 1e-3 * (common + self.draw_update()) * bool(own_steps)
             arrays = np.split(update, np.cumsum(list(SIZES.values()))[:-1])
             gradients = {key: PseudoGradient(one, np.zeros_like(one)) for key, one in zip(SIZES, arrays, strict=True)}
-            schedule.diversity.sample(gradients, end, schedule.work(own_steps).rule_version)
+            schedule.diversity.sample(gradients)
         return schedule.work(own_steps)
 
     def round(self, may_miss):
@@ -202,12 +195,11 @@ def server_step(work):
     return -value.item()
 
 
-def record(version, seed):
-    return [{"version": version, "seed": seed, **line} for line in Job(version, seed).run()]
+def record(seed):
+    return [{"seed": seed, **line} for line in Job(seed).run()]
 
 
 if __name__ == "__main__":
-    for version in CHECKPOINTS:
-        for seed in SEEDS:
-            for line in record(version, seed):
-                print(json.dumps(line, separators=(",", ":")))  # noqa: T201
+    for seed in SEEDS:
+        for line in record(seed):
+            print(json.dumps(line, separators=(",", ":")))  # noqa: T201

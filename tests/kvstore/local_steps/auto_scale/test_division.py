@@ -10,7 +10,6 @@ from kvstore.local_steps.auto_scale.diversity import Diversity
 from kvstore.local_steps.auto_scale.division import Division, batches_per_step, next_division
 from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.auto_scale.rule import scaling_for
-from kvstore.local_steps.auto_scale.versions import rule_of_version
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import RoundTiming
 from kvstore.local_steps.timing.schedule import Schedule
@@ -41,13 +40,6 @@ def test_the_jobs_batch_stays_when_machines_come_or_go():
     assert next_division(Division(4, 8), 1, 8, 1.0) == (1, 1)
 
 
-def test_the_rule_of_release_0_8_does_not_lengthen_equal_updates():
-    assert rule_of_version(2).scaling_for(8, 3, diversity=1)[1:] == (1, 1, 0)
-    assert rule_of_version(2).scaling_for(8, 3, diversity=3)[1:] == pytest.approx((1.232, 2, 0.188), abs=1e-3)
-    assert rule_of_version(2).scaling_for(8, 3, diversity=4.5) == scaling_for(8, 3)
-    assert rule_of_version(2).scaling_for(3, 3, diversity=3) == scaling_for(3, 3)
-
-
 def test_divided_steps_trade_rate_for_momentum():
     assert scaling_for(8, 9, diversity=3, parts=8)[1:] == pytest.approx((0.287, 8, 0.646), abs=1e-3)
 
@@ -68,17 +60,6 @@ def test_the_diversity_takes_few_bytes_on_a_far_link():
     assert sum(map(len, Packer().pack([b"", table.result.tobytes()]))) < 3000
 
 
-def test_a_job_of_release_0_7_keeps_its_rule():
-    job = Job(8)
-    for schedule in job.schedules:
-        schedule.auto.agreement = replace(schedule.auto.agreement, rule_version=1)
-    job.run(8, agree=True)
-    assert schedule.scaling[1:] == pytest.approx((0.354, 8, 0.464), abs=1e-3)
-    assert schedule.work(15).rule_version == 1
-    threshold = rule_of_version(1).halve_parts_above
-    assert [next_division(Division(4, 8), 8, 8, one, threshold).parts for one in (6.2, 6.3)] == [4, 2]
-
-
 @pytest.mark.parametrize("shared", [0, 0.3, 1, 10])
 def test_the_diversity_is_measured_from_a_sample(shared):
     rng = np.random.default_rng(0)
@@ -88,7 +69,7 @@ def test_the_diversity_is_measured_from_a_sample(shared):
     workers = [Diversity(rank, 8) for rank in range(8)]
     for rank, (worker, change) in enumerate(zip(workers, changes, strict=True)):
         keys = list(change)[:: (-1) ** rank]  # a joiner may have another order
-        worker.sample({key: PseudoGradient(change[key], np.zeros(shapes[key])) for key in keys}, step=30)
+        worker.sample({key: PseudoGradient(change[key], np.zeros(shapes[key])) for key in keys})
     workers[0].result = sum(worker.before_round() for worker in workers)
     assert workers[0].value(8) == pytest.approx((1 + shared**2) / (1 / 8 + shared**2), rel=0.15)
 

@@ -1,7 +1,5 @@
 """The gain of the learning rate, the cosine that it follows, and the warning of a job that falls short."""
 
-from dataclasses import replace
-
 import numpy as np
 import pytest
 
@@ -42,9 +40,9 @@ def test_a_raised_gain_ends_when_the_other_machines_leave():
 def cosine_of(rounds):
     """`rounds` has each worker's changes by key."""
     workers = [Diversity(rank, len(rounds[0])) for rank in range(len(rounds[0]))]
-    for step, changes in enumerate(rounds):
+    for changes in rounds:
         for worker, change in zip(workers, changes, strict=True):
-            worker.sample({key: PseudoGradient(one, np.zeros_like(one)) for key, one in change.items()}, step)
+            worker.sample({key: PseudoGradient(one, np.zeros_like(one)) for key, one in change.items()})
         table = sum(worker.before_round() for worker in workers)
         for worker in workers:
             worker.result = table
@@ -126,13 +124,6 @@ def test_a_job_that_lacks_no_steps_is_not_raised():
     for schedule in job.schedules:
         schedule.auto.keeps_steps = True
     assert factors(job, [1e-4] * 3) == [1, USUAL, USUAL]
-
-
-def test_a_job_of_release_0_8_is_not_raised():
-    job = Job(8, 1)
-    for schedule in job.schedules:
-        schedule.auto.agreement = replace(schedule.auto.agreement, rule_version=2)
-    assert factors(job, [1e-4] * 3) == [1, 1, 1]
 
 
 def test_joiners_get_the_gain_and_the_direction():

@@ -50,15 +50,14 @@ def test_the_momentum_follows_the_workers_of_each_round():
     assert steps == [1.5, 1.75, 1]
 
 
-@pytest.mark.parametrize(("version", "momentum"), [(1, 0.464), (2, 0.646)])
-def test_the_momentum_follows_the_jobs_version_of_the_rule(version, momentum):
-    step = Server(np.zeros(1)).round(np.ones((8, 1)), [Work(9, 9, True, 3.0, 8.0, version)] * 8)
-    assert step.item() == pytest.approx(1 + momentum, abs=1e-3)
+def test_the_momentum_follows_the_parts():
+    step = Server(np.zeros(1)).round(np.ones((8, 1)), [Work(9, 9, True, 3.0, 8.0)] * 8)
+    assert step.item() == pytest.approx(1.646, abs=1e-3)
 
 
 @pytest.mark.parametrize(("gain", "momentum"), [(0.6, 0), (1.0, 0), (1.2, 0.405)])
 def test_the_momentum_needs_a_gain_above_one(gain, momentum):
-    step = Server(np.zeros(1)).round(np.ones((8, 1)), [Work(3, 3, True, 2.0, 1.0, 3, gain)] * 8)
+    step = Server(np.zeros(1)).round(np.ones((8, 1)), [Work(3, 3, True, 2.0, 1.0, gain)] * 8)
     assert step.item() == pytest.approx(1 + momentum, abs=1e-3)
 
 
