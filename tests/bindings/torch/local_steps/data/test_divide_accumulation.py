@@ -3,7 +3,6 @@
 import shutil
 from collections import Counter
 from contextlib import closing
-from functools import partial
 from itertools import groupby
 
 import numpy as np
@@ -13,7 +12,6 @@ from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import ConfigError, MismatchError, ParameterError
 from kvstore.values.throughput import multiple_of_fastest
 from tests.bindings.torch.local_steps.data.test_share_stream import Numbers
-from tests.bindings.torch.local_steps.optim.test_auto_scale import by_hand, resumed, run
 from tests.bindings.torch.local_steps.test_trajectories import LocalSteps, torch
 from tests.kvstore.conftest import Job, wait_for_snapshot
 
@@ -271,15 +269,6 @@ def test_a_fixed_length_refuses_a_division_after_loading(tmp_path):
     local.load_state_dict({"steps": 3, "sent": {}})
     with pytest.raises(ConfigError, match="before loading a checkpoint"):
         local.share_data(torch.utils.data.DataLoader(range(8)), epochs=1, divide_accumulation=True)
-
-
-@pytest.mark.parametrize("kind", ["periodic", "saved"])
-@pytest.mark.costly
-def test_a_checkpoint_of_an_earlier_release_keeps_its_rule(make_job, tmp_path, kind):
-    make_job = partial(make_job, timings={"step": 1, "overhead": 0.5})  # rounds of 6 steps, as in the checkpoint
-    earlier_rule = by_hand(make_job, sync_every=6)[-1]
-    assert run(make_job(3, 1), sync_every=6, auto_scale="diversity")[-1] != pytest.approx(earlier_rule, rel=1e-3)
-    np.testing.assert_allclose(resumed(make_job, tmp_path, "scaled", kind)[1], earlier_rule, rtol=1e-9)
 
 
 @pytest.mark.parametrize(

@@ -138,6 +138,24 @@ def resumed(make_job, tmp_path, name, kind, **settings):
     return make_job(3, 1, **resume).parallel(train)[0]
 
 
+def with_the_diversity_from_step_6(make_job, folder):
+    """Return the last weights of a job that is scaled by its machines alone up to step 6, as the one in `scaled`."""
+
+    def save(store):
+        script = Regression(store, sync_every=6, auto_scale=True)
+        script.train(6)
+        script.local.save_checkpoint(folder)
+
+    def finish(store):
+        script = Regression(store, sync_every=6, auto_scale="diversity")
+        script.local.load_checkpoint(folder)
+        assert script.local.scaling == Scaling(machines=3, lr_factor=1, beta1_power=3, outer_momentum=0)
+        return script.train(18)
+
+    make_job(3, 1).parallel(save)
+    return make_job(3, 1).parallel(finish)[0]
+
+
 @pytest.mark.parametrize("kind", ["periodic", "saved"])
 class TestResume:
     def test_an_earlier_checkpoint_keeps_its_results(self, make_job, tmp_path, caplog, kind):
@@ -145,9 +163,10 @@ class TestResume:
         np.testing.assert_allclose(weights, recorded("scaled, automatic")[-1], rtol=1e-9)
         assert "checkpoint was trained without it" in caplog.text
 
-    def test_a_scaled_checkpoint_continues_its_run(self, make_job, tmp_path, kind):
+    def test_a_scaled_checkpoint_continues_its_run_and_follows_the_diversity(self, make_job, tmp_path, kind):
         _, weights, _ = resumed(make_job, tmp_path, "scaled", kind)
-        np.testing.assert_allclose(weights, by_hand(make_job, sync_every=6)[-1], rtol=1e-9)
+        np.testing.assert_allclose(weights, with_the_diversity_from_step_6(make_job, tmp_path / "new"), rtol=1e-9)
+        assert weights != pytest.approx(by_hand(make_job, sync_every=6)[-1], rel=1e-3)
 
     def test_the_setting_turns_it_on(self, make_job, tmp_path, kind):
         machines, _, on_servers = resumed(make_job, tmp_path, "unscaled", kind, auto_scale=True)
