@@ -11,17 +11,28 @@ from pathlib import Path
 import numpy as np
 
 from kvstore.checkpoint.drafts import PLACEHOLDER
-from kvstore.checkpoint.final import FOLDER, PACK_BYTES, TRAINED, Block, File, Manifest, Slice, latest_model, pack_path
+from kvstore.checkpoint.final import (
+    FOLDER,
+    PACK_BYTES,
+    TRAINED,
+    Block,
+    File,
+    Manifest,
+    Slice,
+    latest_model,
+    pack_path,
+    trained_tensors,
+    write_tensors,
+)
 from kvstore.checkpoint.finished import has_finished
-from kvstore.checkpoint.format import atomic_write, safetensors_layout
+from kvstore.checkpoint.format import atomic_write
 from kvstore.checkpoint.periodic import PeriodicCheckpoint, complete, job_hash, latest_round, parts_in, run_of
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.migrations import final_weights
 from kvstore.values.dtypes import NDArray
-from kvstore.values.state import VALUE
 
 _FOLDERS = (FOLDER, final_weights.FOLDER)
-"""The subfolders of a checkpoint directory that may hold the final model: the current one, and that of 0.8.0."""
+"""The subfolders of a checkpoint directory that may hold the final model: the current one, and that of version 1."""
 _NOT_SENT = "the script did not get as far as sending its final files"
 
 
@@ -48,19 +59,10 @@ def export(directory: Path, output: Path, strict: bool = False) -> str:
     if not directory.is_dir():
         raise ConfigError(f"{directory} does not exist: pass the job's --checkpoint-dir, on its first machine")
 
-    # Version 1 is the format of gradkv 0.8.0, which has a folder of its own.
+    # Version 1 of the format has a folder of its own.
     final, manifest = _model_in(directory)
-    checkpoint = final.read()
-    is_version_1 = final.folder.name != FOLDER
-    if is_version_1 and final_weights.DESCRIPTION not in checkpoint.registered:
-        raise CheckpointError(f"{final} is a periodic checkpoint: the job has no final weights", path=str(directory))
-    values = {str(key): np.asarray(arrays[VALUE]) for key, arrays in checkpoint.arrays.items()}
-
-    output.mkdir(parents=True, exist_ok=True)
-    if is_version_1:
-        manifest = _write_version_1(bytes(checkpoint.registered[final_weights.DESCRIPTION]), values, output)
-    else:
-        manifest = _write_files(final.folder, manifest, values, output)
+    is_version_1 = final.folder.name == final_weights.FOLDER
+    manifest = final_weights.export(final, output) if is_version_1 else _write_files(final, manifest, output)
 
     # The *floor* is the fallback model, which has only the last round's weights and is stored in case the script does
     # not send its final files.
@@ -131,19 +133,21 @@ def _describe_files(manifest: Manifest, round: int, output: Path) -> str:
     return text
 
 
-def _write_files(folder: Path, manifest: Manifest, values: Mapping[str, NDArray], output: Path) -> Manifest:
+def _write_files(final: PeriodicCheckpoint, manifest: Manifest, output: Path) -> Manifest:
     """Assemble the manifest's files in `output`, and return a manifest that describes what was written.
 
-    If it lists no files, or one is damaged, write the trained tensors `values` to a safetensors file instead.
+    If it lists no files, or one is damaged, write the trained tensors of `final` to a safetensors file instead.
     """
+    values = trained_tensors(final.read())
+    output.mkdir(parents=True, exist_ok=True)
     try:
         for file in manifest.files:
-            _assemble(file, folder, manifest.inline, values, output / file.path)
+            _assemble(file, final.folder, manifest.inline, values, output / file.path)
     except CheckpointError as error:
         # This manifest has no files, so the fallback below applies. Its first argument is the format's version.
         manifest = Manifest(3, problem=str(error))
     if not manifest.files:
-        _write_tensors(output / TRAINED, values)
+        write_tensors(output / TRAINED, values)
         manifest.source = "only the trained tensors of the last round, without buffers"
     return manifest
 
@@ -185,39 +189,10 @@ def _read_piece(piece: Slice | Block | str, folder: Path, inline: bytes, values:
     return source_bytes[piece.start : piece.stop]
 
 
-def _write_version_1(data: bytes, values: Mapping[str, NDArray], output: Path) -> Manifest:
-    """Write a final model in the format of gradkv 0.8.0 to `output`, and return a manifest that describes it.
-
-    `data` is the encoded `final_weights.FinalModelV1Description`. The weights file is always written, and the
-    configuration files are added unless it holds only the bare trained tensors.
-    """
-    description = final_weights.FinalModelV1Description.decode(data)
-    file_name, tensors = description.weights_file(values)
-    _write_tensors(output / file_name, tensors)
-    if file_name != TRAINED:
-        for config, text in description.configs.items():
-            (output / config).write_text(text, encoding="utf-8")
-
-    source = (
-        "the trained tensors of the last round. The job ran with 0.8.0, which kept no tokenizer, no resized embeddings "
-        "and no best model"
-    )
-    return Manifest(2, [], source, f"it lacks {description.missing[0]!r}" if description.missing else "")
-
-
-def _write_tensors(path: Path, tensors: Mapping[str, NDArray]) -> None:
-    """Write `tensors` atomically to a safetensors file that is marked as PyTorch's format."""
-    header, ordered = safetensors_layout(tensors, {"format": "pt"})
-    with atomic_write(path) as file:
-        file.write(header)
-        for _, array in ordered:
-            file.write(array.reshape(-1).view(np.uint8).data)
-
-
 def _model_in(directory: Path) -> tuple[PeriodicCheckpoint, Manifest]:
     """Return the latest final model in a checkpoint directory, with its manifest.
 
-    The current folder is tried first, and then that of gradkv 0.8.0.
+    The current folder is tried first, and then that of version 1.
 
     If there is none, raise `CheckpointError` with advice that depends on what the directory holds.
     """

@@ -23,18 +23,21 @@ from __future__ import annotations
 
 import re
 import zlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal
 
 import msgspec
+import numpy as np
 
-from kvstore.checkpoint.format import atomic_write, write_checkpoint
+from kvstore.checkpoint.format import Checkpoint, atomic_write, safetensors_layout, write_checkpoint
 from kvstore.checkpoint.periodic import CapturedChunk, PeriodicCheckpoint, complete, part_of, parts_in
 from kvstore.errors import CheckpointError
 from kvstore.shared_types import Key
+from kvstore.values.dtypes import NDArray
+from kvstore.values.state import VALUE
 
 FOLDER = "gradkv-final"
 TRAINED = "trained.safetensors"
@@ -129,6 +132,20 @@ def latest_model(folder: Path) -> tuple[PeriodicCheckpoint, Manifest] | None:
                 problem = f"{path} cannot be read: {error}"
 
     return (max(checkpoints.values()), Manifest(3, problem=problem)) if checkpoints else None
+
+
+def trained_tensors(checkpoint: Checkpoint) -> dict[str, NDArray]:
+    """Return the value of each key in the servers' files of a final model, by the key's name."""
+    return {str(key): np.asarray(arrays[VALUE]) for key, arrays in checkpoint.arrays.items()}
+
+
+def write_tensors(path: Path, tensors: Mapping[str, NDArray]) -> None:
+    """Write `tensors` atomically to a safetensors file that is marked as PyTorch's format."""
+    header, ordered = safetensors_layout(tensors, {"format": "pt"})
+    with atomic_write(path) as file:
+        file.write(header)
+        for _, array in ordered:
+            file.write(array.reshape(-1).view(np.uint8).data)
 
 
 def pack_path(folder: Path, name: str) -> Path:

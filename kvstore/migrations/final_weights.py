@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Literal
 
 import msgspec
 
-from kvstore.checkpoint.final import TRAINED
+from kvstore.checkpoint.final import TRAINED, Manifest, trained_tensors, write_tensors
+from kvstore.checkpoint.periodic import PeriodicCheckpoint
 from kvstore.errors import CheckpointError
 from kvstore.values.dtypes import NDArray
 
@@ -49,3 +51,29 @@ class FinalModelV1Description(msgspec.Struct):
             return TRAINED, values
         name = "adapter_model.safetensors" if "adapter_config.json" in self.configs else "model.safetensors"
         return name, {self.names[key]: array for key, array in values.items()}
+
+
+def export(final: PeriodicCheckpoint, output: Path) -> Manifest:
+    """Write the model `final` to the directory `output`, and return a manifest that says what it has and lacks.
+
+    The weights file is always written, and the configuration files are added unless it holds only the bare trained
+    tensors. Raises CheckpointError if `final` has no valid description.
+    """
+    checkpoint = final.read()
+    if DESCRIPTION not in checkpoint.registered:
+        text = f"{final} is a periodic checkpoint: the job has no final weights"
+        raise CheckpointError(text, path=str(final.folder.parent))
+    description = FinalModelV1Description.decode(bytes(checkpoint.registered[DESCRIPTION]))
+
+    output.mkdir(parents=True, exist_ok=True)
+    file_name, tensors = description.weights_file(trained_tensors(checkpoint))
+    write_tensors(output / file_name, tensors)
+    if file_name != TRAINED:
+        for config, text in description.configs.items():
+            (output / config).write_text(text, encoding="utf-8")
+
+    source = (
+        "the trained tensors of the last round. The job ran with 0.8.0, which kept no tokenizer, no resized embeddings "
+        "and no best model"
+    )
+    return Manifest(2, [], source, f"it lacks {description.missing[0]!r}" if description.missing else "")
