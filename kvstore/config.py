@@ -262,8 +262,6 @@ _NAMED = {**_OF_MXNET, "imports": "KVSTORE_IMPORT"}  # The latter is named after
 """The settings whose variable is not `KVSTORE_` followed by the field's name."""
 ENVIRONMENT = {name: _NAMED.get(name, f"KVSTORE_{name.upper()}") for name in Config.__struct_fields__}
 """The environment variable of each field of `Config`."""
-OLD_VARIABLES = {"checkpoint_dir": "KVSTORE_SNAPSHOT_DIR", "checkpoint_every": "KVSTORE_SNAPSHOT_EVERY"}
-"""Aliases of variables, which apply only if the variable in `ENVIRONMENT` is not set."""
 STATE_DIR = "KVSTORE_STATE_DIR"
 """The variable that names a machine's state directory. No launcher passes it on to another machine."""
 ALLOW_MISMATCH = "KVSTORE_ALLOW_MISMATCH"
@@ -326,15 +324,17 @@ def read_config(
 
     Raises:
         ConfigError: Required settings are missing. The message lists each with its variable, and the launch command.
+            Or `refuse_snapshot_variables` has found a variable.
         ParameterError: A value is malformed or out of range.
     """
     environment = os.environ if environment is None else environment
+    refuse_snapshot_variables(environment)
     _warn_of_unknown(environment)
 
     # A blank variable counts as unset, except that a secret may consist of whitespace.
     values: dict[str, object] = {
         name: environment[variable]
-        for name, variable in (*OLD_VARIABLES.items(), *ENVIRONMENT.items())
+        for name, variable in ENVIRONMENT.items()
         if environment.get(variable, "").strip() or (name == "secret" and environment.get(variable))
     }
     values.update((_field_of(name), value) for name, value in settings.items() if value is not None)
@@ -383,6 +383,18 @@ def role_in(environment: Mapping[str, str]) -> str:
     return environment.get(ENVIRONMENT["role"], "").strip().lower()
 
 
+def refuse_snapshot_variables(environment: Mapping[str, str]) -> None:
+    """Raise ConfigError if a checkpoint variable is set with SNAPSHOT in place of CHECKPOINT.
+
+    The job would otherwise train without its checkpoints. Other unknown variables get only a warning, because
+    Kubernetes sets many whose names begin with KVSTORE_ for a service called kvstore.
+    """
+    for variable in (ENVIRONMENT["checkpoint_dir"], ENVIRONMENT["checkpoint_every"]):
+        misnamed = variable.replace("CHECKPOINT", "SNAPSHOT")
+        if environment.get(misnamed, "").strip():
+            raise ConfigError(f"{misnamed} is set, but gradkv does not read it: rename it to {variable}")
+
+
 def _warn_of_unknown(environment: Mapping[str, str]) -> None:
     """Warn of misspelled KVSTORE_* variables. Only workers do so, because users read the workers' output."""
     if role_in(environment) not in ("", Role.WORKER):
@@ -390,11 +402,7 @@ def _warn_of_unknown(environment: Mapping[str, str]) -> None:
 
     known = (*ENVIRONMENT.values(), *OTHER_VARIABLES)
     for name in environment:
-        if (
-            name.startswith("KVSTORE_")
-            and name not in (*known, *OLD_VARIABLES.values())
-            and not name.startswith(GOSSIP_PREFIX)
-        ):
+        if name.startswith("KVSTORE_") and name not in known and not name.startswith(GOSSIP_PREFIX):
             log.warning("%s is not a known variable and is ignored%s", name, did_you_mean(name, known, "KVSTORE_"))
 
 

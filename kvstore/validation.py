@@ -45,7 +45,6 @@ def convert_parameters(
     parameters: Mapping[str, object],
     owner: str,
     variables: Mapping[str, str] | None = None,
-    renamed: Mapping[str, str] | None = None,
 ) -> S:
     """Validate `parameters` and build `struct` from them. Names may be in any case, and values may be text.
 
@@ -54,14 +53,12 @@ def convert_parameters(
         parameters: The user's values, by name.
         owner: The name of the object that takes the parameters, for messages.
         variables: The environment variable of each parameter, for messages.
-        renamed: The documented name of each field that has another one, for messages.
 
     Raises:
         ParameterError: A name is unknown, missing or given twice, or a value has the wrong type, is out of range, or is
             NaN or infinite.
     """
     variables = variables or {}
-    renamed = renamed or {}
     fields = {field.name: field for field in fields_of(struct)}
 
     # `given_as` keeps the user's spelling of each name, to notice two spellings of one parameter.
@@ -70,12 +67,12 @@ def convert_parameters(
     for given, value in parameters.items():
         name = canonical(given, fields)
         if name not in fields:
-            suggestions = nearest_first(str(name), (renamed.get(known, known) for known in {**fields, **variables}))
+            suggestions = nearest_first(str(name), {**fields, **variables})
             hint = f"{did_you_mean(str(name), suggestions) or '.'} It takes {', '.join(suggestions) or 'none'}"
             raise ParameterError(f"{owner} has no parameter {name!r}{hint}", parameter=str(name), given=str(name))
         if given_as.setdefault(name, given) != given:
             raise given_twice(owner, given_as[name], given)
-        values[name] = convert_value(value, fields[name].type, renamed.get(name, name), variables.get(name, owner))
+        values[name] = convert_value(value, fields[name].type, name, variables.get(name, owner))
 
     for name, field in fields.items():
         if field.required and name not in values:

@@ -15,7 +15,6 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -35,7 +34,7 @@ from kvstore.config import (
 )
 from kvstore.errors import ConfigError, KVStoreError
 from kvstore.server.cli_help import GroupedCommand
-from kvstore.server.cli_tools import COMMANDS, IMPORTS, ROOT, Amount, F, set_up_log, together
+from kvstore.server.cli_tools import COMMANDS, IMPORTS, ROOT, Amount, set_up_log, together
 from kvstore.server.process import imports_without_gc
 from kvstore.server.tables import command_name, remark
 from kvstore.shared_types import Role
@@ -109,26 +108,6 @@ class ErrorReportingGroup(click.Group):
         if message:
             click.echo(remark(message), err=True)
         ctx.exit(exit_code)
-
-
-def _renamed(name: str, old: str, **attributes: Any) -> Callable[[F], F]:
-    """Return a decorator that adds the option `name`, with its former name `old` as a hidden alias.
-
-    If both are given, `name` wins. `attributes` are passed to `click.option`.
-    """
-
-    def keep(context: click.Context, option: click.Parameter, value: str | None) -> None:
-        """Store the alias's value in the context. The alias is eager, so this runs before `choose`."""
-        context.meta[old] = value
-
-    def choose(context: click.Context, option: click.Parameter, value: str | None) -> str | None:
-        """Return the option's value, or the alias's value if the option was not given."""
-        return context.meta.get(old) if value is None else value
-
-    alias = click.option(
-        old, hidden=True, is_eager=True, expose_value=False, callback=keep, help=f"Former name of {name}."
-    )
-    return together(click.option(name, callback=choose, **attributes), alias)
 
 
 # These options are named after the fields of `Config`, which validates the values. An option that is not given is None,
@@ -274,9 +253,8 @@ def cli(ctx: click.Context) -> int:
     metavar="FILE",
     help="With --gossip, record the job's state in FILE, so that a restarted scheduler can resume the job.",
 )
-@_renamed(
+@click.option(
     "--dashboard",
-    "--page",
     metavar="PORT|off",
     help="Port of the web dashboard and of Prometheus' /metrics, on localhost [KVSTORE_DASHBOARD].  [default: off]",
 )
@@ -327,9 +305,8 @@ def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> i
     "default is one worker per slot.",
 )
 @_SSH
-@_renamed(
+@click.option(
     "--remote-workers",
-    "--elsewhere",
     metavar="N",
     help="How many of the -n workers you start on other machines, with the `gradkv join` command that launch "
     "prints [KVSTORE_REMOTE_WORKERS].  [default: 0]",
@@ -413,23 +390,20 @@ def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> i
     "to N workers at a time. Needs --local-steps, or a script that uses local steps [KVSTORE_MAX_WORKERS].  "
     "[default: not elastic]",
 )
-@_renamed(
+@click.option(
     "--max-restarts",
-    "--restarts",
     metavar="N",
     help="Recover from up to N failures. A failed worker or scheduler is replaced; after a failed server, the job "
     "restarts from its last checkpoint [KVSTORE_MAX_RESTARTS].  [default: 0]",
 )
-@_renamed(
+@click.option(
     "--checkpoint-dir",
-    "--snapshot-dir",
     metavar="DIR",
     help="Write periodic checkpoints to DIR in the background. If DIR already holds a checkpoint, resume from it "
     "[KVSTORE_CHECKPOINT_DIR].",
 )
-@_renamed(
+@click.option(
     "--checkpoint-every",
-    "--snapshot-every",
     metavar="N",
     help="Write a checkpoint every N rounds. A round is one synchronization of the workers "
     "[KVSTORE_CHECKPOINT_EVERY].  [default: every 2 s to 15 min, depending on the model's size]",
@@ -440,9 +414,8 @@ def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> i
     help="Resume from a file saved by kv.save, or from the last checkpoint in a directory; fail if there is none. New "
     "checkpoints go to that directory too, unless --checkpoint-dir is given [KVSTORE_RESUME].",
 )
-@_renamed(
+@click.option(
     "--dashboard",
-    "--page",
     metavar="PORT|off",
     help="Port of the web dashboard and of Prometheus' /metrics, on localhost [KVSTORE_DASHBOARD].  [default: any "
     "free port]",

@@ -17,7 +17,15 @@ from msgspec import structs
 
 from kvstore.checkpoint.drafts import try_folder
 from kvstore.compression.kernels import threads
-from kvstore.config import ENVIRONMENT, MAX_POSITIVE_SETTING, Config, checked_level, environment_of, read_config
+from kvstore.config import (
+    ENVIRONMENT,
+    MAX_POSITIVE_SETTING,
+    Config,
+    checked_level,
+    environment_of,
+    read_config,
+    refuse_snapshot_variables,
+)
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.network import addresses
 from kvstore.runtime.member import silence_limit
@@ -133,8 +141,9 @@ def launch(options: Mapping[str, Any]) -> int:
         **address_fields,
     )
 
-    # Validate the thread settings before any process starts, and assign the GPUs.
+    # Validate each role's variables before any process starts, and assign the GPUs.
     for role_env in (plan.worker_env, plan.server_env):
+        refuse_snapshot_variables(role_env)
         threads.configured_threads({**environment, **role_env}.get(threads.SETTING, ""))
     local_workers = plan.local_workers
     gpus_per_worker = options["gpus_per_worker"]

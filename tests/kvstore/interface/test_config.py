@@ -100,6 +100,19 @@ def test_an_unknown_keyword_suggests_the_nearest() -> None:
         read_config(JOB, num_worker=2)
 
 
+@pytest.mark.parametrize("name", ["dir", "every"])
+def test_a_snapshot_setting_is_refused_with_the_name_to_use(name: str) -> None:
+    with pytest.raises(ConfigError, match=f"rename it to KVSTORE_CHECKPOINT_{name.upper()}$"):
+        read_config({f"KVSTORE_SNAPSHOT_{name.upper()}": "5"}, ())
+    with pytest.raises(ParameterError, match=f"no parameter 'snapshot_{name}'.* checkpoint_{name}"):
+        read_config({}, (), **{f"snapshot_{name}": "5"})
+
+
+def test_the_variables_of_a_kubernetes_service_are_not_refused() -> None:
+    injected = {"KVSTORE_SERVICE_HOST": "10.0.0.1", "KVSTORE_SNAPSHOT_SERVICE_PORT": "80"}
+    assert read_config(injected, ()) == read_config({}, ())
+
+
 def test_a_frame_holds_a_chunk_of_the_widest_elements() -> None:
     large = read_config(JOB, chunk_elements=1 << 20)
     assert large.limits.frame > (1 << 20) * 8

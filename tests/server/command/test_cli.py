@@ -275,30 +275,54 @@ def test_a_dashboard_port_in_use_is_named() -> None:
 
 
 @pytest.mark.parametrize(
-    ("flags", "variables", "value"),
+    ("flag", "value"),
     [
-        ("--dashboard --page", "DASHBOARD", "9000"),
-        ("--remote-workers --elsewhere", "REMOTE_WORKERS", "1"),
-        ("--max-restarts --restarts", "MAX_RESTARTS", "2"),
-        ("--checkpoint-dir --snapshot-dir", "CHECKPOINT_DIR SNAPSHOT_DIR", "."),
-        ("--checkpoint-every --snapshot-every", "CHECKPOINT_EVERY SNAPSHOT_EVERY", "7"),
-        ("--resume", "RESUME", "."),
-        ("--import", "IMPORT", "mine"),
-        ("--min-workers", "MIN_WORKERS", "1"),
+        ("--dashboard", "9000"),
+        ("--remote-workers", "1"),
+        ("--max-restarts", "2"),
+        ("--checkpoint-dir", "."),
+        ("--checkpoint-every", "7"),
+        ("--resume", "."),
+        ("--import", "mine"),
+        ("--min-workers", "1"),
     ],
 )
-def test_a_flag_its_variable_and_their_old_names_mean_the_same(flags, variables, value, planned, tmp_path) -> None:
+def test_a_flag_and_its_variable_mean_the_same(flag, value, planned, tmp_path) -> None:
     start = ["launch", "-n", "2", "--insecure", "--host", "127.0.0.1"]
     start += [] if value == "." else ["--checkpoint-dir", str(tmp_path)]
     run(*start, sys.executable)
-    for flag in flags.split():
-        run(*start, flag, value, sys.executable)
-    for variable in variables.split():
-        run(*start, sys.executable, **{f"KVSTORE_{variable}": value})
-    default, *plans = (replace(plan, job="") for plan in planned)
-    assert plans == [plans[0]] * len(f"{flags} {variables}".split()) and plans[0] != default
-    shown = run("launch", "--help").output.split()
-    assert [flag for flag in flags.split() if flag in shown] == flags.split()[:1]
+    run(*start, flag, value, sys.executable)
+    run(*start, sys.executable, **{f"KVSTORE_{flag[2:].upper().replace('-', '_')}": value})
+    default, by_flag, by_variable = (replace(plan, job="") for plan in planned)
+    assert by_flag == by_variable != default
+
+
+@pytest.mark.parametrize("separator", [[], ["--"]])
+def test_an_unknown_flag_is_not_taken_for_the_command(planned, separator) -> None:
+    refused = clean(run("launch", "-n", "1", "--snapshot-dir", "saved", *separator, sys.executable), 2)
+    assert "No such option" in refused and "--snapshot-dir" in refused and not planned
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "launch -n 1 true",
+        "scheduler -n 1 -s 1 --root-port 0",
+        "server -n 1 -s 1 --root-uri 127.0.0.1 --root-port {port}",
+        "join 127.0.0.1:{port} -- true",
+    ],
+)
+def test_a_snapshot_variable_stops_each_command(command, planned, ran) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        words = command.format(port=listener.getsockname()[1]).split()
+        refused = clean(run(*words, KVSTORE_SNAPSHOT_DIR="saved", KVSTORE_JOIN_TIMEOUT="1"), 2)
+    assert "rename it to KVSTORE_CHECKPOINT_DIR" in refused and not planned and not ran
+
+
+@pytest.mark.parametrize("option", ["--env", "--worker-env", "--server-env"])
+def test_a_snapshot_variable_in_an_option_is_refused_before_the_start(planned, option) -> None:
+    refused = clean(run("launch", "-n", "1", option, "KVSTORE_SNAPSHOT_EVERY=5", sys.executable), 2)
+    assert "rename it to KVSTORE_CHECKPOINT_EVERY" in refused and not planned
 
 
 def test_checkpoint_options_that_would_do_nothing_are_refused() -> None:

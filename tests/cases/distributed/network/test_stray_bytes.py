@@ -94,7 +94,7 @@ def listening_sockets(*roots):
 )
 def test_a_job_keeps_training_after_stray_bytes_at_every_socket(run_job, kind, insecure):
     gossip = kind == "dist_gossip"
-    options = ["--elsewhere", "1", "--host", "127.0.0.1", *(["--gossip"] if gossip else [])]
+    options = ["--remote-workers", "1", "--host", "127.0.0.1", *(["--gossip"] if gossip else [])]
     env = {"KVSTORE_INSECURE": insecure, "KVSTORE_HEARTBEAT": "3"}
     with run_job.start(train, 2, 0 if gossip else 1, args={"kind": kind}, env=env, options=options) as job:
         deadline = time.monotonic() + PATIENCE
