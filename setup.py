@@ -16,8 +16,4 @@ for component in COMPONENTS:
     packages += [name, *(f"{name}.{inner}" for inner in find_namespace_packages(component, exclude=["*__pycache__"]))]
     package_dir[name] = component
 
-DEMO = "kvstore.compat.scripts.training"  # the program of `kvstore-server demo`
-packages.append(DEMO)
-package_dir[DEMO] = "scripts/training"
-
 setup(packages=packages, package_dir=package_dir, py_modules=["gradkv"])

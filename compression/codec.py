@@ -16,12 +16,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from functools import cache
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, TypeAlias
+from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 
 import msgspec
 import numpy as np
 
-from kvstore.compat.names import moved_member
 from kvstore.errors import ParameterError
 from kvstore.shared_types import Key
 from kvstore.units import ELEMENTS
@@ -218,11 +217,6 @@ class Context(msgspec.Struct, frozen=True, eq=False, gc=False):
     dtype: np.dtype[Any] = np.dtype(np.float32)
     shape: tuple[int, ...] = ()
     earlier: int = 0
-
-    @property
-    def limits(self) -> Any:
-        """The default wire limits, for codecs of the first interface; see `kvstore.compat.codecs`."""
-        return moved_member(__name__, "Limits")()
 
     def __str__(self) -> str:
         """Return the key, the chunk and the rank, as in "key 'w', chunk 1, rank 0"."""
@@ -508,17 +502,6 @@ class Codec(ABC):
         """
         self.open(payload, ctx)
 
-    def sum_encoded(self, payloads: Sequence[Payload], ctx: Context) -> Payload | None:
-        """Return None, so that the caller decodes the payloads and sums the results.
-
-        It exists for codecs that were written for earlier releases. A new codec need not override it.
-
-        Args:
-            payloads: Payloads of the same chunk.
-            ctx: The description of the chunk.
-        """
-        return None
-
     def decode_add(self, payload: Payload, out: Array, ctx: Context) -> None:
         """Open a payload, and add the decoded chunk to `out`.
 
@@ -619,10 +602,3 @@ class Scaled(Codec):
         An unusual share of sent elements is then a property of the gradient, and gets no warning. The default is False.
         """
         return False
-
-
-if not TYPE_CHECKING:  # type checkers would accept any name
-
-    def __getattr__(name: str) -> object:
-        """Resolve a name that has moved out of this module (see `kvstore.compat.names`)."""
-        return moved_member(__name__, name)

@@ -7,7 +7,6 @@ entry point of the group `gradkv.codecs`: name = 'package.module:Class'.
 from __future__ import annotations
 
 import importlib
-import inspect
 import json
 import re
 from collections.abc import Mapping
@@ -88,8 +87,9 @@ def known_names() -> list[str]:
 def codec_class(name: str) -> type[Codec]:
     """Return the codec class that is registered or has an entry point under `name`, importing it on first use.
 
-    A class of the first codec interface is wrapped in an adapter. An unknown name raises UnknownNameError, which lists
-    the known names, closest match first.
+    Raises:
+        UnknownNameError: The name is unknown. The message lists the known names, closest match first.
+        ConfigError: The class is not a complete `Codec`. The message names what it lacks.
     """
     target = _CODECS.get(name) or _entry_points().get(name)
     if target is None:
@@ -105,11 +105,20 @@ def codec_class(name: str) -> type[Codec]:
     if isinstance(target, str):
         module, _, member = target.partition(":")
         target = cast(type[Codec], getattr(importlib.import_module(module), member))
-    if not issubclass(target, Codec) or inspect.isabstract(target):
-        from kvstore.compat.codecs import adapt_codec
-
-        return adapt_codec(target)
+    _require_complete(target)
     return target
+
+
+def _require_complete(codec: type) -> None:
+    """Raise ConfigError unless `codec` is a subclass of `Codec` that defines all required members."""
+    abstract = getattr(codec, "__abstractmethods__", ())
+    required = sorted({"params_type", *Codec.__abstractmethods__, *abstract})
+    missing = [name for name in required if name in abstract or not hasattr(codec, name)]
+    if missing or not issubclass(codec, Codec):
+        raise ConfigError(
+            f"{codec!r} is not a complete codec: derive it from kvstore.compression.codec.Codec"
+            + (f" and define {', '.join(missing)}" if missing else "")
+        )
 
 
 @cache

@@ -1,8 +1,9 @@
 """Detects third-party decoders that use a global random generator, and so must not run in a worker.
 
 Research codecs often seed NumPy's or PyTorch's global generator to recompute a mask. On a server that does no harm. In
-a worker it would change the script's random numbers, and give all ranks the same ones. A codec may not declare this in
-`Codec.decodes_on_workers`, if it is older than that attribute, and programs that use it must keep their results.
+a worker it would change the script's random numbers, and give all ranks the same ones. Such a codec should set
+`Codec.decodes_on_workers` to False. But the default is True, and an author who overlooks it would see no error, only
+worse training. So servers test each third-party decoder before they forward its payloads.
 """
 
 from __future__ import annotations

@@ -16,10 +16,8 @@ this machine: `gradkv launch -n 2 -s 1 -- python train.py`.
 from __future__ import annotations
 
 import importlib
-import sys
 from typing import TYPE_CHECKING, Any
 
-from kvstore.compat.names import MovedModules
 from kvstore.config import Config
 from kvstore.errors import (
     AddressError,
@@ -48,19 +46,14 @@ if TYPE_CHECKING:
     from kvstore.compression.codec import CompressionType
     from kvstore.factory import ALIASES as ALIASES
     from kvstore.factory import STORES, create
-    from kvstore.factory import StoreName as StoreName
     from kvstore.factory import joined as joined
     from kvstore.factory import store_name as store_name
     from kvstore.local_steps.diloco import LocalSteps
     from kvstore.qsvrg import QSVRG
     from kvstore.runtime.handle import Handle
-    from kvstore.store import BaseStore as BaseStore
     from kvstore.store import KVStore
     from kvstore.values.rows import RowSparse
     from kvstore.values.seeded import SeededTable
-
-# This keeps the module paths of earlier releases importable.
-sys.meta_path.append(MovedModules())
 
 __version__ = "0.10.0"
 __all__ = [
@@ -97,18 +90,16 @@ __all__ = [
     "create",
 ]
 _LAZY_NAMES = {
-    **dict.fromkeys(("ALIASES", "STORES", "StoreName", "create", "joined", "store_name"), "factory"),
-    **dict.fromkeys(("BaseStore", "KVStore"), "store"),
+    **dict.fromkeys(("ALIASES", "STORES", "create", "joined", "store_name"), "factory"),
     "CompressionType": "compression.codec",
     "Handle": "runtime.handle",
+    "KVStore": "store",
     "LocalSteps": "local_steps.diloco",
     "QSVRG": "qsvrg",
     "RowSparse": "values.rows",
     "SeededTable": "values.seeded",
 }
 """The names that `__getattr__` imports on first use, each with its module within `kvstore`."""
-_STORE_MODULES = ("base", "factory", "group", "runtime", "store", "values")
-"""Submodules that programs may use after a plain `import kvstore`."""
 
 
 def __dir__() -> list[str]:
@@ -117,14 +108,11 @@ def __dir__() -> list[str]:
 
 
 def __getattr__(name: str) -> Any:
-    """Return a public name or submodule, importing it on first use. Raise AttributeError for other names.
+    """Return a public name, importing it on first use. Raise AttributeError for other names.
 
     Stores and NumPy are imported lazily because schedulers, launchers and relays start faster without them.
     """
     if name in _LAZY_NAMES:
         globals()[name] = getattr(importlib.import_module(f"kvstore.{_LAZY_NAMES[name]}"), name)
         return globals()[name]
-    if name in _STORE_MODULES:
-        importlib.import_module("kvstore.factory")
-        return sys.modules[f"kvstore.{name}"]
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

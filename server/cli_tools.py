@@ -13,7 +13,6 @@ from typing import Any, TypeVar
 
 import click
 
-from kvstore.compat.demo import demo
 from kvstore.config import ENVIRONMENT, Config, checked_level, read_config
 from kvstore.errors import ConfigError, KVStoreError
 from kvstore.gossip.settings import read_gossip_settings
@@ -613,7 +612,8 @@ def simulate_gossip(
     models has shrunk tenfold. With --compare, a strategy with short rounds may run more than --rounds, so that it gets
     as much simulated time as the others.
     """
-    from kvstore.server.measure.gossip import Scheme, cities, compare_schemes, plot, print_traces, read_speeds, uniform
+    from kvstore.server.measure.gossip import Scheme, cities, compare_schemes, plot, print_traces, uniform
+    from kvstore.server.measure.matrix import read_speeds
 
     gossip = read_gossip_settings({}, **settings)
     if output is not None and not output.parent.is_dir():
@@ -637,4 +637,4 @@ def simulate_gossip(
     return 0
 
 
-COMMANDS = (status, check, doctor, export, codecs, bench_codec, plan, simulate_gossip, demo)
+COMMANDS = (status, check, doctor, export, codecs, bench_codec, plan, simulate_gossip)

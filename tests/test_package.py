@@ -21,7 +21,7 @@ for name in "{order}".split(", "):
 import {order}
 from gradkv import create
 from gradkv.compression.registry import register
-from gradkv.dist.store import DistStore
+from gradkv.distributed.store import DistStore
 assert gradkv is kvstore and create is kvstore.create
 assert register is kvstore.compression.registry.register
 assert DistStore is kvstore.distributed.store.DistStore
@@ -29,11 +29,6 @@ print(gradkv.bindings.flat.__name__)
 """
     ended = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=False)
     assert (ended.stdout, ended.stderr) == ("kvstore.bindings.flat\n", "")
-
-
-def test_the_modules_of_the_stores_need_no_import_of_their_own():
-    program = "import kvstore; assert kvstore.runtime.handle.Handle is kvstore.Handle"
-    subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
 
 
 def test_a_missing_submodule_is_reported_by_the_name_that_was_asked_for():

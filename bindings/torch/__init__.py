@@ -19,8 +19,6 @@
 | `ServerEmbedding`, `ServerEmbeddingBag` | recommenders, with tables larger than a worker | in the store |
 """
 
-from typing import TYPE_CHECKING
-
 try:
     import torch as _torch  # noqa: F401
 except ModuleNotFoundError as error:
@@ -35,7 +33,6 @@ from kvstore.bindings.torch.mxnet_style.module import Module
 from kvstore.bindings.torch.mxnet_style.trainer import Trainer
 from kvstore.bindings.torch.optimizer import DistributedOptimizer
 from kvstore.bindings.torch.sparse.embedding import ServerEmbedding, ServerEmbeddingBag
-from kvstore.compat.names import moved_member
 
 __all__ = [
     "DistributedOptimizer",
@@ -53,10 +50,3 @@ __all__ = [
     "rank_in_job",
     "wrap_in_ddp",
 ]
-
-# Type checkers would accept any name if they saw `__getattr__`.
-if not TYPE_CHECKING:
-
-    def __getattr__(name: str) -> object:
-        """Import and return a name that earlier releases exported from here, or raise AttributeError."""
-        return moved_member(__name__, name)

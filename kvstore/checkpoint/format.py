@@ -37,8 +37,7 @@ import numpy as np
 from msgspec import Meta
 from numpy.typing import NDArray
 
-from kvstore.checkpoint.drafts import DRAFT as DRAFT
-from kvstore.checkpoint.drafts import UNSUPPORTED, can_rename, new_draft
+from kvstore.checkpoint.drafts import DRAFT, UNSUPPORTED, can_rename, new_draft
 from kvstore.errors import ArrayError, CheckpointError
 from kvstore.shared_types import Count, Frame, Key
 from kvstore.values.dtypes import DTYPES, accumulator

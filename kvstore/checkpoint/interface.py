@@ -9,8 +9,6 @@ from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.placement import MachinePlacement
 from kvstore.checkpoint.registry import Entry, Registry
 from kvstore.checkpoint.steps import StepCheckpoints
-from kvstore.compat.consensus import Exchange, agreement_exchange
-from kvstore.group.group import Group, SingleProcessGroup
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
 from kvstore.values.user_state import LibraryState
@@ -41,7 +39,7 @@ class Checkpoints:
     resumes_without_file = False
 
     def __init__(self, save: Callable[[Path], None] | None = None) -> None:
-        """Start with empty user state, an empty registry and a single-process group.
+        """Start with empty user state and an empty registry.
 
         `save` is the store's function, which `save_servers` calls. A subclass that overrides that method passes none.
         """
@@ -49,17 +47,11 @@ class Checkpoints:
         self.registry = Registry()
         self.steps = StepCheckpoints()
         self._save = save
-        self._group: Group = SingleProcessGroup()
 
     @property
     def library_state(self) -> LibraryState:
         """A view of the library's own entries in `user_state`. Do not keep it, since that dictionary gets replaced."""
         return LibraryState(self.user_state)
-
-    @property
-    def is_newcomer(self) -> bool:
-        """An earlier name of `lacks_own_checkpoint`."""
-        return self.lacks_own_checkpoint
 
     @property
     def periodic_due(self) -> bool:
@@ -103,13 +95,6 @@ class Checkpoints:
     def after_load(self, method: Callable[[Checkpoint], None]) -> None:
         """Register a bound method to be called with the checkpoint at the end of each `load`. It may use the store."""
         self.registry.after_load(method)
-
-    def agreement(self, topic: str, context: str) -> Exchange:
-        """Return an `Exchange` that checks that all ranks agree on a text under `topic`.
-
-        It is an earlier form of `store.group.run_on_all_ranks`. See `kvstore.compat.consensus`.
-        """
-        return agreement_exchange(lambda text: self._group.check_equal(text, topic), context)
 
     def save_servers(self, path: Path) -> Checkpoint:
         """Write the keys and the optimizer to `path`, and return the rest of this worker's codec state.

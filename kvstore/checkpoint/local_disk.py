@@ -17,7 +17,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from kvstore.checkpoint import continuations
-from kvstore.checkpoint.format import DRAFT, Checkpoint, write_checkpoint
+from kvstore.checkpoint.drafts import DRAFT
+from kvstore.checkpoint.format import Checkpoint, write_checkpoint
 from kvstore.checkpoint.periodic import (
     KEPT_CHECKPOINTS,
     PAUSE_BUDGET,

@@ -78,10 +78,6 @@ class StepCheckpoints:
         Without registered state, this calls `settle`.
         """
 
-    def has_result(self) -> None:
-        """Call `note_result`. Bindings of earlier releases use this name."""
-        self.note_result()
-
     def settle(self) -> None:
         """Make the copy the checkpoint that is written on SIGTERM. This does nothing before `note_result`.
 

@@ -14,13 +14,12 @@ A push passes through four layers, in this order:
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from os import PathLike
 from typing import Any
 
 from kvstore.checkpoint.format import USER_STATE
-from kvstore.checkpoint.registry import Entry
 from kvstore.compression.codec import Params
 from kvstore.compression.copies import EncodedDifference
 from kvstore.compression.policy import CompressionPolicy, warm_up
@@ -162,7 +161,6 @@ class DistStore(KVStore):
             replaceable=self._member.min_workers > 0,
             grows=config.max_workers > 0,
         )
-        self._kept: list[Entry] = []
 
         # Give the heartbeats access to this worker's progress and statistics.
         self._member.step = lambda: self._participation.step
@@ -543,19 +541,6 @@ class DistStore(KVStore):
             self._counts.forget(self._keys)
             self._traffic.plans.clear()
             self._checkpoints.load(path, values=False)
-
-    def keep(self, name: str, copy: Callable[[], Array], replicated: bool) -> Array:
-        """An alias of `checkpoints.register`, for an entry that stays as long as the store.
-
-        It returns the state that was already read for `name`, or None.
-        """
-        self._kept.append(Entry(name, replicated, copy, serialize_periodic=copy))
-        return self._checkpoints.register(name, self._kept[-1])
-
-    @property
-    def snapshot_due(self) -> bool:
-        """An alias of `checkpoints.periodic_due`."""
-        return self._checkpoints.periodic_due
 
     def _leave(self, failed: bool) -> None:
         """Close the store: flush pending pushes unless the script `failed`, leave the job, and free the keys.

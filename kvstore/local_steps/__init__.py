@@ -19,13 +19,3 @@
 | `sampling/` | assigns the samples of a shared dataset to the workers |
 | `checks/` | warnings about unequal optimizer settings, a rising loss, and long pauses |
 """
-
-from typing import TYPE_CHECKING
-
-from kvstore.compat.names import moved_member
-
-if not TYPE_CHECKING:  # A type checker that saw `__getattr__` would accept any name.
-
-    def __getattr__(name: str) -> object:
-        """Resolve a name that earlier releases exported from this module, through `moved_member`."""
-        return moved_member(__name__, name)

@@ -29,7 +29,6 @@ import numpy as np
 from msgspec import Meta
 from numpy.typing import NDArray
 
-from kvstore.compat.names import OPTIMIZER_GROUP
 from kvstore.errors import ConfigError, NotSupportedError, ParameterError, ServerError, UnknownNameError, nearest_first
 from kvstore.optimizer.schedules import Rate, Schedule, make_schedule
 from kvstore.optimizer.torch_names import ONLY_IN_TORCH, translate
@@ -354,12 +353,7 @@ def find_optimizer(name: str) -> type[Optimizer[Any]]:
     if entry is None:
         from importlib.metadata import entry_points  # It takes as long to import as all of gradkv.
 
-        groups = (ENTRY_POINT_GROUP, OPTIMIZER_GROUP)
-        registered_name = _registered(name)
-        entry = next(
-            (entry_point.value for group in groups for entry_point in entry_points(group=group, name=registered_name)),
-            None,
-        )
+        entry = next((found.value for found in entry_points(group=ENTRY_POINT_GROUP, name=_registered(name))), None)
 
     # No entry point has the name either, so suggest a similar name or PyTorch's optimizer.
     if entry is None:

@@ -30,8 +30,7 @@ from kvstore.bindings.torch.ddp.reduce.channel import CollectiveChannel
 from kvstore.bindings.torch.ddp.reduce.reducer import Reducer, parse_policy
 from kvstore.compression.codecs.none import NoneParams
 from kvstore.compression.encoder import KeyEncoder
-from kvstore.compression.registry import parse_params
-from kvstore.server.measure.codecs import codec_fields
+from kvstore.compression.registry import codec_fields, parse_params
 from scripts.accuracy import both_ways
 from scripts.accuracy.language import language_task
 from scripts.accuracy.optimizers import adamw, muon

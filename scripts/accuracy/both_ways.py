@@ -32,7 +32,7 @@ from torch.nn.functional import cross_entropy
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 import kvstore
 from kvstore.bindings.torch import DistributedOptimizer, LocalSteps
-from kvstore.server.measure.codecs import codec_fields
+from kvstore.compression.registry import codec_fields
 from scripts.accuracy.convolutional import convolutional
 from scripts.training.data import load_images
 

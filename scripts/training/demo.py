@@ -14,9 +14,9 @@ import msgspec
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from kvstore.compression.policy import CompressionPolicy, warm_up
+from kvstore.compression.registry import codec_fields
 from kvstore.errors import ConfigError, KVStoreError
 from kvstore.server.launch.processes.output import counted
-from kvstore.server.measure.codecs import codec_fields
 from kvstore.server.measure.gossip import import_figure
 from kvstore.server.tables import console
 from scripts.training.data import load_images

@@ -21,7 +21,6 @@ from kvstore.compression.codec import Params, Scaled
 from kvstore.compression.codecs.twobit import TwoBitParams, threshold_for
 from kvstore.compression.encoder import EncodedChunk, KeyEncoder
 from kvstore.compression.policy import CompressionPolicy, warm_up
-from kvstore.compression.registry import codec_fields as codec_fields
 from kvstore.compression.registry import known_names, label, make_codec, parse_params
 from kvstore.compression.sent_share import share_of
 from kvstore.compression.two_stages import encodes_twice

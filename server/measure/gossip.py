@@ -27,7 +27,6 @@ from kvstore.gossip.settings import GossipSettings
 from kvstore.server.gossip.matching import Matcher
 from kvstore.server.gossip.speeds import choose_threshold
 from kvstore.server.measure.matrix import Matrix
-from kvstore.server.measure.matrix import read_speeds as read_speeds
 from kvstore.server.tables import console, table
 
 SAMPLE = 2000

@@ -66,9 +66,8 @@ def test_a_setting_is_never_exceeded(most: int) -> None:
     assert max(chunk_length(elements, most) for elements in range(0, 10**7, 9999)) == most
 
 
-def test_callers_of_the_first_interface_can_check_payloads_and_are_told_to_decode_them():
+def test_check_refuses_a_payload_of_the_wrong_size():
     codec, payload = NoneCodec(), Payload(bytes(8), {})
     codec.check(payload, Context("w", 2))
     with pytest.raises(PayloadError):
         codec.check(payload, Context("w", 3))
-    assert codec.sum_encoded([payload, payload], Context("w", 2)) is None

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import importlib
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-
-from kvstore.compat.names import MODULES
 
 pytestmark = pytest.mark.slow
 
@@ -42,11 +39,3 @@ def test_imports_without_the_modules_that_windows_lacks() -> None:
     hidden = "import sys, torch; sys.modules.update(dict.fromkeys(['fcntl', 'resource', 'pwd', 'termios']))\n"
     done = run(f"{hidden}from kvstore.bindings.torch import codec_hook", ROOT)
     assert done.returncode == 0, done.stderr
-
-
-def test_released_paths_of_moved_modules_still_import():
-    package = pytest.importorskip("kvstore.bindings.torch")
-    assert package.trainer.Trainer is package.Trainer
-    for old, new in MODULES.items():
-        if old.startswith(package.__name__):
-            assert importlib.import_module(old) is importlib.import_module(new)

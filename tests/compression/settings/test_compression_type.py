@@ -10,7 +10,6 @@ import pytest
 
 import kvstore
 from kvstore import CompressionType
-from kvstore.compat import codecs as earlier
 from kvstore.compression import codec, registry
 from kvstore.compression.policy import CompressionPolicy, policy_to_json
 from kvstore.compression.registry import codec_fields, params_to_strings, parse_params, type_name
@@ -19,7 +18,7 @@ from kvstore.compression.registry import codec_fields, params_to_strings, parse_
 def test_the_members_are_the_built_in_codecs():
     built_in = {name for name, target in registry._CODECS.items() if str(target).startswith("kvstore.compression.")}
     assert {member.value for member in CompressionType} == built_in
-    assert codec.CompressionType is earlier.CompressionType is kvstore.CompressionType
+    assert codec.CompressionType is kvstore.CompressionType
 
 
 @pytest.mark.parametrize("member", CompressionType)

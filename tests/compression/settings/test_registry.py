@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from kvstore.compression import registry
-from kvstore.compression.codec import Params
+from kvstore.compression.codec import Codec, Params
 from kvstore.compression.codecs.balanced import BalancedParams
 from kvstore.compression.codecs.eden import EdenParams
 from kvstore.compression.codecs.none import NoneCodec, NoneParams
@@ -70,6 +70,22 @@ def test_a_registered_codec_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry, "_CODECS", dict(registry._CODECS))
     register("noisy", Noisy)
     assert parse_params({"type": "noisy", "levels": "3"}) == NoisyParams(levels=3)
+
+
+@pytest.mark.parametrize(
+    ("bases", "members", "advice"),
+    [
+        ((), "params_type max_bytes encode check decode_add", "Codec and define add, open"),
+        ((Codec,), "params_type max_bytes encode check decode_add", "Codec and define add, open"),
+        ((Codec,), "max_bytes encode open add", "Codec and define params_type"),
+        ((), "params_type max_bytes encode open add", "derive it from kvstore.compression.codec.Codec"),
+    ],
+)
+def test_an_incomplete_codec_is_told_what_it_lacks(monkeypatch, bases, members, advice) -> None:
+    codec = type("Half", bases, {name: getattr(NoneCodec, name) for name in members.split()})
+    monkeypatch.setitem(registry._CODECS, "half", codec)
+    with pytest.raises(ConfigError, match=f"Half.* is not a complete codec: .*{advice}$"):
+        parse_params({"type": "half"})
 
 
 def test_an_entry_point_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,8 +7,9 @@ from typing import Any, get_args
 import pytest
 
 import kvstore
-from kvstore import ALIASES, STORES, StoreName, joined, store_name
+from kvstore import STORES, joined
 from kvstore.errors import ConfigError, NotSupportedError, ParameterError, UnknownNameError
+from kvstore.factory import ALIASES, StoreName, store_name
 
 
 @pytest.mark.parametrize("name", ["local", "device", "LOCAL", "Device"])

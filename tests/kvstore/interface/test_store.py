@@ -63,7 +63,7 @@ def test_help_shows_what_a_call_does_on_every_store(store: type[BaseStore]) -> N
 
 def test_a_store_without_a_job_answers_a_binding_with_nothing():
     kv = LocalStore()
-    assert kv.checkpoints.is_newcomer is kv.checkpoints.periodic_due is False
+    assert kv.checkpoints.lacks_own_checkpoint is kv.checkpoints.periodic_due is False
     assert kv.checkpoints.latest_worker_state([0]) is None
     assert kv.take_pulled_differences("w") is None
     assert kv.participation.catch_up({}) is None

@@ -57,7 +57,8 @@ def local_steps(attempt):
     groups = dist.distributed_c10d._world.pg_map
     groups[dist.group.WORLD] = groups[dist.group.WORLD][0], store
     net = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
-    inner, local = torch.optim.SGD(net.parameters(), lr=0.1), LocalSteps(net, sync_every=100)
+    inner = torch.optim.SGD(net.parameters(), lr=0.1)
+    local = LocalSteps(net, optimizer=inner, sync_every=100)
     fail_once(attempt, dist.barrier)
     net(torch.full((1, 2), float(rank))).sum().backward()
     inner.step(), local.step(), local.finish()

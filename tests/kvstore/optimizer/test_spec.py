@@ -168,7 +168,8 @@ def test_rules_come_by_entry_point(monkeypatch: pytest.MonkeyPatch) -> None:
     class Found:
         value = "kvstore.optimizer.rules:Sgd"
 
-    monkeypatch.setattr("importlib.metadata.entry_points", lambda group, name: [Found] if name == "third" else [])
+    points = {("gradkv.optimizers", "third"): [Found]}
+    monkeypatch.setattr("importlib.metadata.entry_points", lambda group, name: points.get((group, name), []))
     assert find_optimizer("third") is find_optimizer("sgd")
 
 

@@ -15,11 +15,13 @@ PROGRAM = """
 import os, time
 import numpy as np
 import kvstore
+from kvstore.checkpoint.registry import Entry
 
 with kvstore.create("dist_sync") as kv:
     weights = {"w": np.zeros(1000, np.float32)}
     local = kvstore.LocalSteps(kv, weights, sync_every=2, compression_params=None, outer_lr=1.0, outer_momentum=0.0)
-    kv.keep("kept state own", lambda: np.array([local.steps]), replicated=False)
+    entry = Entry("steps", False, lambda: None, serialize_periodic=lambda: np.array([local.steps]))
+    kv.checkpoints.register("kept state own", entry)
     while True:
         weights["w"] += 1
         local.step(weights)

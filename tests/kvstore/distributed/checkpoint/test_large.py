@@ -29,7 +29,7 @@ class Training:
         self.kv, self.buffers, self.memory = kv, set(), ReusedMemory()
         self.local = kvstore.LocalSteps(kv, {"a": np.ones(10_000, np.float32)}, 4, delay=2)
         kv.checkpoints.register(OPTIMIZER, Entry("", False, Mock(), None, self.optimizer_state, lambda _: np.asarray))
-        kv.keep(SAMPLER, lambda: np.uint8([self.local.steps]), replicated=False)
+        kv.checkpoints.register(SAMPLER, Entry("", False, Mock(), None, lambda: np.uint8([self.local.steps])))
 
     def optimizer_state(self):
         state = self.memory.take(1000)

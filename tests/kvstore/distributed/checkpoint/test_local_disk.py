@@ -15,6 +15,7 @@ import kvstore
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.local_disk import LocalDisk, match_files, state_directory
 from kvstore.checkpoint.periodic import PeriodicCheckpoint, job_hash, latest_whole, resume_text, worker_files_in
+from kvstore.checkpoint.registry import Entry
 from kvstore.config import Config, read_config
 from kvstore.distributed.checkpoint.own_files import OwnFiles
 from kvstore.distributed.store import DistStore
@@ -59,7 +60,8 @@ def train(store, until):
     """Its own state is its rank and its step. Return the step that it began at, and the state that it got."""
     weights = {"w": np.zeros(4, np.float32)}
     local = kvstore.LocalSteps(store, weights, 2, compression_params=None)
-    loaded = store.keep(NAME, lambda: np.array([store.rank, local.steps], np.uint8), replicated=False)
+    entry = Entry(NAME, False, lambda: None, serialize_periodic=lambda: np.uint8([store.rank, local.steps]))
+    loaded = store.checkpoints.register(NAME, entry)
     began = local.steps
     while local.steps < until:
         local.step(weights)
@@ -190,10 +192,12 @@ import numpy as np
 import kvstore
 from tests.kvstore.conftest import wait_for_snapshot
 
+from kvstore.checkpoint.registry import Entry
 kv = kvstore.create("dist_sync")
 weights = {"w": np.zeros(4, np.float32)}
 local = kvstore.LocalSteps(kv, weights, 2, compression_params=None)
-loaded = kv.keep("kept state 0", lambda: np.array([local.steps], np.uint8), replicated=False)
+entry = Entry("steps", False, lambda: None, serialize_periodic=lambda: np.uint8([local.steps]))
+loaded = kv.checkpoints.register("kept state 0", entry)
 print(f"rank {kv.rank} begins at {local.steps} with {loaded}\\n", end="")
 end = local.steps + 5
 while local.steps < end:

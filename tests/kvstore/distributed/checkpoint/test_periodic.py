@@ -11,6 +11,7 @@ import pytest
 import kvstore
 from kvstore.checkpoint.format import in_a_hurry, write_checkpoint
 from kvstore.checkpoint.periodic import latest_whole, worker_files_in
+from kvstore.checkpoint.registry import Entry
 from kvstore.config import read_config
 from kvstore.distributed.checkpoint.taken import CheckpointWriteTask
 from kvstore.distributed.store import DistStore
@@ -33,6 +34,10 @@ def local_steps(kv, sync_every=2, **settings):
     return kvstore.LocalSteps(kv, {"a": ONES.copy(), "b": ONES.copy()}, sync_every, compression_params=None, **settings)
 
 
+def register(kv, serialize, replicated):
+    kv.checkpoints.register(NAME, Entry(NAME, replicated, serialize, serialize_periodic=serialize))
+
+
 def train(local, until):
     while local.steps < until:
         local.step(local.start)
@@ -47,12 +52,12 @@ def test_a_binding_can_tell_that_a_checkpoint_follows_the_step(start):
     for step in range(1, 5):
         kv.pushpull("w", ONES)
         wait_for_snapshot(kv)
-        assert kv.checkpoints.periodic_due == kv.snapshot_due == (step % 2 == 0)
+        assert kv.checkpoints.periodic_due == (step % 2 == 0)
 
 
 def test_a_model_that_cannot_be_serialized_skips_the_checkpoint(start, tmp_path, caplog):
     (kv,) = start(every=2).stores
-    kv.keep(NAME, Mock(side_effect=CheckpointError("it contains a socket")), replicated=True)
+    register(kv, Mock(side_effect=CheckpointError("it contains a socket")), replicated=True)
     train(local_steps(kv), 5)
     assert caplog.text.count("it contains a socket") == 1 and "checkpoint of round 2 is incomplete" in caplog.text
     assert not list(tmp_path.iterdir())
@@ -62,7 +67,7 @@ def test_a_model_is_not_serialized_again_while_it_is_being_written(start, monkey
     (kv,) = start(every=2).stores
     local, serialize, may_write = local_steps(kv), Mock(return_value=STATE), threading.Event()
     monkeypatch.setattr("kvstore.distributed.checkpoint.periodic.write_part", lambda **_: may_write.wait(30))
-    kv.keep(NAME, serialize, replicated=True)
+    register(kv, serialize, replicated=True)
     for _ in range(6):
         local.step(local.start)
     may_write.set()
@@ -78,7 +83,7 @@ def test_a_slow_writer_is_reported_only_beyond_its_pauses(make_job, tmp_path, mo
     monkeypatch.setattr(f"{module}.write_part", lambda **_: may_write.wait(30))
     (kv,) = make_job(1, checkpoint_dir=str(tmp_path)).stores
     local = local_steps(kv)
-    kv.keep(NAME, lambda: STATE, replicated=True)
+    register(kv, lambda: STATE, replicated=True)
     for _ in range(8):
         local.step(local.start)
     may_write.set()
@@ -89,7 +94,7 @@ def test_the_residual_of_an_aborted_round_is_not_saved(start, tmp_path):
     def work(kv):
         kv.set_optimizer("sgd")
         kv.set_gradient_compression({"type": "2bit", "threshold": 100})
-        kv.keep(NAME, lambda: STATE, replicated=False)
+        register(kv, lambda: STATE, replicated=False)
         kv.init("w", ONES)
         with pytest.raises(NonFiniteError):
             kv.pushpull("w", ONES * (np.nan if kv.rank else 1))
@@ -114,7 +119,7 @@ def test_servers_without_a_directory_are_asked_only_once(tmp_path, caplog):
     with contextlib.closing(Job()) as job:
         config = read_config({}, checkpoint_dir=str(tmp_path), checkpoint_every=1, **job.serve(1, 1, {}))
         job.stores.append(kv := DistStore("dist_sync", config))
-        kv.keep(NAME, lambda: STATE, replicated=False)
+        register(kv, lambda: STATE, replicated=False)
         train(local_steps(kv), 7)
     assert caplog.text.count("skipping the checkpoint") == 1
 
@@ -145,7 +150,7 @@ def test_ctrl_c_in_the_wait_for_a_delayed_round_skips_its_checkpoint(start, tmp_
 def test_a_full_disk_at_sigterm_is_reported(start, monkeypatch, caplog, has_state, text):
     (kv,) = start(every=100).stores
     if has_state:
-        kv.keep(NAME, lambda: STATE, replicated=False)
+        register(kv, lambda: STATE, replicated=False)
     train(local_steps(kv), 3)
     monkeypatch.setattr("kvstore.checkpoint.format._write", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
     kv.checkpoints.on_stop.save(SigtermState())
@@ -169,7 +174,7 @@ def test_close_waits_for_the_workers_files_and_ends_their_pauses(start, tmp_path
     in_a_hurry.clear()
     (kv,) = start(every=2).stores
     kv.set_optimizer("sgd")
-    kv.keep(NAME, lambda: STATE, replicated=False)
+    register(kv, lambda: STATE, replicated=False)
     kv.init("w", ONES)
     for _ in range(3):
         kv.pushpull("w", ONES)

@@ -10,6 +10,7 @@ import pytest
 
 import kvstore
 from kvstore.errors import ConfigError
+from kvstore.factory import _with_local_rank
 from kvstore.server.launch.plan import LaunchPlan
 from kvstore.server.launch.processes import gpus
 from kvstore.server.launch.processes.gpus import CUDA, HIP, ROCR, find_gpus
@@ -86,7 +87,7 @@ def test_a_launcher_without_workers_needs_no_gpu():
 def test_the_local_rank_of_a_worker_that_was_started_by_hand(monkeypatch):
     def local_rank(root, **variables):
         monkeypatch.setattr(os, "environ", variables)
-        store = kvstore.factory._with_local_rank(SimpleNamespace(rank=3, num_workers=4), kvstore.Config(root_uri=root))
+        store = _with_local_rank(SimpleNamespace(rank=3, num_workers=4), kvstore.Config(root_uri=root))
         return kvstore.KVStore.local_rank.fget(store)
 
     assert kvstore.create("device").local_rank == 0
