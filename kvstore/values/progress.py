@@ -91,7 +91,9 @@ DESCRIPTION = "gradkv/description"
 """The hidden entry with the description of the model, the data and the optimizer, as JSON."""
 TRAINING_RUN = "gradkv/training run"
 """The hidden entry that says which of the script's training runs this is, as JSON."""
-_OWN = (LAST_ROUND, LEDGER, SCHEDULERS, SCHEDULE, DESCRIPTION, TRAINING_RUN)
+FIRST_LOSS = "gradkv/first loss"
+"""The hidden entry with the mean loss of the training run's first round, as JSON."""
+_OWN = (LAST_ROUND, LEDGER, SCHEDULERS, SCHEDULE, DESCRIPTION, TRAINING_RUN, FIRST_LOSS)
 
 
 def without_own(state: Mapping[str, int | float | str]) -> UserState:

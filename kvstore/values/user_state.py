@@ -116,6 +116,7 @@ class LibraryState:
     round_length = _Entry(progress.SCHEDULE)
     description = _Entry(progress.DESCRIPTION)
     training_run = _Entry(progress.TRAINING_RUN)
+    first_loss = _Entry(progress.FIRST_LOSS)
 
     def __init__(self, stored: UserState) -> None:
         """Keep `stored` itself, not a copy, so that assignments to the attributes change the caller's dict."""

@@ -9,7 +9,11 @@ import math
 from collections.abc import Sequence
 from itertools import pairwise
 from statistics import fmean, median
-from typing import NamedTuple
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from kvstore.errors import CheckpointError
 
 PARTS = 10
 """The number of parts into which the run is divided, to compare their mean losses."""
@@ -40,13 +44,14 @@ class Rise(NamedTuple):
     last: float
 
 
-def find_rise(losses: Sequence[float]) -> Rise | None:
+def find_rise(losses: Sequence[float], first_loss: float) -> Rise | None:
     """Return a `Rise` if the last tenth of `losses` is clearly above the best tenth, and otherwise None.
 
     With fewer than `PARTS` losses, the result is None.
 
-    `losses` has the mean loss of each round, and needs at least `PARTS` entries. The rise must exceed the noise, and
-    minimum fractions of both the best loss and the progress up to it.
+    `losses` has the mean loss of each round since this worker has joined or resumed, and `first_loss` is that of the
+    job's first round. The rise must exceed the noise, and minimum fractions of both the best loss and the job's
+    progress up to it.
     """
     part_size = len(losses) // PARTS
     if not part_size:
@@ -63,7 +68,27 @@ def find_rise(losses: Sequence[float]) -> Rise | None:
 
     # The difference of two means of `part_size` losses has sqrt(2 / part_size) times the deviation of one loss.
     noise = STANDARD_ERRORS * deviation * math.sqrt(2 / part_size)
-    threshold = max(noise, MIN_RISE_OF_BEST_LOSS * abs(best), MIN_RISE_OF_PROGRESS * (losses[0] - best))
+    threshold = max(noise, MIN_RISE_OF_BEST_LOSS * abs(best), MIN_RISE_OF_PROGRESS * (first_loss - best))
     if last - best <= threshold:
         return None
     return Rise(best, end / len(losses), last)
+
+
+class _SavedFirstLoss(msgspec.Struct):
+    """The loss of the job's first round, as checkpoints store it."""
+
+    format: Literal[1]
+    loss: float
+
+
+def encode_first_loss(loss: float) -> str:
+    """Return the JSON text in which a checkpoint stores the job's first loss, a finite number."""
+    return msgspec.json.encode(_SavedFirstLoss(1, loss)).decode()
+
+
+def decode_first_loss(text: str) -> float:
+    """Return the loss in a result of `encode_first_loss`, or NaN for the empty text of a checkpoint without one."""
+    try:
+        return msgspec.json.decode(text, type=_SavedFirstLoss).loss if text else math.nan
+    except msgspec.DecodeError as error:
+        raise CheckpointError(f"the checkpoint's first loss cannot be read ({error}): upgrade gradkv") from error

@@ -11,13 +11,16 @@ from typing import Any, NamedTuple, Protocol, SupportsFloat
 
 import numpy as np
 
-from kvstore.local_steps.checks.loss_curve import find_rise
+from kvstore.checkpoint.interface import Checkpoints
+from kvstore.local_steps.checks.loss_curve import decode_first_loss, encode_first_loss, find_rise
 from kvstore.local_steps.checks.optimizer_settings import WIDTH, SettingsComparison
 from kvstore.local_steps.checks.pauses import PauseTracker
 from kvstore.local_steps.checks.update_sizes import FACTOR, STEADY_ROUNDS, UpdateSizes, warning_factor
 from kvstore.piggyback import Piggyback
+from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
 from kvstore.values.magnitude import Magnitude
+from kvstore.values.progress import FIRST_LOSS
 from kvstore.values.tally import Tally
 
 MARKED_EXCESS = 0.1
@@ -25,7 +28,7 @@ MARKED_EXCESS = 0.1
 EXCESS_STEPS = 2
 """The steps that a job may always train in excess, because all batches are full and all workers stop together."""
 _COUNTS = 5
-_NUMBERS = 3
+_NUMBERS = 4
 """A row has `_COUNTS` integers, and then the bits of `_NUMBERS` float32 numbers and of the optimizer settings."""
 
 
@@ -44,6 +47,8 @@ class _Measurements(NamedTuple):
         own_steps: The steps that the worker has trained since its previous round.
         steps_with_loss: How many of those steps have contributed to `loss_sum`.
         update_steps, update_norm: The steps and the norm of the worker's previous pseudo-gradient.
+        first_loss: The mean loss of the job's first round, or NaN if the worker does not know it. A joiner learns it
+            from the others' rows.
     """
 
     is_present: int
@@ -54,12 +59,13 @@ class _Measurements(NamedTuple):
     update_norm: float
     loss_sum: float
     pause_seconds: float
+    first_loss: float
     settings: Sequence[float]
 
     def row(self) -> list[int]:
         """Encode the measurements as integers: the counts, then the float32 bits of the rest, padded with NaN."""
         numbers = np.full(_NUMBERS + WIDTH, math.nan, np.float32)
-        values = self.update_norm, self.loss_sum, self.pause_seconds, *self.settings
+        values = self.update_norm, self.loss_sum, self.pause_seconds, self.first_loss, *self.settings
         with np.errstate(over="ignore"):
             numbers[: len(values)] = values
         counts = self.is_present, self.step, self.own_steps, self.steps_with_loss, self.update_steps
@@ -95,11 +101,24 @@ class JobChecks(Piggyback):
         self._own_steps = self._steps_with_loss = 0
         self._loss_sum: _Loss = 0.0
         self._has_new_loss = False
-        self._losses: list[float] = []  # The job's mean loss in each round.
+        self._losses: list[float] = []  # The job's mean loss in each round that this worker has seen.
+        self._first_loss = math.nan  # The job's mean loss in its first round, which checkpoints keep.
+        self._checkpoints: Checkpoints | None = None
         self._seconds = 0.0  # The job's total time so far.
 
         self._warnings: list[str] = []
         self._has_named_rise = self._has_judged_tally = False
+
+    def initial_table(self, kv: KVStore) -> NDArray:
+        """Begin a new loss curve, since a run starts or restarts from other weights, and return a table of zeros."""
+        self._losses = []
+        self._first_loss = math.nan
+        self._checkpoints = kv.checkpoints
+        return super().initial_table(kv)
+
+    def user_state(self) -> dict[str, str]:
+        """Return the checkpoint's entry with the job's first loss, once that is known."""
+        return {FIRST_LOSS: encode_first_loss(self._first_loss)} if math.isfinite(self._first_loss) else {}
 
     def add_loss(self, loss: _Loss) -> None:
         """Add `loss` to the sum of this round's losses, and mark the current step as having a loss.
@@ -138,12 +157,24 @@ class JobChecks(Piggyback):
 
     def before_round(self) -> NDArray:
         """Write the measurements since the last round into this worker's row, reset them, and return the table."""
+        # The entry is read only now, because a script may load a checkpoint at any time before its first round.
+        if math.isnan(self._first_loss) and self._checkpoints is not None:
+            self._first_loss = decode_first_loss(self._checkpoints.library_state.first_loss)
+
         step, settings = self._last_step
         loss_sum = float(self._loss_sum)
         pause_seconds = self._pauses.take_own()
         update = self._update.steps, self._update.norm
         measurements = _Measurements(
-            True, step, self._own_steps, self._steps_with_loss, *update, loss_sum, pause_seconds, settings
+            True,
+            step,
+            self._own_steps,
+            self._steps_with_loss,
+            *update,
+            loss_sum,
+            pause_seconds,
+            self._first_loss,
+            settings,
         )
         self.own[self._rank] = measurements.row()
         self._start_counting()
@@ -175,6 +206,11 @@ class JobChecks(Piggyback):
             mean_loss = sum(entry.loss_sum for entry in with_loss) / sum(entry.steps_with_loss for entry in with_loss)
             self._losses.append(mean_loss)
 
+        # If no worker knows the job's first loss, then this round has it. It is rounded as in a row, so that all
+        # workers save the same number.
+        known = [self._first_loss, *(row.first_loss for row in present.values()), *self._losses[:1]]
+        self._first_loss = float(np.float32(next(filter(math.isfinite, known), math.nan)))
+
     def after_reset(self) -> None:
         """Discard the steps, losses and pauses that were measured since the last round."""
         self._pauses.take_own()
@@ -188,7 +224,7 @@ class JobChecks(Piggyback):
         if self._rank != self._speaker:
             return
 
-        if not self._has_named_rise and (rise := find_rise(self._losses)):
+        if not self._has_named_rise and (rise := find_rise(self._losses, self._first_loss)):
             self._has_named_rise = True
             cause = (
                 "Unless the later data is harder, the learning rate is too high for this job: "

@@ -225,7 +225,8 @@ def _saved_run(kv: KVStore) -> RunRecord:
 
 
 def _forget_earlier_run(kv: KVStore) -> None:
-    """Clear the previous run's checkpoint state, with its data ledger and schedulers, and record step 0."""
+    """Clear the previous run's checkpoint state, with its data ledger, schedulers and first loss, and record step 0."""
     kv.checkpoints.forget_earlier_run()
-    del kv.checkpoints.library_state.ledger, kv.checkpoints.library_state.schedulers
+    state = kv.checkpoints.library_state
+    del state.ledger, state.schedulers, state.first_loss
     record_round(kv, 0)

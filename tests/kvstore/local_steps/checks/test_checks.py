@@ -5,7 +5,8 @@ import random
 
 import pytest
 
-from kvstore.local_steps.checks.loss_curve import find_rise
+from kvstore.errors import CheckpointError
+from kvstore.local_steps.checks.loss_curve import decode_first_loss, find_rise
 from kvstore.local_steps.checks.pauses import PauseTracker
 from kvstore.local_steps.checks.piggyback import JobChecks
 from kvstore.values.tally import Tally
@@ -117,11 +118,36 @@ def test_a_rising_loss_is_put_down_to_the_faulty_worker():
 def test_noise_is_rarely_taken_for_a_rise(rounds, curve):
     chance = random.Random(rounds)
     runs = ([curve(one / rounds) + chance.gauss(0, 0.1) for one in range(rounds)] for _ in range(200))
-    assert sum(find_rise(losses) is not None for losses in runs) <= 4
+    assert sum(find_rise(losses, losses[0]) is not None for losses in runs) <= 4
 
 
 def test_a_tiny_loss_that_doubles_is_no_rise():
-    assert find_rise([2.0, 0.5, *[0.001] * 14, *[0.002] * 4]) is None
+    assert find_rise([2.0, 0.5, *[0.001] * 14, *[0.002] * 4], first_loss=2.0) is None
+
+
+@pytest.mark.parametrize(("last", "warnings"), [(0.002, 0), (0.5, 1)])
+def test_a_joiner_measures_a_rise_against_the_progress_of_the_whole_job(last, warnings):
+    [veteran] = run(1, loss=lambda step: 2.0, strides=(1,))
+    joiner = JobChecks(1, 4)
+
+    # The first worker is lost after one round with the joiner.
+    for round, loss in enumerate([*[0.001] * 16, *[last] * 4]):
+        workers = [joiner] if round else [veteran, joiner]
+        for worker in workers:
+            worker.add_loss(loss)
+            worker.note_step(6 + round, ADAM)
+        joiner.table[:] = sum(worker.before_round() for worker in workers)
+        joiner.after_round()
+
+    joiner.after_finish(None, 0.0)
+    assert len(joiner.take_warnings()) == warnings
+    assert joiner.user_state() == veteran.user_state() == {"gradkv/first loss": '{"format":1,"loss":2.0}'}
+
+
+def test_the_stored_first_loss_opens_unless_it_is_of_a_later_format():
+    assert decode_first_loss('{"format":1,"loss":2.5}') == 2.5
+    with pytest.raises(CheckpointError, match="upgrade gradkv"):
+        decode_first_loss('{"format":2,"loss":2.5}')
 
 
 @pytest.mark.parametrize(
