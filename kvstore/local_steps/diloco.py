@@ -67,7 +67,6 @@ class LocalSteps(FixedSettings):
         kv: A synchronous store.
         arrays: A mapping, possibly nested, from names to floating-point arrays. They are overwritten with rank 0's
             values, and keep their dtypes. Jax arrays are immutable, so continue from `start` instead.
-        every: An alias of `sync_every`.
         sync_every: The number of steps per round, H in the paper. 'auto' takes the shortest round that the link and the
             CPU can hide, and adapts to them. Default: 100.
         outer_lr: The learning rate of the outer optimizer, SGD with Nesterov momentum. Default: None, which means 1.
@@ -105,8 +104,6 @@ class LocalSteps(FixedSettings):
             memory. Workers may differ in this. Default: False.
         run_name: A name that distinguishes a script's training runs, such as the folds of a cross-validation. A script
             that skips its finished runs can then resume a later one. Default: None.
-        learning_rate: An alias of `outer_lr`.
-        momentum: An alias of `outer_momentum`.
 
     Raises:
         ConfigError: The store is asynchronous or a gossip store.
@@ -149,9 +146,8 @@ class LocalSteps(FixedSettings):
         self,
         kv: KVStore,
         arrays: Mapping[Any, Any],
-        every: Interval | None = None,
-        *,
         sync_every: Interval | None = None,
+        *,
         outer_lr: float | None = None,
         outer_momentum: float | None = None,
         outer_merge: Merge | None = None,
@@ -164,8 +160,6 @@ class LocalSteps(FixedSettings):
         outlier_factor: float | None = OUTLIER_FACTOR,
         cpu_offload: bool = False,
         run_name: str | None = None,
-        learning_rate: float | None = None,
-        momentum: float | None = None,
     ) -> None:
         """Validate the settings and create the `Engine`, which configures the store and broadcasts the weights.
 
@@ -255,8 +249,6 @@ class LocalSteps(FixedSettings):
     def sync_every(self) -> int:
         """The number of steps in the current round. With 'auto' it changes, on all ranks in the same step."""
         return self._engine.schedule.length
-
-    every = sync_every
 
     @property
     def scaling(self) -> Scaling:

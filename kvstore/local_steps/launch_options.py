@@ -62,7 +62,7 @@ def _read_value(text: str) -> Any:
 
 
 def _checked(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Validate the `given` settings on top of `DEFAULTS`, and return the converted values of both by standard name.
+    """Validate the `given` settings on top of `DEFAULTS`, and return the converted values of both by name.
 
     Invalid settings raise. A tool may take minutes to reach its Trainer, so everything that does not depend on the
     model is checked early.

@@ -8,7 +8,6 @@ explicitly, and run `scripts/tools/settings_table.py`. A test compares the signa
 from __future__ import annotations
 
 import json
-import logging
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
@@ -35,8 +34,6 @@ from kvstore.optimizer.spec import OptimizerSpec
 from kvstore.shared_types import Key
 from kvstore.units import SECONDS
 from kvstore.validation import convert_value, wrong_parameter
-
-log = logging.getLogger("kvstore")
 
 OUTLIER_FACTOR = 30.0
 """The default `outlier_factor`: the multiple of the median norm at which a pseudo-gradient counts as faulty.
@@ -76,22 +73,17 @@ class Declaration:
         meaning: The setting's description in the table of docs/how_to/local_steps.md.
         interfaces: The APIs that accept the setting.
         must_match: Whether all workers need the same value.
-        alias: A second name. If there is one, None under either name means the default.
         allowed: The description of the valid values in errors, where the type would describe them poorly.
         is_converted: Whether the field's annotation validates and converts the value. Otherwise the code that uses the
             value validates it.
-        takes_any_truth: Whether a value that is not a valid boolean is converted with `bool` and a warning, instead of
-            being refused. Earlier releases accepted any value.
     """
 
     default: Any
     meaning: str
     interfaces: Interface = Interface.ALL
     must_match: bool = False
-    alias: str | None = None
     allowed: str | None = None
     is_converted: bool = True
-    takes_any_truth: bool = False
 
 
 def _setting(default: Any, meaning: str, interfaces: Interface = Interface.ALL, **options: Any) -> Any:
@@ -113,7 +105,6 @@ class Settings:
         100,
         'optimizer steps between rounds, or [`"auto"`](scaling.md#the-length-of-a-round)',
         must_match=True,
-        alias="every",
         allowed="an integer >= 1, or 'auto'",
     )
     delay: Delay = _setting(
@@ -129,11 +120,9 @@ class Settings:
         must_match=True,
     )
     outer_lr: Rate | None = _setting(
-        None, "the learning rate of the [outer optimizer](#the-outer-optimizer)", must_match=True, alias="learning_rate"
+        None, "the learning rate of the [outer optimizer](#the-outer-optimizer)", must_match=True
     )
-    outer_momentum: Decay | None = _setting(
-        None, "the outer optimizer's Nesterov momentum", must_match=True, alias="momentum"
-    )
+    outer_momentum: Decay | None = _setting(None, "the outer optimizer's Nesterov momentum", must_match=True)
     outer_merge: Merge | None = _setting(
         None, 'the [merge](#the-outer-optimizer): `"scaled"`, `"spectral"` or `"mean"`', must_match=True
     )
@@ -154,7 +143,6 @@ class Settings:
         "lets [slower workers](scaling.md#stragglers) take fewer steps. `None` means on with "
         '`sync_every="auto"` and shared data, if the loop allows it',
         must_match=True,
-        takes_any_truth=True,
     )
     round_deadline: Annotated[float, Meta(gt=0, le=1e9), SECONDS.meta] | None = _setting(
         None, "how long a round waits for [late workers](internet.md#late-workers)", must_match=True
@@ -183,7 +171,6 @@ class Settings:
         True,
         "`False` refuses to train from a periodic checkpoint, for a framework that resumes from its own",
         Interface.BINDINGS,
-        takes_any_truth=True,
     )
     exclude: Any = _setting(
         None,
@@ -203,7 +190,6 @@ class Settings:
         "buffers, unless you register the model. `None` broadcasts them only in "
         "[one group](../begin/concepts.md#launching-a-job). The Trainer's callback defaults to `None`",
         Interface.BINDINGS | Interface.LAUNCH,
-        takes_any_truth=True,
     )
     detect_edits: bool = _setting(
         True,
@@ -241,33 +227,26 @@ class Settings:
         Call `check_codec` separately, because a codec may be registered after a callback has been created.
 
         Args:
-            given: The values by name or alias.
+            given: The values by name. A `sync_every` of None means its default.
             interface: The API that received them, which determines the valid names.
             owner: The name of that API in error messages.
 
         Raises:
-            ParameterError: A name is unknown, both a name and its alias are given, or a value is invalid.
+            ParameterError: A name is unknown, or a value is invalid.
         """
         valid_names = names_of(interface)
         for name in given:
             if name not in valid_names:
-                listed = ", ".join(nearest_first(name, valid_names))
+                # The settings abbreviate "learning rate", which a comparison of letters would not find.
+                listed = ", ".join(nearest_first(name.replace("learning_rate", "lr"), valid_names))
                 message = f"{owner} has no setting {name!r}; available, closest first: {listed}"
                 raise ParameterError(message, parameter=name)
 
-        # Find each setting under its name or its alias, and convert it. With an alias, None counts as not given.
-        values = {}
-        for name, declaration in DECLARATIONS.items():
-            spellings = [
-                spelling for spelling in (name, declaration.alias) if spelling is not None and spelling in given
-            ]
-            if declaration.alias is not None:
-                spellings = [spelling for spelling in spellings if given[spelling] is not None]
-            if len(spellings) > 1:
-                allowed = f"only one of {name!r} and its alias {spellings[1]!r}"
-                raise wrong_parameter(owner, spellings[1], given[spellings[1]], allowed)
-            if spellings:
-                values[name] = _converted(name, spellings[0], given[spellings[0]], owner, interface)
+        values = {
+            name: _converted(name, value, owner)
+            for name, value in given.items()
+            if not (name == "sync_every" and value is None)
+        }
 
         # Check the combinations of settings.
         settings = cls(**values)
@@ -281,13 +260,13 @@ class Settings:
 
         The new value is converted as `parse` would, and `check_codec` is run on the copy.
         """
-        settings = replace(self, **{name: _converted(name, name, value, "LocalSteps", Interface.ARRAYS)})
+        settings = replace(self, **{name: _converted(name, value, "LocalSteps")})
         settings.check_codec()
         return settings
 
     def values_of(self, names: Iterable[str]) -> dict[str, Any]:
-        """Return the values of the settings with these names or aliases, keyed by their standard names."""
-        return {STANDARD_NAMES[name]: getattr(self, STANDARD_NAMES[name]) for name in names}
+        """Return the values of the settings with these names, by name."""
+        return {name: getattr(self, name) for name in names}
 
     def check_fragments(self, arrays: int | None = None) -> None:
         """Raise `ParameterError` if `fragments` exceeds a fixed `sync_every` or the number of `arrays`.
@@ -396,53 +375,39 @@ class Settings:
 
 
 DECLARATIONS: dict[str, Declaration] = {one.name: one.metadata["declaration"] for one in fields(Settings)}
-"""The `Declaration` of each setting, by its standard name."""
-STANDARD_NAMES = {
-    given: name for name, declaration in DECLARATIONS.items() for given in (name, declaration.alias) if given
-}
-"""Maps each setting's name, and each alias, to the setting's standard name."""
+"""The `Declaration` of each setting, by its name."""
 _TYPES = get_type_hints(Settings, include_extras=True)
 """The annotation of each setting with its constraints, which validates and converts the setting's values."""
 
 
 def names_of(interface: Interface) -> list[str]:
-    """Return the names and aliases of the settings that `interface` accepts. `LAUNCH` accepts no aliases."""
-    names = [name for name, declaration in DECLARATIONS.items() if interface in declaration.interfaces]
-
-    # On a command line, the alias `learning_rate` would be mistaken for the Trainer's option.
-    if interface is Interface.LAUNCH:
-        return names
-    return [given for given, name in STANDARD_NAMES.items() if name in names]
+    """Return the names of the settings that `interface` accepts."""
+    return [name for name, declaration in DECLARATIONS.items() if interface in declaration.interfaces]
 
 
 def settings_among(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the entries of `arguments` whose names are settings or aliases.
+    """Return the entries of `arguments` whose names are settings.
 
     A constructor passes its `locals()`, so that it need not list its settings a second time.
     """
-    return {name: value for name, value in arguments.items() if name in STANDARD_NAMES}
+    return {name: value for name, value in arguments.items() if name in DECLARATIONS}
 
 
-def _converted(name: str, given_as: str, value: object, owner: str, interface: Interface) -> Any:
+def _converted(name: str, value: object, owner: str) -> Any:
     """Return `value` converted to the type of the setting `name`, or raise `ParameterError`.
 
-    The value is returned unchanged if the declaration leaves its validation to other code. A setting that
-    `takes_any_truth` falls back to `bool(value)` with a warning, except on the command line. Messages call the setting
-    `given_as`.
+    The value is returned unchanged if the declaration leaves its validation to other code.
     """
     declaration = DECLARATIONS[name]
     if not declaration.is_converted:
         return value
 
     try:
-        return convert_value(value, _TYPES[name], given_as, owner)
+        return convert_value(value, _TYPES[name], name, owner)
     except ParameterError:
-        if declaration.takes_any_truth and interface is not Interface.LAUNCH:
-            log.warning("%s: %s=%r counts as %s. Write True or False", owner, given_as, value, bool(value))
-            return bool(value)
         if declaration.allowed is None:
             raise
-        raise wrong_parameter(owner, given_as, value, declaration.allowed) from None
+        raise wrong_parameter(owner, name, value, declaration.allowed) from None
 
 
 def check_delay(delay: object, sync_every: Interval) -> Delay:
@@ -480,7 +445,7 @@ class FixedSettings:
             Subclasses outside `kvstore` are exempt, and a method may be replaced by another callable.
             """
             # A script's subclass may keep attributes of its own under these names.
-            if name in STANDARD_NAMES and type(self).__module__.partition(".")[0] == "kvstore":
+            if name in DECLARATIONS and type(self).__module__.partition(".")[0] == "kvstore":
                 member = getattr(type(self), name, None)
                 wraps_method = callable(member) and callable(value)  # A test or a profiler may do this.
                 if not wraps_method and getattr(member, "fset", None) is None:

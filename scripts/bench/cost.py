@@ -15,7 +15,6 @@ With `--against`, another checkout runs the same jobs. The two jobs take turns, 
 from __future__ import annotations
 
 import ctypes
-import inspect
 import json
 import math
 import os
@@ -53,10 +52,7 @@ def shapes(millions: float) -> list[tuple[int, ...]]:
 
 def outer_settings(merge: str) -> dict[str, Any]:
     """Return the settings of `LocalSteps` with outer momentum, as under `auto_scale`, and a round in every step."""
-    import kvstore
-
-    has_merges = "outer_merge" in inspect.signature(kvstore.LocalSteps).parameters  # an older checkout has none
-    return {"every": 1, "momentum": 0.5} | ({"outer_merge": merge} if has_merges else {})
+    return {"sync_every": 1, "outer_momentum": 0.5, "outer_merge": merge}
 
 
 def array_round(way: str, store: Any, arrays: dict[str, Any], merge: str) -> Callable[[], object]:

@@ -41,14 +41,13 @@ def job_settings() -> list[str]:
 def local_steps_settings() -> list[str]:
     rows = []
     for name, declared in DECLARATIONS.items():
-        alias = f" (alias `{declared.alias}`)" if declared.alias else ""
         default = dict(declared.default) if isinstance(declared.default, Mapping) else declared.default
         shown = repr(default).replace("'", '"')
         takers = ", ".join(word for interface, word in INTERFACES.items() if interface in declared.interfaces)
         if declared.interfaces is Interface.ALL:
             takers = "all"
         must_match = "yes" if declared.must_match else ""
-        rows.append(f"| `{name}`{alias} | `{shown}` | {declared.meaning} | {takers} | {must_match} |\n")
+        rows.append(f"| `{name}` | `{shown}` | {declared.meaning} | {takers} | {must_match} |\n")
     return rows
 
 

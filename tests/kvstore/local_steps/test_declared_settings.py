@@ -9,7 +9,7 @@ import pytest
 
 import kvstore
 from kvstore.errors import ParameterError
-from kvstore.local_steps.settings import DECLARATIONS, STANDARD_NAMES, Interface, Settings, names_of
+from kvstore.local_steps.settings import DECLARATIONS, Interface, Settings, names_of
 
 SWITCHES = ["auto_scale", "balance", "cpu_offload", "auto_resume", "sync_frozen", "detect_edits", "share_data"]
 
@@ -28,13 +28,21 @@ def test_balance_as_text_does_what_it_says():
 
 
 @pytest.mark.parametrize("name", ["balance", "auto_resume", "sync_frozen"])
-def test_a_value_that_releases_took_as_true_still_runs_with_a_warning(name, caplog):
-    assert getattr(Settings.parse({name: "auto"}, Interface.TORCH), name) is True
-    assert caplog.messages == [f"LocalSteps: {name}='auto' counts as True. Write True or False"]
+def test_a_switch_refuses_other_text(name):
+    with pytest.raises(ParameterError, match=f"'{name}' is 'auto'"):
+        Settings.parse({name: "auto"}, Interface.TORCH)
 
 
-def test_text_and_aliases_give_the_same_settings():
-    text = {"every": " 50", "delay": "AUTO", "learning_rate": "0.5", "round_deadline": "2min", "outlier_factor": "none"}
+@pytest.mark.parametrize(
+    ("unknown", "closest"), [("every", "sync_every"), ("learning_rate", "outer_lr"), ("momentum", "outer_momentum")]
+)
+def test_an_unknown_name_is_refused_with_the_setting_that_it_means(unknown, closest):
+    with pytest.raises(ParameterError, match=f"no setting '{unknown}'; available, closest first: {closest},"):
+        Settings.parse({unknown: 1}, Interface.TRAINER)
+
+
+def test_text_gives_the_same_settings_as_values():
+    text = {"sync_every": " 50", "delay": "AUTO", "outer_lr": "0.5", "round_deadline": "2min", "outlier_factor": "none"}
     values = Settings(sync_every=50, delay="auto", outer_lr=0.5, round_deadline=120.0, outlier_factor=None)
     assert Settings.parse(text, Interface.ARRAYS) == values
 
@@ -88,8 +96,8 @@ def test_a_callback_refuses_a_wrong_value_when_it_is_created(path, wrong):
 @pytest.mark.slow
 @pytest.mark.parametrize("path", [TRAINER, LIGHTNING])
 def test_a_callback_keeps_its_settings_in_a_copy_and_refuses_their_assignment(path):
-    callback = copy.deepcopy(load(path)(sync_every="auto", share_data="true", balance="false", momentum=0))
+    callback = copy.deepcopy(load(path)(sync_every="auto", share_data="true", balance="false", outer_momentum=0))
     assert callback._cycle.settings == Settings("auto", share_data=True, balance=False, outer_momentum=0.0)
-    for name in STANDARD_NAMES:
+    for name in DECLARATIONS:
         with pytest.raises(AttributeError, match=f"pass {name}=2 when"):
             setattr(callback, name, 2)

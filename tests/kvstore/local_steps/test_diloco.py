@@ -85,11 +85,11 @@ def distance(found: Weights, expected: Weights) -> float:
 @pytest.mark.parametrize(
     ("settings", "average"),
     [
-        ({"learning_rate": 0.7, "momentum": 0.9}, False),
-        ({"learning_rate": 0.7, "momentum": 0.9}, True),
-        ({"learning_rate": 1.0, "momentum": 0.0}, False),
-        ({"learning_rate": 0.7, "momentum": 0.9, "delay": 4}, False),
-        ({"learning_rate": 0.7, "momentum": 0.9, "delay": 2, "fragments": 2}, False),
+        ({"outer_lr": 0.7, "outer_momentum": 0.9}, False),
+        ({"outer_lr": 0.7, "outer_momentum": 0.9}, True),
+        ({"outer_lr": 1.0, "outer_momentum": 0.0}, False),
+        ({"outer_lr": 0.7, "outer_momentum": 0.9, "delay": 4}, False),
+        ({"outer_lr": 0.7, "outer_momentum": 0.9, "delay": 2, "fragments": 2}, False),
     ],
 )
 def test_raw_rounds_are_those_of_a_plain_loop(make_job: Any, settings: dict[str, Any], average: bool) -> None:
@@ -98,7 +98,7 @@ def test_raw_rounds_are_those_of_a_plain_loop(make_job: Any, settings: dict[str,
     def train(store: Any) -> Weights:
         return trained(store, 6, compression_params=None, **settings)
 
-    loop_settings = {"lr" if name == "learning_rate" else name: value for name, value in settings.items()}
+    loop_settings = {name.removeprefix("outer_"): value for name, value in settings.items()}
     for weights, expected in zip(
         make_job(3, 2, average=average).parallel(train), plain_loop(3, 6, **loop_settings), strict=True
     ):
@@ -106,27 +106,9 @@ def test_raw_rounds_are_those_of_a_plain_loop(make_job: Any, settings: dict[str,
             np.testing.assert_allclose(weights[key], array, rtol=1e-6, atol=1e-6)
 
 
-@pytest.mark.parametrize(
-    ("name", "alias", "value"),
-    [("sync_every", "every", 2), ("outer_lr", "learning_rate", 0.5), ("outer_momentum", "momentum", 0.5)],
-)
-def test_a_standard_name_and_its_alias_mean_the_same(name: str, alias: str, value: float) -> None:
-    def result(**settings: Any) -> list[float]:
-        weights = {"w": np.zeros(1, "f4")}
-        local = kvstore.LocalSteps(kvstore.create("local"), weights, compression_params=None, **settings)
-        for _ in range(200):
-            weights["w"] += 1
-            local.step(weights)
-        return [*weights["w"].tolist(), local.kvstore.round]
-
-    assert result(**{name: value}) == result(**{alias: value}) != result()
-    with pytest.raises(ParameterError, match=f"only one of '{name}' and its alias '{alias}'"):
-        result(**{name: value, alias: value})
-
-
 @pytest.mark.slow
 def test_two_bits_come_close(make_job: Any) -> None:
-    results = make_job(2, 1).parallel(lambda store: trained(store, 6, learning_rate=0.7, momentum=0.5))
+    results = make_job(2, 1).parallel(lambda store: trained(store, 6, outer_lr=0.7, outer_momentum=0.5))
     assert 1e-4 < distance(results[0], plain_loop(2, 6, 0.7, 0.5)[0]) < 0.2
     assert distance(results[0], results[1]) == 0
 
@@ -138,10 +120,10 @@ def test_two_bits_come_close(make_job: Any) -> None:
         ({"sync_every": 50, "outer_merge": "scaled", "outer_lr": 0.5}, 0.5, [0.0] * 3),
         ({"sync_every": 29, "outer_merge": "spectral"}, 1.0, [0.0] * 20),
         ({"sync_every": 30, "outer_merge": "spectral"}, 1.0, [0.5 * min(1, done / 16) ** 2 for done in range(20)]),
-        ({"sync_every": 50, "learning_rate": 0.5}, 0.5, [0.9] * 3),
-        ({"sync_every": 49, "learning_rate": 0.5}, 0.5, [0.0] * 3),
-        ({"sync_every": 50, "momentum": 0.5}, 0.7, [0.5] * 3),
-        ({"sync_every": 50, "momentum": 0.0}, 1.0, [0.0] * 3),
+        ({"sync_every": 50, "outer_lr": 0.5}, 0.5, [0.9] * 3),
+        ({"sync_every": 49, "outer_lr": 0.5}, 0.5, [0.0] * 3),
+        ({"sync_every": 50, "outer_momentum": 0.5}, 0.7, [0.5] * 3),
+        ({"sync_every": 50, "outer_momentum": 0.0}, 1.0, [0.0] * 3),
     ],
 )
 def test_outer_settings_that_are_left_out(settings, lr, momentum):
@@ -179,7 +161,7 @@ def test_the_momentum_warms_up_identically_on_any_number_of_servers_and_across_a
 def test_a_training_goes_on_bit_for_bit(make_job: Any, tmp_path: Path, compression: Any, delay: int) -> None:
     """Interrupted between two rounds, or while one is in flight; the second half runs in a job of its own."""
     momentum = 0.0 if compression and compression["type"] == "2bit" else 0.9
-    settings = {"learning_rate": 0.7, "momentum": momentum, "compression_params": compression, "delay": delay}
+    settings = {"outer_lr": 0.7, "outer_momentum": momentum, "compression_params": compression, "delay": delay}
 
     def first_part(store: Any) -> tuple[Weights, dict[str, Any]]:
         weights = start()
@@ -273,7 +255,7 @@ def test_after_an_error_each_step_counts_once(error: BaseException, delay: int, 
 
 def test_a_checkpoint_knows_that_a_round_is_aborted(tmp_path: Path) -> None:
     """Taken before the worker raises it, which it would do two steps after the round began."""
-    settings: dict[str, Any] = {"every": 4, "delay": 2, "compression_params": None}
+    settings: dict[str, Any] = {"sync_every": 4, "delay": 2, "compression_params": None}
     store, weights = FailingStore(), {"w": np.zeros(3, "f4")}
     local = kvstore.LocalSteps(store, weights, **settings)
     for step in range(1, 10):
@@ -348,8 +330,8 @@ def test_nested_arrays_that_nobody_can_write_come_back_new() -> None:
 def test_codecs_that_hold_back_are_refused_with_momentum_only(name: str) -> None:
     store, weights, params = kvstore.create("device"), {"w": np.ones(3, "f4")}, {"type": name}
     with pytest.raises(ParameterError, match=rf"is '{name}', allowed: .* without error feedback, or outer_momentum=0"):
-        kvstore.LocalSteps(store, weights, 100, momentum=0.9, compression_params=params)
-    kvstore.LocalSteps(store, weights, 100, momentum=0, compression_params=params)
+        kvstore.LocalSteps(store, weights, 100, outer_momentum=0.9, compression_params=params)
+    kvstore.LocalSteps(store, weights, 100, outer_momentum=0, compression_params=params)
 
 
 def test_a_codec_that_holds_back_gets_the_plain_mean_by_default() -> None:
@@ -363,10 +345,10 @@ def test_a_codec_that_holds_back_gets_the_plain_mean_by_default() -> None:
 
 def test_what_does_not_fit_is_refused() -> None:
     store, weights = kvstore.create("device"), {"w": np.ones(3, "f4")}
-    with pytest.raises(ParameterError, match="'every' is 0"):
+    with pytest.raises(ParameterError, match="'sync_every' is 0"):
         kvstore.LocalSteps(store, weights, 0)
-    with pytest.raises(ParameterError, match="learning_rate"):
-        kvstore.LocalSteps(store, weights, learning_rate=-1)
+    with pytest.raises(ParameterError, match="outer_lr"):
+        kvstore.LocalSteps(store, weights, outer_lr=-1)
     with pytest.raises(ParameterError, match="'arrays' is <class 'list'>"):
         kvstore.LocalSteps(store, [weights["w"]])  # type: ignore[arg-type]
     with pytest.raises(ArrayError, match="key 'n' has dtype int64"):

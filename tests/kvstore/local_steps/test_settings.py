@@ -69,8 +69,11 @@ def test_the_order_of_the_arrays_matters_only_to_fragments(make_job):
     assert job.errors(lambda kv: create(kv, 1)) == [None, None]
 
 
-def test_aliases_and_explicit_defaults_are_no_difference(make_job):
-    settings = [{"outer_momentum": 0.9}, {"every": 100, "momentum": 0.9, "outer_lr": 0.7, "compression_params": "auto"}]
+def test_explicit_defaults_are_no_difference(make_job):
+    settings = [
+        {"outer_momentum": 0.9},
+        {"sync_every": 100, "outer_momentum": 0.9, "outer_lr": 0.7, "compression_params": "auto"},
+    ]
     assert make_job(2).errors(lambda kv: kvstore.LocalSteps(kv, arrays(0), **settings[kv.rank])) == [None, None]
 
 
@@ -111,5 +114,5 @@ def test_a_subclass_may_use_the_name_of_a_setting():
         pass
 
     local = Own(kvstore.create("device"), arrays(0))
-    local.momentum = 0.5
-    assert local.momentum == 0.5
+    local.outer_momentum = 0.5
+    assert local.outer_momentum == 0.5

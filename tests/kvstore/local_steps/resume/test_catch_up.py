@@ -12,6 +12,7 @@ from msgspec import structs
 
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
+from kvstore.checkpoint.registry import Entry
 from kvstore.distributed.store import DistStore
 from kvstore.errors import MismatchError, ParameterError
 from tests.kvstore.conftest import wait_for_snapshot
@@ -131,7 +132,9 @@ def test_periodic_checkpoint_has_the_weights_and_step_of_a_round_that_a_worker_m
     wait_for_snapshot(punctual.train(16).store)
     late.train(16)
     punctual.local.round_deadline = late.local.round_deadline = WAIT
-    late.store.keep("position", np.zeros(1, np.uint8).copy, replicated=False)
+    copy = np.zeros(1, np.uint8).copy
+    entry = Entry("position", replicated=False, serialize=copy, serialize_periodic=copy)
+    late.store.checkpoints.register("position", entry)
     together(lambda: punctual.train(20), lambda: late.train(20))
     wait_for_snapshot(late.store)
     assert not list(tmp_path.glob("round-4.*")), "the late worker took the checkpoint of round 3 in round 4"

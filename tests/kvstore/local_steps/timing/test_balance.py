@@ -29,7 +29,7 @@ def test_nobody_waits_after_the_first_round(make_job: Any, settings: dict[str, A
 
     def train(store: Any) -> tuple[list[float], float]:
         weights = {"w": np.zeros(1000, np.float32), "b": np.zeros(3, np.float32)}
-        local = kvstore.LocalSteps(store, weights, every, learning_rate=1.0, momentum=0.0, balance=True, **settings)
+        local = kvstore.LocalSteps(store, weights, every, outer_lr=1.0, outer_momentum=0.0, balance=True, **settings)
         computed = [0.0] * rounds
         while local.steps < rounds * every:
             computed[local.steps // every] += SECONDS[store.rank]

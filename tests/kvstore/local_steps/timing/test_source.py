@@ -111,7 +111,9 @@ def test_the_automatic_length_follows_the_model(make_job, timings, choice):
 @pytest.mark.slow
 def test_jitter_is_seeded(make_job):
     timings = {"step": 1, "exchange": 2, "jitter": 0.5}
-    first, second = (make_job(2, 1, timings=timings).parallel(lambda kv: train(kv, 30, every="auto")) for _ in "12")
+    first, second = (
+        make_job(2, 1, timings=timings).parallel(lambda kv: train(kv, 30, sync_every="auto")) for _ in "12"
+    )
     assert first == second and first[0][1] % 1
 
 
