@@ -9,6 +9,8 @@
 | `_post_accumulate_grad_hooks` | read, if it exists; else a warning | a tensor does not list its hooks |
 | a DTensor's `_local_tensor` | read | `to_local` goes through autograd |
 | `_make_per_tensor_quantized_tensor`, `_make_per_channel_quantized_tensor` | called | quantizing again would round |
+| `torch.embedding_renorm_` | wrapped, given bare parameters | a table does not know its layer's `max_norm` |
+| `GradScaler.unscale_` | wrapped in the class | it neither calls the optimizer nor raises a gradient's version |
 | `_orig_mod` | read | `torch.compile` has no inverse |
 | `_optimizer_step_pre_hooks`, `_optimizer_step_post_hooks` | read, reordered | hooks cannot be given a place |
 | `_schedulers` | read, if it exists | `SequentialLR` and `ChainedScheduler` do not list their parts |
@@ -19,6 +21,8 @@
 | `_ddp_params_and_buffers_to_ignore`, `_ddp_ignored`, `_delay_all_reduce_params` | read | DDP's setting is private |
 | `_find_tensors` | called | the stand-in for DDP has to follow the same outputs |
 | `process_group`, `_update_process_group`, `_check_default_group` | set, called, replaced | DDP keeps its first group |
+| DDP's `_pre_forward` | wrapped in the class | a module does not know its wrapper; a global hook slows all modules |
+| `_use_python_reducer` | read | DDP does not show whether `torch.compile` can trace it whole |
 | `_is_flat_param`, `_fsdp_flattened` | read | FSDP1's wrapper cannot be reached from a parameter |
 | `_get_fsdp_state`, `_fsdp_param_groups`, `_fsdp_param_group` | read | FSDP2's hook gets only a flat tensor |
 | a parameter group's `_all_reduce_hook`, `_is_hsdp`, and settings | read | FSDP2 has only setters |
@@ -38,6 +42,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 from datetime import timedelta
 from typing import Any
+from weakref import WeakMethod
 
 import torch
 import torch.distributed as dist
@@ -129,6 +134,40 @@ def has_changed_since(tensor: Tensor, version: int) -> bool:
     Always False for a view: all views of a tensor share one counter, so it does not show which of them changed.
     """
     return tensor._version != version and not tensor._is_view()
+
+
+@functools.cache
+def before_renormalizing(callback: Callable[[Tensor], None]) -> None:
+    """Call `callback(table)` whenever an embedding applies its `max_norm`, for the rest of the process.
+
+    The table shares the parameter's memory. Under `torch.compile`, it is a stand-in that only has the same shape.
+    """
+    original = torch.embedding_renorm_
+
+    @functools.wraps(original)
+    def renormalize(input: Tensor, *args: Any, **kwargs: Any) -> Any:
+        """Call the callback, and then PyTorch's function."""
+        callback(input)
+        return original(input, *args, **kwargs)
+
+    torch.embedding_renorm_ = renormalize
+
+
+@functools.cache
+def before_unscaling(callback: Callable[[Any], None]) -> None:
+    """Call `callback(optimizer)` before any `GradScaler` unscales gradients, for the rest of the process.
+
+    That includes a scaler's `step`, unless the script has unscaled them already.
+    """
+    original = torch.amp.GradScaler.unscale_
+
+    @functools.wraps(original)
+    def unscale(scaler: Any, optimizer: Any) -> None:
+        """Call the callback, and then PyTorch's method."""
+        callback(optimizer)
+        original(scaler, optimizer)
+
+    torch.amp.GradScaler.unscale_ = unscale
 
 
 def local_part(tensor: Tensor) -> Tensor:
@@ -240,6 +279,11 @@ def comm_hook_name(ddp: Any) -> str:
     return str(ddp._get_ddp_logging_data().get("comm_hook", ""))
 
 
+def compiles_whole(ddp: Any) -> bool:
+    """Return whether `torch.compile` can trace the DDP wrapper without a graph break, as with the Python reducer."""
+    return bool(ddp._use_python_reducer)
+
+
 def is_under_join(ddp: Any) -> bool:
     """Return whether the DDP wrapper runs under `join`, PyTorch's context for uneven inputs."""
     return bool(ddp._join_config.enable)
@@ -276,6 +320,45 @@ def set_ddp_process_group(ddp: Any, group: Any) -> None:
     # DDP refuses to be copied or pickled unless it uses the default group. `dict` replaces that check with a no-op that
     # any process can unpickle. A copy uses the default group.
     ddp._check_default_group = dict
+
+
+_DDP_OBSERVERS: set[WeakMethod[Callable[[Any], None]]] = set()
+"""The methods that `observe_ddp` has registered."""
+
+
+def observe_ddp(method: Callable[[Any], None]) -> None:
+    """Call a bound method with the wrapper before each forward pass of any DDP wrapper in this process.
+
+    It lasts until `stop_observing_ddp`, or until the method's object is freed. A second call changes nothing. Under
+    `torch.compile`, the call of the method is a graph break.
+    """
+    _wrap_ddp_forward()
+    _DDP_OBSERVERS.add(WeakMethod(method, _DDP_OBSERVERS.discard))
+
+
+def stop_observing_ddp(method: Callable[[Any], None]) -> None:
+    """Undo `observe_ddp`, if it was called with this method."""
+    _DDP_OBSERVERS.discard(WeakMethod(method))
+
+
+@functools.cache
+def _wrap_ddp_forward() -> None:
+    """Make the class `DistributedDataParallel` call the observers, for the rest of the process.
+
+    This wraps `_pre_forward`, because a subclass may replace `forward`, and a script may hold it as a bound method.
+    """
+    original = nn.parallel.DistributedDataParallel._pre_forward
+
+    @functools.wraps(original)
+    def pre_forward(ddp: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Call the observers, and then PyTorch's method."""
+        for reference in _DDP_OBSERVERS.copy():  # Another thread may change the set.
+            if (method := reference()) is not None:
+                method(ddp)
+        return original(ddp, *args, **kwargs)
+
+    # The observers have to run in every pass, also within a compiled model.
+    nn.parallel.DistributedDataParallel._pre_forward = torch.compiler.disable(pre_forward)
 
 
 # FSDP

@@ -181,7 +181,7 @@ def torch_step(torch, kind, store):
     if kind == "Trainer":
         steps = [binding.Trainer(net, "sgd", None, store, TWO_BITS).step]
     elif kind == "LocalSteps":
-        steps = [inner.step, binding.LocalSteps(net, 1, store, TWO_BITS).step]
+        steps = [inner.step, binding.LocalSteps(net, 1, store, TWO_BITS, optimizer=inner).step]
     else:
         steps = [binding.DistributedOptimizer(inner, net.named_parameters(), store, TWO_BITS).step]
 

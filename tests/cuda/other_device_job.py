@@ -17,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from kvstore.bindings.torch import LocalSteps, codec_hook
 from kvstore.bindings.torch.ddp.connect import nccl_channel
 from kvstore.bindings.torch.ddp.reduce.channel import sending_device
+from kvstore.bindings.torch.local_steps.binding import handle_of
 from tests.bindings.frameworks.scenarios import run_scenarios
 from tests.cuda.process import LOCAL_RANK, MACHINE, encode_on_the_device, use_only_nccl_variables
 
@@ -47,7 +48,7 @@ def values(net):
 
 def assert_same_everywhere(local, net):
     own = values(net).tolist()
-    assert local.first_replica_value(own, "the model") == own
+    assert handle_of(local).first_replica_value(own, "the model") == own
 
 
 def start_ddp(seed=0):

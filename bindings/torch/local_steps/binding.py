@@ -44,7 +44,7 @@ from kvstore.bindings.torch.local_steps.optim.round_check import RoundCheck
 from kvstore.bindings.torch.local_steps.replica.exclusion import check_late_wrapper, check_left_alone, parameters_of
 from kvstore.bindings.torch.local_steps.replica.layout import Layout, has_job
 from kvstore.bindings.torch.local_steps.replica.shard_settings import SHARDS_REASON, settings_for_shards
-from kvstore.bindings.torch.local_steps.replica.wrappers import contained_in, reshard
+from kvstore.bindings.torch.local_steps.replica.wrappers import UnknownWrapperCheck, reshard
 from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
 from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
@@ -117,8 +117,9 @@ class LocalSteps(FixedSettings):
         optimizer: The inner optimizer, or a sequence of them, or () if there is none yet (see `add_optimizer`). Its
             steps are observed to detect edits, and its state is reset if the replica is faulty. `register_state`
             includes it in checkpoints. It is required. Default: None, which is refused.
-        ddp: The DDP wrapper, or a sequence of them, if `model` neither is nor contains it. Pass () if there is none
-            (see `add_ddp`). Default: None, which searches for wrappers if the process has a process group.
+        ddp: The DDP wrapper, or a sequence of them, if `model` neither is nor contains it. () says that there is none
+            (see `add_ddp`). Other wrappers are left alone. Default: None, which means the wrappers that `model` is or
+            contains. During training, the forward pass of any other wrapper of the model then raises ConfigError.
         outer_merge: How the servers merge the pseudo-gradients. "scaled" flattens the singular values of their mean,
             and lengthens it with the number of replicas. "spectral" takes the square roots of the singular values, and
             keeps about the norm. "mean" is the plain mean. Default: None, which means "scaled", or "mean" if `outer_lr`
@@ -233,12 +234,10 @@ class LocalSteps(FixedSettings):
         settings = Settings.parse(settings_among(locals()), Interface.TORCH)
         settings.check_codec()
 
-        # Find the parameters, the DDP wrappers and the optimizers, and form the replicas.
+        # Collect the parameters, the DDP wrappers and the optimizers, and form the replicas.
         reshard(model)
-        if ddp is None and optimizer is not None and contained_in(model):
-            # A script without `optimizer` may be older than `add_ddp`, so its later wrappers are still searched for.
-            ddp = ()
         self._parameters, self._wrappers, ddps = parameters_of(model, exclude, ddp)
+        self._wrapper_check = UnknownWrapperCheck(self._parameters, self._wrappers, enabled=ddp is None)
         self._copies = WeightCopies(self._parameters, weight_copies)
         self._optimizers = InnerOptimizers(optimizer, self._copies)
         self._layout = layout = Layout(self._parameters, ddps, kvstore, settings.replica_size)
@@ -301,7 +300,9 @@ class LocalSteps(FixedSettings):
         )
         of_export = self._final_model.weights, self._final_model
         of_optimizers = self._optimizers, self._steps.inner_scaling, self._steps.schedules
-        closing = LocalStepsCloser(layout, self._link.worker, [*of_export, self._link, *of_optimizers])
+        closing = LocalStepsCloser(
+            layout, self._link.worker, [*of_export, self._link, *of_optimizers, self._wrapper_check]
+        )
         self._handle = FrameworkHandle(
             layout=layout,
             link=self._link,
@@ -323,6 +324,7 @@ class LocalSteps(FixedSettings):
         # A worker that has entered after round 0 has resumed or joined.
         self._steps.just_resumed = bool(self.kvstore.joined_at)
         self._auto_resume = settings.auto_resume
+        self._wrapper_check.start()
 
     @staticmethod
     def has_job() -> bool:
@@ -663,6 +665,7 @@ class LocalSteps(FixedSettings):
             )
 
         self._refresh()
+        self._wrapper_check.start()  # Training may continue after `finish`.
         before = self._link.status
         self._copies.count_step(before.syncs_next)
         self._round_check.before_step()
@@ -715,6 +718,9 @@ class LocalSteps(FixedSettings):
             average.equalize(self._layout, self._link)
         self._final_model.send()
 
+        # The script may wrap the final model anew, such as for an evaluation on all processes.
+        self._wrapper_check.close()
+
     def restart(self, steps: int = 0, *, epoch: float | None = None) -> None:
         """Begin a new training run, from rank 0's weights and buffers and a new outer optimizer. Every rank calls it.
 
@@ -737,6 +743,7 @@ class LocalSteps(FixedSettings):
             raise refused("epoch", repr(epoch), "None, except with `steps`, between share_data and the first step")
 
         self._refresh(ends_run=True)
+        self._wrapper_check.start()
         with self._writing_weights():
             self._link.run(lambda _: self._link.edits.restart(steps))
 

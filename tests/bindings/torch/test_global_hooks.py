@@ -4,7 +4,6 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache
-from unittest.mock import Mock
 
 import pytest
 
@@ -13,7 +12,6 @@ import kvstore
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.torch.sparse import embedding
-from kvstore.compat import discovery
 
 pytestmark = pytest.mark.slow
 
@@ -23,25 +21,19 @@ def create_a_table():
         embedding.ServerEmbedding(4, 2, "sgd", kvstore=store)
 
 
-def observe_all_optimizers():
-    discovery.AllOptimizerHooks(Mock()).close()
-
-
-@pytest.mark.parametrize(
-    ("module", "function", "use"),
-    [(embedding, "_register_hooks", create_a_table), (discovery, "_register_global_hooks", observe_all_optimizers)],
-)
-def test_two_threads_that_start_together_register_them_once(monkeypatch, module, function, use):
+def test_two_threads_that_start_together_register_them_once(monkeypatch):
     both_register, registered = threading.Barrier(2), []
 
     def let_the_other_thread_in(hook):
         with suppress(threading.BrokenBarrierError):
             both_register.wait(0.5)
 
-    monkeypatch.setattr(module, function, cache(getattr(module, function).__wrapped__))  # as in a new process
-    monkeypatch.setattr(module, "register_optimizer_step_pre_hook", let_the_other_thread_in)
-    monkeypatch.setattr(module, "register_optimizer_step_post_hook", registered.append)
+    monkeypatch.setattr(
+        embedding, "_register_hooks", cache(embedding._register_hooks.__wrapped__)
+    )  # as in a new process
+    monkeypatch.setattr(embedding, "register_optimizer_step_pre_hook", let_the_other_thread_in)
+    monkeypatch.setattr(embedding, "register_optimizer_step_post_hook", registered.append)
     with ThreadPoolExecutor(2) as threads:
-        for call in [threads.submit(use), threads.submit(use)]:
+        for call in [threads.submit(create_a_table), threads.submit(create_a_table)]:
             call.result()
     assert len(registered) == 1

@@ -23,7 +23,7 @@ if way == "hook":
 elif way == "optimizer":
     optimizer = DistributedOptimizer(optimizer, net.named_parameters(), compression_params="auto")
 else:
-    local = LocalSteps(net, sync_every=3)
+    local = LocalSteps(net, sync_every=3, optimizer=optimizer)
 
 # A worker's samples cover only its half of the inputs, so it cannot learn the other half alone.
 mask = torch.arange(128) % 2 == rank

@@ -27,7 +27,7 @@ def parameters_of(model: Source, exclude: Exclude, ddp: Any) -> tuple[Parameters
     is_collection = isinstance(exclude, Iterable) and not isinstance(exclude, str | nn.Module | Tensor)
     excluded: list[Any] = [] if exclude is None else [*exclude] if is_collection else [exclude]
     parameters = Parameters(model, excluded)
-    wrappers = Wrappers(ddp, parameters)
+    wrappers = Wrappers(() if ddp is None else ddp, parameters)
     ddps = wrappers.of(parameters)
 
     # An explicitly empty `exclude` asks to share the tensors outside of the wrappers.

@@ -1,4 +1,4 @@
-"""Finds the DDP wrappers and FSDP2 sharding of a model, and checks that DDP can be narrowed to one replica."""
+"""Tracks the DDP wrappers and FSDP2 sharding of a model, and checks that DDP can be narrowed to one replica."""
 
 from __future__ import annotations
 
@@ -8,10 +8,16 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
-from kvstore.bindings.torch.internals import comm_hook_name, comm_hooks, is_under_fsdp1
+from kvstore.bindings.torch.internals import (
+    comm_hook_name,
+    comm_hooks,
+    compiles_whole,
+    is_under_fsdp1,
+    observe_ddp,
+    stop_observing_ddp,
+)
 from kvstore.bindings.torch.model.parameters import Parameters, is_sharded, refused
 from kvstore.bindings.torch.model.sharding import independent_shards
-from kvstore.compat import discovery
 from kvstore.errors import ConfigError
 from torch import nn
 
@@ -27,20 +33,17 @@ class Wrappers:
     They are held weakly, because a wrapper that the script has discarded must stop all-reducing.
     """
 
-    def __init__(self, given: nn.Module | Iterable[nn.Module] | None, parameters: Parameters) -> None:
+    def __init__(self, given: nn.Module | Iterable[nn.Module], parameters: Parameters) -> None:
         """Add the `given` wrappers. Raises `ParameterError` if one is not a DDP wrapper of these parameters."""
-        self._are_given = given is not None
         self._given: WeakKeyDictionary[Any, None] = WeakKeyDictionary()
         """The known wrappers as an ordered set, since all processes must handle them in the same order."""
-        if given is None:
-            return
         if isinstance(given, nn.Module) or not isinstance(given, Iterable):
             given = [given]
         for wrapper in given:
             self.add(wrapper, parameters)
 
     def add(self, wrapper: nn.Module, parameters: Parameters) -> None:
-        """Record the DDP wrappers that `wrapper` is or contains, and turn off the search for other wrappers.
+        """Record the DDP wrappers that `wrapper` is or contains.
 
         Raises `ParameterError` if there is none, or none has any of the trained parameters.
         """
@@ -51,26 +54,58 @@ class Wrappers:
         if not any(_reduces_some(ddp, parameters) for ddp in ddps):
             raise refused("ddp", "the wrapper of another model", "one that has some of the trained parameters")
         self._given.update(dict.fromkeys(ddps))
-        self._are_given = True
 
     def of(self, parameters: Parameters, known: Container[Any] = ()) -> list[Any]:
         """Return the live DDP wrappers that all-reduce some of these parameters, except the `known` ones.
 
-        Wrappers inside the model are recorded first. If the script has given none, all wrappers in the process are
-        searched. Without a process group, the list is empty.
+        Wrappers inside the model are recorded first. Without a process group, the list is empty.
         """
         if not (dist.is_available() and dist.is_initialized()):
             return []
         for ddp in contained_in(parameters.source):
             self._given[ddp] = None
+        return [ddp for ddp in self._given if ddp not in known and ranks_of(ddp) and _reduces_some(ddp, parameters)]
 
-        def is_wanted(ddp: Any) -> bool:
-            """Return whether `ddp` is not yet known, still has its process group, and has trained parameters."""
-            return ddp not in known and bool(ranks_of(ddp)) and _reduces_some(ddp, parameters)
+    def __contains__(self, ddp: object) -> bool:
+        """Return whether this wrapper has been recorded."""
+        return ddp in self._given
 
-        if self._are_given:
-            return [ddp for ddp in self._given if is_wanted(ddp)]
-        return discovery.find_ddp_wrappers(is_wanted)
+
+class UnknownWrapperCheck:
+    """Refuses the forward pass of a DDP wrapper that has trained parameters, but that `LocalSteps` does not know.
+
+    Such a wrapper would not be narrowed, and so would average the replicas' gradients in every step. A module does not
+    show that it is wrapped, so the forward pass is the first sign of the wrapper.
+    """
+
+    def __init__(self, parameters: Parameters, wrappers: Wrappers, enabled: bool) -> None:
+        """Create the check without starting it. It never starts unless it is `enabled` and there is a process group."""
+        self._parameters = parameters
+        self._wrappers = wrappers
+
+        # The check would split the graph of a wrapper that compiles whole, which `fullgraph=True` refuses.
+        has_group = dist.is_available() and dist.is_initialized()
+        self._enabled = enabled and has_group and not any(map(compiles_whole, wrappers.of(parameters)))
+
+    def start(self) -> None:
+        """Check each forward pass from now on, until `close` is called or this object is freed."""
+        if self._enabled:
+            observe_ddp(self._before_forward)
+
+    def close(self) -> None:
+        """Stop checking, until the next `start`."""
+        stop_observing_ddp(self._before_forward)
+
+    def _before_forward(self, ddp: Any) -> None:
+        """Raise `ConfigError` if `ddp` has trained parameters, and is neither recorded nor a part of the model."""
+        if ddp in self._wrappers or not _reduces_some(ddp, self._parameters):
+            return
+        if ddp not in contained_in(self._parameters.source):
+            raise ConfigError(
+                "the model runs in a DistributedDataParallel wrapper that LocalSteps was not given, and so cannot "
+                "restrict to one replica. Pass the wrapper in place of the model, or write LocalSteps(model, "
+                "optimizer=optimizer, ddp=wrapper). If you create the wrapper later, call local.add_ddp(wrapper)"
+            )
 
 
 def contained_in(model: object) -> list[Any]:

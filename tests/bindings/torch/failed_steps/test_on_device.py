@@ -74,7 +74,7 @@ def train_by_others(kv, where):
     trainer = Trainer(net.named_parameters(), inner, kvstore=kv)
     backward(net, kv)
     trainer.step()
-    local = LocalSteps(net, every=1, kvstore=second_job.stores[kv.rank])
+    local = LocalSteps(net, optimizer=inner, sync_every=1, kvstore=second_job.stores[kv.rank])
     clip(net)
     inner.step()
     local.step()

@@ -36,7 +36,7 @@ def test_buffers_and_parameters_of_any_dtype(make_job, tmp_path):
         net.register_buffer("graph", torch.eye(3).to_sparse())
         fill(net, store.rank)
         optimizer = torch.optim.Adam(net.parameters(), 0.1)
-        local = LocalSteps(net, 2, store, None)
+        local = LocalSteps(net, 2, store, None, optimizer=optimizer)
         assert is_of_rank_0(net)
         net(torch.full((2,), 1j + store.rank)).abs().sum().backward()
         optimizer.step()
@@ -67,7 +67,7 @@ def test_copies_casts_compilation_and_skipped_steps(make_job, caplog):
         net = torch.nn.Linear(1, 1, bias=False)
         torch.nn.init.zeros_(net.weight)
         optimizer, scaler = torch.optim.SGD(net.parameters(), 1.0), torch.amp.GradScaler("cpu")
-        local = LocalSteps(torch.compile(net, backend="eager"), 2, store, None)
+        local = LocalSteps(torch.compile(net, backend="eager"), 2, store, None, optimizer=optimizer)
         average, frozen = torch.optim.swa_utils.AveragedModel(net), copy.deepcopy(net)
         torch.save(net, io.BytesIO())
         for step in range(4):

@@ -13,6 +13,7 @@ from kvstore.errors import ConfigError, ParameterError
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.torch import DistributedOptimizer, ElasticSampler, LocalSteps  # noqa: E402
+from kvstore.bindings.torch.local_steps.binding import handle_of  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
@@ -69,7 +70,7 @@ def test_the_weights_of_a_plain_loop(make_job: Any, lr: float, momentum: float) 
     def train(store: Any) -> None:
         net = nets[store.rank]
         inner = torch.optim.AdamW(net.parameters(), 0.01)
-        local = LocalSteps(net, 5, store, None, learning_rate=lr, momentum=momentum)
+        local = LocalSteps(net, 5, store, None, outer_lr=lr, outer_momentum=momentum, optimizer=inner)
         for _ in inner_steps(net, inner, store.rank, 0, 20):
             local.step()
 
@@ -90,7 +91,7 @@ def local_job(part: str = "") -> list[float]:
     kv = kvstore.create("dist_sync")
     net = model(kv.rank)
     inner = torch.optim.AdamW(net.parameters(), 0.01)
-    local = LocalSteps(net, every=4, learning_rate=0.7, momentum=0.9, delay=3)
+    local = LocalSteps(net, optimizer=inner, sync_every=4, outer_lr=0.7, outer_momentum=0.9, delay=3)
     rank_file = FOLDER.parent / f"rank{kv.rank}.pt"
     if part == "second":
         saved = torch.load(rank_file)
@@ -120,7 +121,7 @@ def test_what_is_frozen_stays_and_starts_alike(make_job: Any) -> None:
         for weight in net.parameters():
             weight.data.fill_(float(store.rank))
         net[0].requires_grad_(False)
-        local = LocalSteps(net, 1, store)
+        local = LocalSteps(net, 1, store, optimizer=())
         assert all(float(weight.detach().sum()) == 0 for weight in net.parameters())
         net[1].weight.data.fill_(1.0)
         local.step()
@@ -134,16 +135,16 @@ def test_bad_pairs_are_refused() -> None:
     net, store = torch.nn.Linear(2, 2), kvstore.create("device")
     DistributedOptimizer(torch.optim.SGD(net.parameters(), 0.1), None, store)
     with pytest.raises(ConfigError, match=r"a torch.optim optimizer, which runs on the worker"):
-        LocalSteps(net, kvstore=store)
+        LocalSteps(net, kvstore=store, optimizer=())
     with pytest.raises(ParameterError, match=r"'topk', allowed: .* codec without error feedback"):
-        LocalSteps(net, kvstore="device", compression_params={"type": "topk"}, momentum=0.9)
+        LocalSteps(net, kvstore="device", compression_params={"type": "topk"}, outer_momentum=0.9, optimizer=())
 
 
 def test_a_refused_setting_leaves_the_store_to_the_next_local_steps(make_job):
     store, net = make_job(1, 1).stores[0], torch.nn.Linear(4, 4)
     with pytest.raises(ParameterError, match="outer_merge"):
-        LocalSteps(net, 1, store, outer_merge="avg")
-    local = LocalSteps(net, 1, store)
+        LocalSteps(net, 1, store, outer_merge="avg", optimizer=())
+    local = LocalSteps(net, 1, store, optimizer=())
     local.step()
     assert local.stats()["rounds"] == 1
 
@@ -170,25 +171,16 @@ def test_bad_arguments_are_named(call, text):
 
 
 def test_a_replica_of_one_process_broadcasts_without_a_process_group():
-    alone().replica_group.broadcast([tensor := torch.ones(1)])
+    handle_of(alone()).replica_group.broadcast([tensor := torch.ones(1)])
     assert tensor == 1
-
-
-def test_the_members_that_frameworks_once_used_still_work():
-    local, inner = alone(), torch.optim.SGD([torch.nn.Parameter(torch.ones(1))])
-    local.register_missing_state(inner, inner)
-    assert local._checkpoints.registered == [inner]
-    assert local.first_replica_value([1, "a"], "a value") == [1, "a"]
-    assert local.schedules.positions() == []
-    assert local.share_samples(8, 0, 1).per_step == 1
 
 
 def test_final_notes_reach_all_replicas(make_job):
     def work(store):
         local = LocalSteps(torch.nn.Linear(1, 1), 1, store, optimizer=())
-        local.set_final_note(f"from {store.rank}")
+        handle_of(local).set_final_note(f"from {store.rank}")
         local.finish()
-        return local.final_notes()
+        return handle_of(local).final_notes()
 
     assert make_job(2, 1).parallel(work) == [{0: "from 0", 1: "from 1"}] * 2
 

@@ -38,7 +38,7 @@ class Run:
         if binding in ("LocalSteps", "delayed"):
             settings = {"compression_params": None, **settings}
             settings |= {"delay": 1, "fragments": 2} if binding == "delayed" else {}
-            self.local = LocalSteps(self.net, 4, store, **settings)
+            self.local = LocalSteps(self.net, 4, store, optimizer=(), **settings)
         elif binding == "Trainer":
             self.trainer = Trainer(self.net, torch.optim.SGD, {"lr": RATE}, store)
         elif binding == "servers":
@@ -50,6 +50,8 @@ class Run:
         self.optimizer = torch.optim.SGD(self.net.parameters(), RATE)
         if self.binding == "DistributedOptimizer":
             self.optimizer = DistributedOptimizer(self.optimizer, self.net.named_parameters(), self.store)
+        if self.local:
+            self.local.add_optimizer(self.optimizer)
 
     def train(self, steps, own_data=False):
         for _ in range(steps):

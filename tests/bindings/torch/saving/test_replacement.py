@@ -31,7 +31,7 @@ def train_and_lose_a_worker():
     net = torch.nn.Linear(4, 1)
     adam = torch.optim.Adam(net.parameters(), lr=0.01)
     schedule = torch.optim.lr_scheduler.LinearLR(adam, 1.0, 0.1, 100)
-    local = LocalSteps(net, sync_every=5)
+    local = LocalSteps(net, sync_every=5, optimizer=adam)
     kv = local.kvstore
     local.register_state(adam, schedule, *[DataPosition()] * kv.replaces)
     known = int(adam.state[net.weight].get("step", 0))

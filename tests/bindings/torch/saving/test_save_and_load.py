@@ -30,7 +30,7 @@ def train(kv, way, save=None, load=None, width=8):
     adam = torch.optim.Adam([weight for weight in net.parameters() if weight.requires_grad], lr=0.01)
     schedule = torch.optim.lr_scheduler.LinearLR(adam, 1.0, 0.1, 11)
     if way == "LocalSteps":
-        binding = LocalSteps(net, sync_every=2, kvstore=kv, outer_momentum=0.5)
+        binding = LocalSteps(net, sync_every=2, kvstore=kv, outer_momentum=0.5, optimizer=adam)
         binding.register_state(adam, schedule)
         steps = [adam.step, schedule.step, binding.step]
     elif way == "store's optimizer":

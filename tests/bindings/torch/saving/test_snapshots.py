@@ -37,16 +37,16 @@ def train(
     adam = torch.optim.Adam(net.parameters(), lr=0.01)
     binding: Any
     if way == "LocalSteps":
-        binding = LocalSteps(net, every=2, kvstore=kv)
-        binding.keep(*[adam] * keeps)
+        binding = LocalSteps(net, optimizer=adam, sync_every=2, kvstore=kv)
+        binding.register_state(*[adam] * keeps)
     elif way == "Trainer":
         binding = Trainer(net, adam, kvstore=kv, compression_params={"type": codec})
     else:
         binding = DistributedOptimizer(adam, net.named_parameters(), kv, {"type": codec})
-        binding.keep(net)
+        binding.register_state(net)
     schedule = torch.optim.lr_scheduler.LambdaLR(adam, lambda step: 1 / (1 + step))
     if keeps:
-        binding.keep(schedule)
+        binding.register_state(schedule)
     first = kv.round
     while kv.round < 9:
         if stops and kv.round == first + 4:
@@ -100,7 +100,7 @@ def test_a_rank_added_on_resume_is_told_that_its_scheduler_has_no_state(
         from kvstore.bindings.torch import LocalSteps
 
         net = torch.nn.Linear(3, 1)
-        local = LocalSteps(net, sync_every=1, kvstore=kv)
+        local = LocalSteps(net, sync_every=1, kvstore=kv, optimizer=())
         local.register_state(torch.optim.lr_scheduler.LambdaLR(torch.optim.SGD(net.parameters()), lambda step: 1.0))
         while kv.round < 7:
             local.step()
@@ -181,7 +181,7 @@ def test_what_else_a_script_has_goes_on(make_job: Any, tmp_path: Path, case: str
                 holder, step = (
                     (sgd, sgd.zero_grad) if case == "itself" else (mean, partial(mean.update_parameters, net))
                 )
-            sgd.keep(holder)
+            sgd.register_state(holder)
             steps = [sgd.step, step]
         while kv.round < 8:
             net.zero_grad()

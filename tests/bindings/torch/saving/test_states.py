@@ -124,7 +124,7 @@ def test_a_foreign_state_changes_nothing(other: Any, text: str, tmp_path: Path) 
 def test_registered_state_that_does_not_match_is_named_by_its_class(tmp_path: Path) -> None:
     def make(outputs):
         net, kv = torch.nn.Linear(3, 2), kvstore.create("device")
-        local = LocalSteps(net, kvstore=kv)
+        local = LocalSteps(net, kvstore=kv, optimizer=())
         local.register_state(torch.optim.Adam(torch.nn.Linear(3, outputs).parameters()))
         return local, kv
 

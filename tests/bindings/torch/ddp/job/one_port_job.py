@@ -203,7 +203,7 @@ def check_one_process_group_over_all_workers():
 
 def check_local_steps_keep_the_hook_within_the_machine():
     ddp = hooked(model(), EXACT)[0]
-    local = LocalSteps(ddp, sync_every=100)
+    local = LocalSteps(ddp, sync_every=100, optimizer=())
     torch.testing.assert_close(train(ddp, range(2)), train(model(), range(2), [rank]))
     assert "averages only over the 1 process(es) of this machine" in report.take_warnings()
     local.finish()

@@ -235,7 +235,7 @@ def test_a_later_run_with_another_model_resumes_in_a_job_that_never_had_the_firs
     """The resumed script has frozen a layer that was trained when the checkpoint was saved."""
 
     def first(store):
-        earlier = LocalSteps(torch.nn.Linear(2, 2), kvstore=store, compression_params=None)
+        earlier = LocalSteps(torch.nn.Linear(2, 2), kvstore=store, compression_params=None, optimizer=())
         earlier.close()
         with pytest.raises(ClosedError):
             earlier.step()
@@ -246,7 +246,7 @@ def test_a_later_run_with_another_model_resumes_in_a_job_that_never_had_the_firs
         return run.train(8).values()
 
     def second(store):
-        LocalSteps(torch.nn.GRUCell(2, 2), kvstore=store, compression_params=None).close()
+        LocalSteps(torch.nn.GRUCell(2, 2), kvstore=store, compression_params=None, optimizer=()).close()
         run = Run(store, frozen=True, outer_momentum=0.5)
         run.local.load_checkpoint(tmp_path, run.optimizer)
         run.net.requires_grad_(True)

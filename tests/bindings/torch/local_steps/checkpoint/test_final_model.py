@@ -112,7 +112,7 @@ def test_the_memory_estimate_counts_a_copy_under_tmpdir(make_job, tmp_path, monk
     monkeypatch.setattr("kvstore.local_steps.engine.free_memory", lambda: FreeMemory(46e6, True))
     monkeypatch.setattr("kvstore.checkpoint.placement.mount_of", lambda path: Mount(kind * (path == temporary)))
     [store] = make_job(1, checkpoint_dir=str(tmp_path)).stores
-    LocalSteps(nn.Linear(1000, 1000, bias=False), 4, store, delay=1)
+    LocalSteps(nn.Linear(1000, 1000, bias=False), 4, store, delay=1, optimizer=())
     assert re.findall(r"up to (\d+) MB .* point TMPDIR to a disk", caplog.text) == ["48"] * warns
 
 
@@ -142,7 +142,7 @@ def test_without_a_saved_model_the_export_has_the_last_round(job, tmp_path, capl
 def test_the_last_round_has_buffers_of_any_dtype(make_job, tmp_path, dtype):
     model = nn.Linear(2, 2)
     model.register_buffer("table", torch.tensor([[0.0, 1.0], [2.0, 3.0]]).to(dtype).T)
-    local = LocalSteps(model, 3, make_job(1, checkpoint_dir=str(tmp_path)).stores[0])
+    local = LocalSteps(model, 3, make_job(1, checkpoint_dir=str(tmp_path)).stores[0], optimizer=())
     local.register_export(full_disk)
     local.finish()
     export(tmp_path)

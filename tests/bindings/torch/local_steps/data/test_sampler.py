@@ -34,7 +34,7 @@ class Script:
 
     def __init__(self, store, depth=2, size=SIZE, **settings):
         self.net, self.seen, self.depth = torch.nn.Linear(1, 1), [], depth
-        self.local = LocalSteps(self.net, EVERY, store, None, detect_edits=False, **settings)
+        self.local = LocalSteps(self.net, EVERY, store, None, detect_edits=False, optimizer=(), **settings)
         self.sampler = ElasticSampler(range(size), self.local, samples_per_step=PER_STEP, seed=3)
         self.loader, self.batches = torch.utils.data.DataLoader(range(size), BATCH, sampler=self.sampler), None
 
@@ -167,7 +167,7 @@ def test_a_new_iterator_continues_after_the_last_step():
 
 @pytest.mark.parametrize(("declared", "text"), [(2, "draws more"), (4, "draws fewer")])
 def test_a_wrong_samples_per_step_is_refused(declared, text):
-    local = LocalSteps(torch.nn.Linear(1, 1), EVERY, "device")
+    local = LocalSteps(torch.nn.Linear(1, 1), EVERY, "device", optimizer=())
     sampler = ElasticSampler(range(SIZE), local, samples_per_step=declared)
     with pytest.raises(ConfigError, match=text):
         for _ in zip(
@@ -177,7 +177,7 @@ def test_a_wrong_samples_per_step_is_refused(declared, text):
 
 
 def test_wrong_use_is_refused(make_job):
-    local = LocalSteps(torch.nn.Linear(1, 1), EVERY, "device")
+    local = LocalSteps(torch.nn.Linear(1, 1), EVERY, "device", optimizer=())
     for dataset, per_step in [(iter([]), 1), (range(1), 1), (range(9), 0)]:
         with pytest.raises(ParameterError):
             ElasticSampler(dataset, local, samples_per_step=per_step)

@@ -1,26 +1,6 @@
-"""Observes what a block of code does: whether it searches for objects, and which operations it applies to tensors."""
-
-from contextlib import ExitStack, contextmanager
-from unittest.mock import patch
+"""Observes which operations a block of code applies to tensors."""
 
 import torch
-
-from kvstore.compat import discovery
-
-SEARCHES = ("find_optimizers", "find_ddp_wrappers", "find_renormalized_tables", "AllOptimizerHooks")
-
-
-@contextmanager
-def recorded_searches():
-    """Yield a list that, after the block, names the searches for objects that any thread has made."""
-    searches = []
-    with ExitStack() as stack:
-        spies = {
-            name: stack.enter_context(patch.object(discovery, name, wraps=getattr(discovery, name)))
-            for name in SEARCHES
-        }
-        yield searches
-    searches += [name for name, spy in spies.items() if spy.called]
 
 
 class TensorOperations(torch.overrides.TorchFunctionMode):

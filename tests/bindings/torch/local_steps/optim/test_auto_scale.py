@@ -79,12 +79,12 @@ def test_other_optimizers_train_without_it_and_the_job_says_so(make_job, caplog,
     assert caplog.text.count(f"covers Adam and AdamW, but the inner optimizer is {optimizer.__name__}") == 1
 
 
-def test_an_optimizer_that_is_only_registered_counts(make_job):
+def test_an_optimizer_that_is_added_later_counts(make_job):
     def machines(store):
         net = torch.nn.Linear(1, 1)
-        optimizer, local = torch.optim.Adam(net.parameters()), LocalSteps(net, "auto", store)
+        optimizer, local = torch.optim.Adam(net.parameters()), LocalSteps(net, "auto", store, optimizer=())
         before = local.scaling.machines
-        local.register_state(optimizer)
+        local.add_optimizer(optimizer)
         return before, local.scaling.machines
 
     assert make_job(2, 1).parallel(machines) == [(1, 2)] * 2
@@ -183,7 +183,7 @@ class TestResume:
 )
 def test_contradicting_settings_are_refused(settings):
     with pytest.raises(ParameterError, match="auto_scale"):
-        LocalSteps(torch.nn.Linear(1, 1), kvstore="device", **{"auto_scale": True} | settings)
+        LocalSteps(torch.nn.Linear(1, 1), kvstore="device", optimizer=(), **{"auto_scale": True} | settings)
 
 
 def test_all_workers_need_the_same_setting(make_job):

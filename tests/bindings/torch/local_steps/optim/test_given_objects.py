@@ -1,4 +1,4 @@
-"""`LocalSteps` with its optimizers given: what it hooks, and what a step does. machines.py covers DDP."""
+"""`LocalSteps` with its optimizers given: what it hooks, and what a step does. replica/ covers DDP."""
 
 import gc
 import weakref
@@ -15,7 +15,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 from torch import nn  # noqa: E402
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
-from tests.bindings.torch.local_steps.optim.observed import TensorOperations, recorded_searches  # noqa: E402
+from tests.bindings.torch.local_steps.optim.observed import TensorOperations  # noqa: E402
 from tests.bindings.torch.saving.edited import RATE, Run, assert_same, load, model, warnings_in  # noqa: E402
 
 pytestmark = pytest.mark.slow
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 def start(store, how="argument", **settings):
     run = Run()
     run.rank = store.rank
-    given = {"argument": run.optimizer, "sequence": [run.optimizer], "later": (), "search": None}[how]
+    given = {"argument": run.optimizer, "sequence": [run.optimizer], "later": ()}[how]
     run.local = LocalSteps(run.net, 4, store, optimizer=given, **settings)
     if how == "later":
         run.local.add_optimizer(run.optimizer)
@@ -32,7 +32,7 @@ def start(store, how="argument", **settings):
 
 
 @pytest.mark.costly
-def test_given_optimizers_give_the_bits_of_the_search_without_it(make_job, tmp_path):
+def test_each_way_to_give_the_optimizer_gives_the_same_bits(make_job, tmp_path):
     def train(store, how):
         run = start(store, how, outer_momentum=0.9).train(5, own_data=True)
         load(run)
@@ -42,26 +42,22 @@ def test_given_optimizers_give_the_bits_of_the_search_without_it(make_job, tmp_p
         return run.weights()
 
     def job(how):
-        with recorded_searches() as searches:
-            weights = make_job(2, 1).parallel(lambda store: train(store, how))
-        assert bool(searches) == (how == "search")
-        return weights
+        return make_job(2, 1).parallel(lambda store: train(store, how))
 
-    searched = job("search")
-    for how in ("argument", "sequence", "later"):
-        assert_same(job(how), searched)
+    expected = job("argument")
+    for how in ("sequence", "later"):
+        assert_same(job(how), expected)
 
 
 def test_an_embedding_with_max_norm_is_found_in_the_module():
     table = nn.Embedding.from_pretrained(torch.full((2, 1), 5.0), freeze=False, max_norm=1.0)
     optimizer, store = torch.optim.SGD(table.parameters(), 0.01), kvstore.create("device")
-    with recorded_searches() as searches, patch.object(store, "set_value", wraps=store.set_value) as set_value:
+    with patch.object(store, "set_value", wraps=store.set_value) as set_value:
         local = LocalSteps(table, 1, store, None, optimizer=optimizer)
         table(torch.tensor([0])).sum().backward()
         optimizer.step()
         local.step()
     assert store.round == 1 and not set_value.called
-    assert not searches
 
 
 class Counted:
@@ -121,7 +117,7 @@ def test_loaded_weights_are_noticed_through_a_wrapper_and_a_compiled_step(kind):
     assert_same(net.state_dict(), model(1).state_dict())
 
 
-@pytest.mark.parametrize("how", ["argument", "search"])
+@pytest.mark.parametrize("how", ["argument", "later"])
 def test_after_close_an_optimizer_step_runs_no_observer(how):
     def operations_of_a_step(run):
         with TensorOperations() as operations:
@@ -171,14 +167,24 @@ def test_a_forgotten_add_optimizer_gets_a_warning(caplog, detect_edits):
     ("arguments", "text"),
     [
         ({"optimizer": torch.optim.SGD}, "optimizer: got type, expected a torch.optim.Optimizer"),
-        ({"every": torch.optim.SGD([torch.zeros(1)])}, r"got SGD.*LocalSteps\(model, optimizer="),
         ({"optimizer": [None]}, "optimizer: got NoneType"),
-        ({"ddp": nn.Linear(1, 1)}, "ddp: got Linear, expected a DistributedDataParallel"),
+        ({"optimizer": (), "ddp": nn.Linear(1, 1)}, "ddp: got Linear, expected a DistributedDataParallel"),
     ],
 )
 def test_other_objects_are_refused(arguments, text):
     with pytest.raises(ParameterError, match=text):
         LocalSteps(model(), kvstore=kvstore.create("device"), **arguments)
+
+
+@pytest.mark.parametrize(
+    ("positional", "keywords"),
+    [((), {}), ((), {"optimizer": None}), ((torch.optim.SGD([torch.zeros(1)]),), {})],
+    ids=["missing", "None", "positional"],
+)
+def test_without_the_optimizer_it_fails_before_it_opens_the_store(positional, keywords):
+    with pytest.raises(ParameterError, match=r"LocalSteps\(model, optimizer=optimizer\)") as refusal:
+        LocalSteps(model(), *positional, kvstore="a name that no store has", **keywords)
+    assert refusal.value.parameter == "optimizer"
 
 
 def test_a_wrapper_on_only_some_workers_is_refused_with_the_remedy(make_job):

@@ -49,7 +49,7 @@ def flat(tensors):
 
 
 class Run:
-    """`how` the optimizer is passed: 'given' and 'registered', 'registered' only, or 'unknown'."""
+    """`how` the optimizer is passed: 'given' and 'registered', 'registered' only, 'added' later, or 'unknown'."""
 
     def __init__(self, store, kind, how="given", seed=0, dtype=None, named=False, **settings):
         self.store, self.kind = store, kind
@@ -64,10 +64,11 @@ class Run:
         self.optimizer = self.stepper.optimizer if kind == "beside" else self.stepper
         if named:
             settings["weight_copies"] = self.stepper.masters if kind == "beside" else "master"
-        if how == "given":
-            settings["optimizer"] = self.optimizer
-        self.local = LocalSteps(self.net, kvstore=store, **EXACT | settings)
-        if how != "unknown":
+        given = self.optimizer if how == "given" else ()
+        self.local = LocalSteps(self.net, kvstore=store, optimizer=given, **EXACT | settings)
+        if how == "added":
+            self.local.add_optimizer(self.optimizer)
+        elif how != "unknown":
             self.local.register_state(self.optimizer)
 
     def update(self, factor=1.0):
@@ -126,8 +127,8 @@ def test_copies_move_as_the_weights_do(make_job, kind, how, settings, writes):
 
 
 @pytest.mark.parametrize("kind", ["inside", "schedule-free"])
-def test_copies_in_the_state_of_an_optimizer_that_was_not_passed_move_too(make_job, kind):
-    assert make_job(2).parallel(lambda store: assert_copies_follow(Run(store, kind, "unknown"), 8)) == [2, 2]
+def test_copies_in_the_state_of_an_optimizer_that_was_added_later_move_too(make_job, kind):
+    assert make_job(2).parallel(lambda store: assert_copies_follow(Run(store, kind, "added"), 8)) == [2, 2]
 
 
 @pytest.mark.parametrize(("kind", "how"), [("inside", "given"), ("beside", "given"), ("beside", "unknown")])

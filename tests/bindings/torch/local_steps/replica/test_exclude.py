@@ -20,7 +20,9 @@ class Run:
             weight.data.copy_(torch.arange(weight.numel()).add(self.rank).cos().view_as(weight))
         self.net[0].requires_grad_(not frozen)
         self.optimizer = torch.optim.SGD(self.net.parameters(), 0.05, momentum=0.5)
-        self.local = LocalSteps(self.net, 4, store, outer_momentum=0, compression_params=None, **settings)
+        self.local = LocalSteps(
+            self.net, 4, store, outer_momentum=0, compression_params=None, optimizer=self.optimizer, **settings
+        )
         self.local.register_state(self.optimizer)
 
     def train(self, until):

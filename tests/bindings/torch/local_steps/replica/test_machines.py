@@ -8,7 +8,6 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
 from kvstore.bindings.torch.local_steps.replica.layout import _check_sharded, split_into_replicas  # noqa: E402
-from kvstore.compat.discovery import instances_of  # noqa: E402
 from kvstore.errors import ConfigError, ParameterError  # noqa: E402
 from tests.launched import GRADKV, run_to_end  # noqa: E402
 
@@ -31,17 +30,6 @@ def test_replicas_are_machines_unless_there_is_one_or_a_size_is_given():
     for size in 3, 4:
         with pytest.raises(ParameterError, match="a divisor of the 4 processes"):
             split_into_replicas("aabb", size)
-
-
-def test_instances_of_subclasses_are_found():
-    class Wrapper:
-        pass
-
-    class Subclass(Wrapper):
-        pass
-
-    wrappers = [Wrapper(), Subclass()]
-    assert instances_of(Wrapper) == wrappers
 
 
 def test_replicas_with_different_numbers_of_shards_are_refused():

@@ -15,7 +15,7 @@ position = int(os.fork() == 0)
 dist.init_process_group("gloo", init_method=f"file://{folder}/met{replica}", rank=position, world_size=2)
 net = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 4))
 optimizer = torch.optim.AdamW(net.parameters(), 0.01)
-local = LocalSteps(net, sync_every=4)
+local = LocalSteps(net, sync_every=4, optimizer=optimizer)
 sampler = ElasticSampler(range(1000), local, samples_per_step=4)
 seen = []
 # Other start methods, which are the default from Python 3.14 on, would run this script again.

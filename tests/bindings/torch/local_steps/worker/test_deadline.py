@@ -20,7 +20,7 @@ def train_with_a_late_worker():
     net = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.BatchNorm1d(64))
     adam = torch.optim.Adam(net.parameters(), lr=0.01)
     schedule = torch.optim.lr_scheduler.LinearLR(adam, 1.0, 0.1, 100)
-    local = LocalSteps(net, sync_every=5, round_deadline="2s")
+    local = LocalSteps(net, sync_every=5, round_deadline="2s", optimizer=adam)
     local.register_state(adam, schedule)
     rank, taken = local.kvstore.rank, []
     torch.manual_seed(rank)

@@ -29,7 +29,8 @@ OPTIMIZERS = {
 def test_a_worker_with_an_unregistered_optimizer_recovers(make_job, name, factor):
     def train(store):
         net = torch.nn.Sequential(torch.nn.Linear(5, 16), torch.nn.BatchNorm1d(16), torch.nn.Linear(16, 1))
-        optimizer, local = OPTIMIZERS[name](net.parameters()), LocalSteps(net, 4, store)
+        optimizer = OPTIMIZERS[name](net.parameters())
+        local = LocalSteps(net, 4, store, optimizer=optimizer)
         generator = torch.Generator().manual_seed(store.rank)
         for step in range(16):
             inputs = torch.randn(16, 5, generator=generator)

@@ -35,7 +35,7 @@ class Run:
         self.net.teacher.requires_grad_(False)
         self.net.register_buffer("last_inputs", torch.zeros(0))
         self.optimizer = torch.optim.SGD(self.net.student.parameters(), 0.05)
-        self.local = LocalSteps(self.net, 4, store, **{"compression_params": None} | settings)
+        self.local = LocalSteps(self.net, 4, store, optimizer=self.optimizer, **{"compression_params": None} | settings)
         self.local.register_state(self.optimizer)
 
     def train(self, until):
@@ -270,7 +270,7 @@ def train_and_replace(lost):
 
     net = torch.nn.Sequential(torch.nn.Linear(4, 3), torch.nn.BatchNorm1d(3))
     optimizer = torch.optim.SGD(net.parameters(), 0.01)
-    local = LocalSteps(net, sync_every=5, compression_params=None)
+    local = LocalSteps(net, sync_every=5, compression_params=None, optimizer=optimizer)
     kv = local.kvstore
     torch.manual_seed(kv.rank)
     tell_on_entering(kv, "back")

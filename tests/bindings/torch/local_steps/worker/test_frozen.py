@@ -19,8 +19,8 @@ class Run:
     def __init__(self, store, dtype=torch.float32, frozen=False, **settings):
         self.net, self.rank, self.dtype = model().to(dtype), store.rank, dtype
         self.net[2].requires_grad_(not frozen)
-        self.local = LocalSteps(self.net, EVERY, store, **{"outer_momentum": 0.9, **settings})
         self.optimizer = torch.optim.SGD(self.net.parameters(), RATE)
+        self.local = LocalSteps(self.net, EVERY, store, optimizer=self.optimizer, **{"outer_momentum": 0.9, **settings})
 
     def train(self, steps):
         """Return the weights of the layer that the tests freeze, and of the next."""
@@ -115,7 +115,7 @@ def test_without_sync_frozen_each_rank_starts_with_its_own_frozen_layers(make_jo
     def start(store):
         net = model(store.rank)
         net[2].requires_grad_(False)
-        LocalSteps(net, kvstore=store, sync_frozen=False)
+        LocalSteps(net, kvstore=store, sync_frozen=False, optimizer=())
         return net
 
     _, net = make_job(2, 1).parallel(start)
