@@ -13,6 +13,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("transformers")
 
 OTHER_STEPS = {"330f7f55-accelerate"}
 """Version 0.7.0 divided accelerate's accumulation by default, so it took more steps on the same samples."""
+OTHER_LOSS = {"4f08a38d-accelerate": 0.297, "4f08a38d-trainer": 0.147}
+"""The final losses of the jobs of 0.8.0. Its own scaling rule had no gain, and reached only 0.331 and 0.166."""
 
 
 def column(report, name):
@@ -33,7 +35,7 @@ def test_the_job_trains_on_the_rest_of_its_data(name, preloaded, forked_trainers
         if name not in OTHER_STEPS:
             assert column(report, "step") == column(recorded, "step")
             assert column(report, "rate") == pytest.approx(column(recorded, "rate"))
-            assert report["loss"] == pytest.approx(recorded["loss"], rel=0.02)
+            assert report["loss"] == pytest.approx(OTHER_LOSS.get(name, recorded["loss"]), rel=0.02)
         assert column(report, "rate")[-1] < first["rate"] / 10 and report["loss"] < first["loss"]
         for step in (*(step for step in before["steps"] if step["step"] < first["step"]), *report["steps"]):
             trained.update(step["samples"])
