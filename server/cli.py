@@ -476,7 +476,7 @@ def join(
     gpus_per_worker: int,
     address: str | None,
     proxy: str | None,
-    no_local_checkpoints: bool = False,
+    no_local_checkpoints: bool,
 ) -> int:
     """Run COMMAND as a remote worker of a job.
 

@@ -230,7 +230,7 @@ def doctor(timeout: float) -> int:
     is_flag=True,
     help="Exit with code 1 after any warning, such as when the job did not save a final model.",
 )
-def export(checkpoint_dir: Path, output_dir: Path, strict: bool = False) -> int:
+def export(checkpoint_dir: Path, output_dir: Path, strict: bool) -> int:
     """Get a finished job's model from its checkpoints.
 
     CHECKPOINT_DIR is the --checkpoint-dir of a job with local steps. The model files that the job saved at its end are

@@ -47,13 +47,13 @@ class PeerConnections:
         self._check_every = min(CHECK_EVERY, config.timeout / 12)
         self._checked_at = -math.inf
 
-    def send(self, peer: Peer, message: Message, frames: Sequence[Frame] = ()) -> list[Action]:
+    def send(self, peer: Peer, message: Message) -> list[Action]:
         """Return the actions that send `message` to `peer`, connecting to its endpoint first if necessary.
 
         The peer then counts as owing an answer, so `tick` probes it if it stays silent.
         """
         name, actions = self._connect(peer)
-        return [*actions, Send(name, message, frames)]
+        return [*actions, Send(name, message)]
 
     def transfer(self, peer: Peer, head: Exchange | Load, payload: Frame, now: float) -> tuple[Outflow, list[Action]]:
         """Start sending `payload` to `peer` in segments, whose progress is tracked. Return its `Outflow` and actions.

@@ -107,7 +107,7 @@ def launch(options: Mapping[str, Any]) -> int:
 
     # Remote workers need a secret, so generate one unless the user has set one or opted out.
     remote = config.remote_workers
-    if options.get("no_token") and not config.secret:
+    if options["no_token"] and not config.secret:
         raise ConfigError(f"--no-token needs {ENVIRONMENT['secret']}, with the same value on all machines")
     generates_secret = remote > 0 and not (config.secret or config.insecure)
     if generates_secret:
@@ -137,7 +137,7 @@ def launch(options: Mapping[str, Any]) -> int:
         worker_env=worker_env,
         server_env=variables(options["server_env"], os.environ),
         prefixed=not options["no_prefix"],
-        hides_token=bool(options.get("no_token")),
+        hides_token=options["no_token"],
         **address_fields,
     )
 

@@ -15,7 +15,7 @@ MESSAGE = Fetch(rank=0)
 def test_a_connection_is_opened_once() -> None:
     peers, peer = PeerConnections(CONFIG), Peer(3, "tcp://a:1")
     assert peers.send(peer, MESSAGE) == [Connect("peer-0", "tcp://a:1"), Send("peer-0", MESSAGE)]
-    assert peers.send(peer, MESSAGE, [b"x"]) == [Send("peer-0", MESSAGE, [b"x"])]
+    assert peers.send(peer, MESSAGE) == [Send("peer-0", MESSAGE)]
 
 
 def test_beyond_a_number_the_longest_unused_is_given_up() -> None:
