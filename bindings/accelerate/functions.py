@@ -251,7 +251,7 @@ def use_local_steps(
         replica_state=replica_state,
         cleanup=extension.patches,
         optimizers=lambda: internals.prepared(accelerator).optimizers,
-        ddp=_ddp_of(accelerator, model),
+        ddp=ddp_around(model),
     )
     started = cycle.start(training)
 
@@ -580,18 +580,6 @@ def _check_arguments(accelerator: Any, model: nn.Module) -> None:
     _check_accelerator(accelerator)
     if not isinstance(model, nn.Module):
         raise refused("model", type(model).__name__, "the module that accelerator.prepare returned")
-
-
-def _ddp_of(accelerator: Any, model: nn.Module) -> list[nn.Module] | None:
-    """Return the DDP wrappers around `model`, or None if there may be a wrapper that `model` does not show.
-
-    If none is found, the result is an empty list in a single process or under FSDP2, and otherwise None.
-    """
-    wrappers = ddp_around(model)
-    if wrappers or accelerator.num_processes == 1 or internals.uses_fsdp2(accelerator):
-        return wrappers
-    # The script has passed the inner module, or a container. The accelerator keeps no reference to its wrappers.
-    return None
 
 
 def _warn_of_setup(prepared: internals.Prepared, module: nn.Module, local: LocalSteps) -> None:

@@ -92,8 +92,7 @@ class Compressor(LifeCycle):
             hyperparameters = Hyperparameters()
             configuration.accepts = accepts_mismatch()
             compare_in(job_channel, Subject.CONFIGURATION, configuration)
-            if training.optimizers is not None:
-                hyperparameters.add([*training.optimizers(), *training.schedulers])
+            hyperparameters.add([*training.optimizers(), *training.schedulers])
 
             # All processes take the same steps.
             compare_in(job_channel, Subject.OPTIMIZER, hyperparameters.describe(size="any"))

@@ -37,10 +37,10 @@ class TrainingRunSpec:
     """Returns the objects with `state_dict` that differ between replicas. Frameworks save only those of rank 0."""
     cleanup: ExitStack = field(default_factory=ExitStack)
     """The stack that undoes the life cycle's changes to the model. The binding closes it when the run ends."""
-    optimizers: Callable[[], Sequence[Any]] | None = None
-    """Returns the framework's current optimizers, with their wrappers. None if the binding does not know them."""
-    ddp: Sequence[nn.Module] | None = None
-    """The DDP wrapper around the model, or an empty sequence if there is none. None if the binding does not know."""
+    optimizers: Callable[[], Sequence[Any]] = tuple
+    """Returns the framework's current optimizers, with their wrappers."""
+    ddp: Sequence[nn.Module] = ()
+    """The DDP wrapper around the model, or an empty sequence if there is none."""
     schedulers: Sequence[Any] = ()
     """The schedulers that gradient compression compares between machines. Local steps get theirs by `register`."""
 

@@ -31,9 +31,8 @@ from kvstore import joined, store_name
 from kvstore.bindings.frameworks.framework_state import FrameworkState
 from kvstore.bindings.frameworks.life_cycle import LifeCycle, TrainingRunSpec
 from kvstore.bindings.frameworks.randomness import OwnRandomness
-from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
+from kvstore.bindings.frameworks.wrappers import ddp_around, inner_optimizers, unwrapped
 from kvstore.bindings.torch.checkpoint.gather import gather_states
-from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.binding import handle_of
 from kvstore.bindings.torch.local_steps.checkpoint.file_names import PATTERN, VERSION
@@ -193,7 +192,7 @@ class LocalTraining(LifeCycle):
             # The keys are named after the inner module, so that checkpoints do not depend on the wrappers.
             self.local = LocalSteps(
                 unwrapped(training.model),
-                optimizer=_inner_optimizers(training),
+                optimizer=inner_optimizers(training.optimizers()),
                 ddp=training.ddp,
                 **self.settings.values_of(names_of(Interface.TORCH)) | defaults,
             )
@@ -337,12 +336,10 @@ class LocalTraining(LifeCycle):
     def update_optimizers(self) -> None:
         """Add any optimizers that the framework has gained during the run to `local`, before their first step.
 
-        It passes all of the framework's present optimizers. It does nothing if the run is closed, or `LocalSteps`
-        searches for optimizers itself.
+        It passes all of the framework's present optimizers. It does nothing if the run is closed.
         """
-        optimizers = _inner_optimizers(self._training)
-        if optimizers is not None and self.handle.closing in self._open:
-            self.local.add_optimizer(*optimizers)
+        if self.handle.closing in self._open:
+            self.local.add_optimizer(*inner_optimizers(self._training.optimizers()))
 
     def add_ddp(self, model: torch.nn.Module) -> None:
         """Add the DDP wrapper of `model` to `local`, if the framework has wrapped this run's model during the run."""
@@ -530,18 +527,6 @@ class LocalTraining(LifeCycle):
         self.local.restart(steps, epoch=epoch if steps and self.loader is not None else None)
         place = "" if self.loader is None else f", epoch {self.loader.epoch:.3g}"
         inform("local steps begin with worker 0's model from %s, at step %d%s", source, steps, place)
-
-
-def _inner_optimizers(training: TrainingRunSpec) -> list[torch.optim.Optimizer] | None:
-    """Return the framework's optimizers without their wrappers, or None if `LocalSteps` has to search for them."""
-    if training.optimizers is None:
-        return None
-    try:
-        return [unwrap(optimizer) for optimizer in training.optimizers()]
-    except ParameterError:
-        # Frameworks also accept a script's own class that combines several optimizers. Only a search finds the
-        # optimizers within it.
-        return None
 
 
 def warn_of_single_process(remedy: str) -> None:

@@ -1,12 +1,17 @@
-"""Looks inside the wrappers that frameworks put around a model."""
+"""Looks inside the wrappers that frameworks put around a model or an optimizer."""
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable, Mapping
+from typing import Any
 
 from torch import nn
+from torch.optim import Optimizer
 
+from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.internals import uncompiled
+from kvstore.errors import NotSupportedError, ParameterError
 
 
 def unwrapped(model: nn.Module) -> nn.Module:
@@ -25,6 +30,44 @@ def ddp_around(model: nn.Module) -> list[nn.Module]:
     if isinstance(model, nn.parallel.DistributedDataParallel):
         return [model]
     return []
+
+
+def inner_optimizers(optimizers: Iterable[Any]) -> list[Optimizer]:
+    """Return the optimizers that update the weights, given a framework's optimizers with their wrappers.
+
+    Frameworks also accept a script's own class that combines several optimizers, and whose `step` runs no hooks. Its
+    parts are taken from its attributes. Raises NotSupportedError if it has none there.
+    """
+    found = []
+    for optimizer in optimizers:
+        parts = _parts_of(optimizer, visited=set())
+        if not parts:
+            name = type(getattr(optimizer, "optimizer", optimizer)).__name__
+            raise NotSupportedError(
+                f"local steps cannot observe the steps of {name}: derive it from torch.optim.Optimizer and call that "
+                "constructor, or keep the optimizers that it combines in its attributes, singly or in a list or dict"
+            )
+        found += parts
+    return found
+
+
+def _parts_of(optimizer: Any, visited: set[int]) -> list[Optimizer]:
+    """Return the optimizer without its wrappers, or else the optimizers in its attributes.
+
+    `visited` collects the `id` of each object, since a part may be in two attributes, or refer back to the whole.
+    """
+    visited.add(id(optimizer))
+    try:
+        return [unwrap(optimizer)]
+    except ParameterError:
+        parts = []
+
+    for attribute in getattr(optimizer, "__dict__", {}).values():
+        members = list(attribute.values()) if isinstance(attribute, Mapping) else attribute
+        for member in members if isinstance(members, list | tuple) else [members]:
+            if hasattr(member, "param_groups") and id(member) not in visited:
+                parts += _parts_of(member, visited)
+    return parts
 
 
 def sharding_of(model: nn.Module) -> str | None:

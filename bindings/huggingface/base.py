@@ -1,28 +1,33 @@
 """The base class of both Trainer callbacks.
 
-It finds the Trainer, and adds the callback's state to its checkpoints and the callback's metrics to its logs.
+It adds the callback's state to the Trainer's checkpoints, and the callback's metrics to its logs.
+
+The Trainer's events do not say which Trainer sends them. So importing this module patches `add_callback` and `train`
+of the `Trainer` class, which then attach each of these callbacks that a Trainer has. Other Trainers are left alone.
 """
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import logging
 import shutil
 import time
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any, Generic, TypeVar
+from weakref import WeakKeyDictionary, WeakSet
 
 from torch import nn
 
 from kvstore.bindings.accelerate.internals import replace_initial_broadcast
 from kvstore.bindings.frameworks.life_cycle import LifeCycle
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
-from kvstore.bindings.huggingface import publishing
-from kvstore.bindings.huggingface.internals import AttachedTrainer, TrainerRun, callbacks_of
+from kvstore.bindings.huggingface import internals, publishing
+from kvstore.bindings.huggingface.internals import TrainerRun, TrainingLoop, callbacks_of
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.checkpoint.versions import discard, previous_versions, supersede
-from kvstore.compat import trainer_search
 from kvstore.errors import ConfigError
 
 try:
@@ -37,27 +42,33 @@ log = logging.getLogger("kvstore")
 
 Cycle = TypeVar("Cycle", bound=LifeCycle)
 
+_ATTACHED: WeakKeyDictionary[Any, WeakSet[CommunicationCallback[Any]]] = WeakKeyDictionary()
+"""For each Trainer, the callbacks that have been attached to it. Copies of either are not listed."""
+
 
 class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[misc]  # transformers is not read by mypy
     """A Trainer callback that adds the state of a `LifeCycle` to the checkpoints, and its metrics to the logs."""
 
+    _loop: TrainingLoop | None = None
+    """The training loop that is running with this callback, if any."""
+
     def __init__(self, cycle: Cycle) -> None:
         """Hold `cycle`, the object that runs gradient compression or local steps. No Trainer is attached yet."""
         self._cycle = cycle
-        self._attached: AttachedTrainer | None = None
         self._run: TrainerRun | None = None
         self._saved: Path | None = None
         """The checkpoint directory that last received this callback's state."""
 
     def __getstate__(self) -> dict[str, Any]:
-        """Return the state for a copy, which has the settings but is attached to no Trainer."""
-        return vars(self) | {"_cycle": copy.copy(self._cycle), "_attached": None, "_run": None}
+        """Return the state for a copy, which has the settings but takes no part in the current run."""
+        return vars(self) | {"_cycle": copy.copy(self._cycle), "_loop": None, "_run": None}
 
     def attach(self, trainer: Any) -> None:
         """Add this callback to a Trainer, unless it is there already. Call it on every process, before `train`.
 
-        Under FSDP2 it has the model sharded within each machine, unless the Trainer has a `parallelism_config`. A
-        callback serves one Trainer at a time, and a copy of it is not attached.
+        `Trainer(callbacks=[callback])` and `trainer.add_callback(callback)` have the same effect. Under FSDP2 it has
+        the model sharded within each machine, unless the Trainer has a `parallelism_config`. A callback serves one
+        call of `train` at a time.
 
         Args:
             trainer: A `transformers.Trainer`, or an instance of a subclass such as TRL's `SFTTrainer`.
@@ -73,25 +84,9 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
         if any(callback is not self for callback in same_class):
             raise ConfigError(f"this Trainer already has another {type(self).__name__}: keep only one")
 
-        # Undo the patches of any Trainer that this callback has served before.
-        self._close()
-        if self._attached is not None:
-            self._attached.close()
-
-        self._attached = AttachedTrainer(trainer)
-        self._prepare(trainer)
+        self._attach(trainer)
         if not same_class:
             trainer.add_callback(self)
-
-    def on_init_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Prepare a Trainer that got this callback in its constructor, as `attach` does.
-
-        The Trainer is searched for by its `state`, and nothing happens if none is found. The callback does not become
-        attached.
-        """
-        trainer = trainer_search.find_trainer(state)
-        if trainer is not None:
-            self._prepare(trainer)
 
     def on_save(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Add the callback's state to the checkpoint if it is missing, as when a Trainer saves in its own way.
@@ -107,6 +102,12 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
             log.warning("the Trainer's checkpoint is not in %s, so it lacks the state of gradkv's callback", directory)
         if self._saved != directory:
             self._before_save()
+
+    def _attach(self, trainer: Any) -> None:
+        """Prepare the Trainer, and have its training loops run within `_training`. It is safe to call twice."""
+        internals.around_training_loop(trainer, _training_of_callbacks)
+        self._prepare(trainer)
+        _ATTACHED.setdefault(trainer, WeakSet()).add(self)
 
     def _prepare(self, trainer: Any) -> None:
         """Replace DDP's initial broadcast, and patch how the Trainer publishes. It is safe to call twice.
@@ -124,19 +125,27 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
         """
         return self._cycle.own_tensors(module)
 
-    def _new_run(self, state: Any) -> TrainerRun | None:
-        """Return a `TrainerRun` for the Trainer that owns `state`, or None if no Trainer is calling.
+    @contextlib.contextmanager
+    def _training(self, loop: TrainingLoop) -> Iterator[None]:
+        """Enclose a training loop of a Trainer that has this callback, and keep it for `_new_run` meanwhile."""
+        self._loop = loop
+        try:
+            yield
+        finally:
+            self._loop = None
 
-        The attached Trainer is tried first, and otherwise the calling Trainer is searched for. The run does not become
-        the current one here.
+    def _new_run(self, state: Any) -> TrainerRun:
+        """Return a `TrainerRun` for the running training loop, whose Trainer has this `state`.
+
+        The run does not become the current one here. Raises ConfigError if `_training` encloses no such loop.
         """
-        # A callback that was passed to the Trainer's constructor is not attached, and has to search for its Trainer.
-        if self._attached is not None and self._attached.trainer.state is state:
-            return TrainerRun(self._attached.trainer, self._attached.train_arguments)
-        trainer = trainer_search.find_trainer(state)
-        if trainer is None:
-            return None
-        return TrainerRun(trainer, trainer_search.find_train_arguments(state))
+        if self._loop is None or self._loop.trainer.state is not state:
+            raise ConfigError(
+                f"{type(self).__name__} is not attached to a Trainer whose training loop is running, so it cannot "
+                "communicate: call callback.attach(trainer) before trainer.train(), and have a train method of your "
+                "own call super().train(). Without a Trainer, use LocalSteps or codec_hook of kvstore.bindings.torch"
+            )
+        return TrainerRun(self._loop.trainer, self._loop.arguments)
 
     def _extend(self, run: TrainerRun) -> None:
         """Make `run` the current run, and hook its saving and logging until it closes.
@@ -222,3 +231,32 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
 def _own_tensors(trainer: Any, module: nn.Module) -> set[int]:
     """Return the `id` of each tensor of `module` that the Trainer's current callbacks keep out of the broadcast."""
     return {tensor for each in callbacks_of(trainer, CommunicationCallback) for tensor in each._own_tensors(module)}
+
+
+@contextlib.contextmanager
+def _training_of_callbacks(loop: TrainingLoop) -> Iterator[None]:
+    """Enclose a training loop in the `_training` of each of its Trainer's current callbacks."""
+    with contextlib.ExitStack() as stack:
+        for callback in callbacks_of(loop.trainer, CommunicationCallback):
+            # Each `_attach` wraps the loop, so an outer wrapper may have entered this callback already.
+            if callback._loop is None:
+                stack.enter_context(callback._training(loop))
+        yield
+
+
+def _attach_new_callbacks(trainer: Any) -> None:
+    """Attach those of the Trainer's callbacks that are not attached to it yet."""
+    for callback in callbacks_of(trainer, CommunicationCallback):
+        if callback not in _ATTACHED.get(trainer, ()):
+            callback._attach(trainer)
+
+
+def _before_training(trainer: Any, checkpoint: Any) -> Any:
+    """Attach the callbacks that `add_callback` has not seen, as in a copied Trainer. Return `checkpoint` unchanged."""
+    _attach_new_callbacks(trainer)
+    return checkpoint
+
+
+# A script may pass a callback's class, or unpickle a callback, so the constructor would be too late for these patches.
+internals.after_any_added_callback(_attach_new_callbacks)
+internals.before_any_training(_before_training)

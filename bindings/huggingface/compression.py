@@ -38,7 +38,7 @@ _SHARDING_TRAINERS: WeakSet[Any] = WeakSet()
 class CompressionCallback(CommunicationCallback[Compressor]):
     """A Trainer callback that replaces the all-reduce of gradients by a compressed one.
 
-    Add it with `attach`. It needs no servers. In a single process it only logs a warning.
+    Add it with `attach`, or like any other callback. It needs no servers. In a single process it only logs a warning.
 
     Args:
         compression_params: The codec: its name, or a mapping with its `type` and parameters, such as
@@ -98,9 +98,6 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         """
         self._close()
         run = self._new_run(state)
-        if run is None:
-            raise ConfigError("CompressionCallback needs a Trainer: in a loop of your own, use codec_hook")
-
         trainer = run.trainer
         if callbacks_of(trainer, LocalStepsCallback):
             raise ConfigError("LocalStepsCallback compresses what it sends: remove CompressionCallback")

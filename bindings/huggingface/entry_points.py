@@ -1,13 +1,11 @@
 """Extends `Trainer.train` and `hyperparameter_search`, which decide things for the whole job before their first event.
 
-The classes are patched, since a callback need not know its Trainer by then, and subclasses give `train` other
-signatures. Trainers without local steps are left alone.
+The classes are patched, since subclasses give `train` other signatures. Trainers without local steps are left alone.
 """
 
 from __future__ import annotations
 
 import functools
-import importlib
 import os
 from collections.abc import Callable
 from typing import Any
@@ -29,7 +27,6 @@ from kvstore.wording import is_configured_by_launcher
 @functools.cache
 def install() -> None:
     """Patch `Trainer.train` and the hyperparameter searches of transformers, once in each process."""
-    importlib.import_module("transformers.trainer")
     internals.before_any_training(_choose_checkpoint)
     internals.around_any_search(_search)
 

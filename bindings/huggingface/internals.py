@@ -3,14 +3,15 @@
 | member | use | why no public hook serves |
 |---|---|---|
 | `_inner_training_loop` | wrapped | no event says which checkpoint or trial a run starts from |
-| `train` | wrapped on the class, with local steps | no event precedes it, and no entry point adds callbacks |
+| `train` | wrapped on the class | no event precedes it, and no entry point adds callbacks |
+| `add_callback` | wrapped on the class | no event tells a callback which Trainer it belongs to |
 | `_load_from_checkpoint` | compared with the base class's | an override may read other files |
 | `run` of the search backends | wrapped on the classes, with local steps | no event precedes a search |
 | `train`, `_report_to_hp_search`, a trial's `should_prune` | wrapped in a search | pruning leaves the loop at once |
 | `objective`, `control.should_training_stop` | set in a search | each worker has its own |
 | `_len_across_ranks` of Axolotl's sampler | raised, if it exists | it depends on the machine's number of GPUs |
 | `_run_epoch` | looked for | a loop without it reads `max_steps` again in each epoch |
-| `_run_epoch`, `_load_rng_state` | wrapped | no hook sets the position in the data, or sees an exception |
+| `_run_epoch`, `_load_rng_state` | wrapped | no hook sets the position in the data |
 | `_load_best_model` | wrapped, in such a loop | no event comes between the last checkpoint and it |
 | `_get_output_dir` | called | a hyperparameter search has a directory for each trial |
 | `_save_checkpoint` | wrapped | `on_save` runs after older checkpoints are deleted |
@@ -42,13 +43,14 @@ from __future__ import annotations
 
 import copy
 import functools
+import importlib
 import logging
 import re
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -60,12 +62,20 @@ _MEMBERS = ("_get_output_dir", "_save_checkpoint", "log", "callback_handler.call
 _TRAIN_ARGUMENTS = ("resume_from_checkpoint", "trial")
 
 
+class TrainingLoop(NamedTuple):
+    """A running call of a Trainer's training loop."""
+
+    trainer: Any
+    arguments: Mapping[str, Any]
+    """The keyword arguments of the call, which name its checkpoint and its trial."""
+
+
 def before_any_training(callback: Callable[[Any, Any], Any]) -> None:
     """Patch the `Trainer` class so that every `train` first calls `callback(trainer, resume_from_checkpoint)`.
 
     The callback's result replaces `resume_from_checkpoint`.
     """
-    trainer_class = sys.modules["transformers.trainer"].Trainer
+    trainer_class = importlib.import_module("transformers.trainer").Trainer
     original = trainer_class.train  # Not `_inner_training_loop`, whose source some tools read and replace.
 
     @functools.wraps(original)
@@ -74,6 +84,49 @@ def before_any_training(callback: Callable[[Any, Any], Any]) -> None:
         return original(self, callback(self, resume_from_checkpoint), *args, **kwargs)
 
     trainer_class.train = train
+
+
+def after_any_added_callback(callback: Callable[[Any], None]) -> None:
+    """Patch the `Trainer` class so that every `add_callback` ends by calling `callback(trainer)`.
+
+    The Trainer's constructor adds its progress bar that way, once it has its accelerator and the script's callbacks.
+    So `callback` also sees those, without a patch of `__init__`, whose signature and source tools read.
+    """
+    trainer_class = importlib.import_module("transformers.trainer").Trainer
+    original = trainer_class.add_callback
+
+    @functools.wraps(original)
+    def add_callback(self: Any, *args: Any, **kwargs: Any) -> None:
+        """Call the original `add_callback`, and then the callback."""
+        original(self, *args, **kwargs)
+        callback(self)
+
+    trainer_class.add_callback = add_callback
+
+
+def around_training_loop(trainer: Any, context: Callable[[TrainingLoop], AbstractContextManager[Any]]) -> None:
+    """Permanently run each of the Trainer's training loops within `context(loop)`, from before it creates its loader.
+
+    If the loop's output has a `train_loss` metric, its `training_loss` is set to that value. Raises NotSupportedError
+    if transformers lacks a member.
+    """
+
+    def training_loop(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Run the loop within a new context, and make its output's `training_loss` match the logged value."""
+        with context(TrainingLoop(trainer, kwargs)):
+            output = method(*args, **kwargs)
+        if "train_loss" in (getattr(output, "metrics", None) or ()):  # `before_log` may have changed it.
+            output = output._replace(training_loss=output.metrics["train_loss"])
+        return output
+
+    require("transformers", trainer, "_inner_training_loop", "callback_handler.callbacks")
+
+    # A shallow copy of a Trainer has the original's wrapper, which would train the original.
+    if getattr(trainer._inner_training_loop, "__self__", trainer) is not trainer:
+        del trainer._inner_training_loop
+
+    # `train` is not suitable: it may get True instead of a directory, and subclasses give it other signatures.
+    Patches().wrap(trainer, "_inner_training_loop", training_loop)
 
 
 def around_any_search(wrapper: Callable[[Callable[..., Any], str, Any, dict[str, Any]], Any]) -> None:
@@ -420,48 +473,6 @@ def set_progress_bar_total(trainer: Any, steps: int) -> None:
         if callback.training_bar is not None:
             callback.training_bar.total = steps
             callback.on_step_end(trainer.args, trainer.state, trainer.control)  # The step count may have jumped too.
-
-
-class AttachedTrainer(Patches):
-    """The Trainer that was passed to `attach`, with the patches on it, which last until `close`.
-
-    Attributes:
-        train_arguments: The keyword arguments of the running training loop. It is empty between runs.
-    """
-
-    def __init__(self, trainer: Any) -> None:
-        """Start recording the training loop's arguments. Raise NotSupportedError if transformers lacks a member."""
-        super().__init__()
-        require("transformers", trainer, "_inner_training_loop", "callback_handler.callbacks")
-        self.trainer = trainer
-        self.train_arguments: Mapping[str, Any] = {}
-
-        # `train` is not suitable: it may get True instead of a directory, and subclasses give it other signatures.
-        self.wrap(trainer, "_inner_training_loop", self._record_arguments)
-
-    def around_training(self, context: Callable[[], AbstractContextManager[Any]]) -> None:
-        """Run each training loop within a new `context()`, from before the Trainer creates its loader.
-
-        If the loop's output has a `train_loss` metric, its `training_loss` is set to that value.
-        """
-
-        def training_loop(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-            """Run the loop within a new context, and make its output's `training_loss` match the logged value."""
-            with context():
-                output = method(*args, **kwargs)
-            if "train_loss" in (getattr(output, "metrics", None) or ()):  # `before_log` may have changed it.
-                output = output._replace(training_loss=output.metrics["train_loss"])
-            return output
-
-        self.wrap(self.trainer, "_inner_training_loop", training_loop)
-
-    def _record_arguments(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Run the training loop, and expose its keyword arguments as `train_arguments` while it runs."""
-        self.train_arguments = kwargs
-        try:
-            return method(*args, **kwargs)
-        finally:
-            self.train_arguments = {}
 
 
 class TrainerRun(Patches):

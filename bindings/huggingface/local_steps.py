@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-import operator
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
@@ -28,9 +27,9 @@ from kvstore.bindings.huggingface.final_files import follow_trainer
 from kvstore.bindings.huggingface.final_report import FinalReport
 from kvstore.bindings.huggingface.internals import (
     TrainerRun,
+    TrainingLoop,
     around_event,
     begin_with_bars_last,
-    callbacks_of,
     optimizers_of,
 )
 from kvstore.bindings.huggingface.own_data import continue_data_at
@@ -44,7 +43,7 @@ from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.model.parameters import named_tensors
-from kvstore.errors import ClosedError, ConfigError, OperationTimeoutError, PeerLeftError, PeerLostError
+from kvstore.errors import ClosedError, OperationTimeoutError, PeerLeftError, PeerLostError
 from kvstore.group.description import LAST_STEP
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 from kvstore.local_steps.settings import FixedSettings, Interface, Interval, settings_among
@@ -63,8 +62,8 @@ Comparing the optimizers is not enough, since they may already have the values o
 class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
     """A Trainer callback that lets replicas train independently, and synchronizes them every `sync_every` steps.
 
-    Add it with `attach`. Only trainable parameters are sent, such as LoRA adapters. Training always ends with one model
-    on all processes. In a single process the callback only logs a warning.
+    Add it with `attach`, or like any other callback. Only trainable parameters are sent, such as LoRA adapters.
+    Training always ends with one model on all processes. In a single process the callback only logs a warning.
 
     Under `torchrun` or `accelerate launch`, a replica is one machine, or one process if the job has a single machine.
     Under `gradkv launch`, it is one worker with its own Trainer, of one process or several. Frozen parameters are not
@@ -93,8 +92,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             are checked only in `train`.
         NotSupportedError: (from `train`) DeepSpeed, FSDP1 or model parallelism is enabled. Or this version of
             transformers lacks something that the callback needs.
-        ConfigError: (from `train`) FSDP2 has no replicas, or `share_data` is set but the callback was not added by
-            `attach`.
+        ConfigError: (from `train`) FSDP2 has no replicas, or a subclass's `train` does not run the Trainer's loop.
         MismatchError: (from `train`) The settings or the model differ from those of the other workers, or of the job's
             checkpoint.
 
@@ -160,51 +158,30 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         """With `share_data`, the job's data and progress in the current or last call of `train`."""
         return self._cycle.loader
 
-    def attach(self, trainer: Any) -> None:
-        """Attach to the Trainer as the base class does, and enclose each of its training loops in `_training`."""
-        super().attach(trainer)
-        if self._attached is not None:
-            self._attached.around_training(partial(self._training, trainer))
-
-    attach.__doc__ = CommunicationCallback.attach.__doc__
-
     @contextlib.contextmanager
-    def _training(self, trainer: Any) -> Iterator[None]:
-        """Enclose one call of the Trainer's `train`: install this run's first patches, and report exceptions.
+    def _training(self, loop: TrainingLoop) -> Iterator[None]:
+        """Enclose a training loop: install this run's first patches, and report an exception to the job.
 
         It wraps `on_train_begin`. With `share_data`, it also creates the `SharedData`, which wraps `on_step_end` and is
-        closed at the end. It does nothing in a single process, or if this callback has been removed from the Trainer.
+        closed at the end. It patches nothing in a single process.
         """
-        if not self._cycle.has_store or self not in callbacks_of(trainer, LocalStepsCallback):
-            yield
-            return
-
-        with Patches() as patches:
-            if self._share_data:
-                self._data = patches.enter_context(contextlib.closing(SharedData(trainer, patches, self._divides)))
-                around_event(patches, trainer, "on_step_end", self._data.end_step)
-            around_event(patches, trainer, "on_train_begin", partial(self._begin_training, trainer))
+        trainer = loop.trainer
+        with super()._training(loop), Patches() as patches:
+            if self._cycle.has_store:
+                if self._share_data:
+                    self._data = patches.enter_context(contextlib.closing(SharedData(trainer, patches, self._divides)))
+                    around_event(patches, trainer, "on_step_end", self._data.end_step)
+                around_event(patches, trainer, "on_train_begin", partial(self._begin_training, trainer))
 
             try:
-                with self._noting_exception():
-                    yield
+                yield
+            except BaseException:
+                # The process may outlive the exception, as a notebook's kernel does.
+                if self._started:
+                    self._cycle.handle.note_exception()
+                raise
             finally:
                 self._data = None
-
-    @contextlib.contextmanager
-    def _noting_exception(self) -> Iterator[None]:
-        """Report an exception in the block to the job, and re-raise it.
-
-        It is reported only if local steps have started.
-
-        The process may outlive the exception, as a notebook's kernel does.
-        """
-        try:
-            yield
-        except BaseException:
-            if self._started:
-                self._cycle.handle.note_exception()
-            raise
 
     def _begin_training(self, trainer: Any, event: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Wrap the `on_train_begin` event: prepare the shared data, then run `event` with the progress bars last."""
@@ -237,9 +214,6 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
         The class's docstring lists the errors.
         """
-        if self._share_data and self._data is None and self._cycle.has_store:
-            raise ConfigError("share_data=True has to replace the Trainer's loader: use callback.attach(trainer)")
-
         # Forget the previous run.
         self._close()
         is_first_run = not self._started
@@ -249,23 +223,17 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         self._flow = self._report = None
 
         run = self._new_run(state)
-        if run is None:
-            log.warning("no Trainer is calling LocalStepsCallback, so its state is neither saved nor restored with one")
-            training = TrainingRunSpec(model, torch.device("cpu"), checks.LAUNCH)
-        else:
-            checks.check_local_steps(run.trainer.accelerator, model, self._cycle.settings.replica_size)
-            training = TrainingRunSpec(
-                model,
-                args.device,
-                checks.LAUNCH,
-                replica_state=partial(_replica_state, run.trainer),
-                cleanup=run,
-                optimizers=partial(optimizers_of, run.trainer),
-                ddp=ddp_around(run.trainer.model_wrapped),
-            )
-
-        run_name = None if run is None else configured_output_dir(args)
-        self._started = self._cycle.start(training, sync_frozen=None, run_name=run_name)
+        checks.check_local_steps(run.trainer.accelerator, model, self._cycle.settings.replica_size)
+        training = TrainingRunSpec(
+            model,
+            args.device,
+            checks.LAUNCH,
+            replica_state=partial(_replica_state, run.trainer),
+            cleanup=run,
+            optimizers=partial(optimizers_of, run.trainer),
+            ddp=ddp_around(run.trainer.model_wrapped),
+        )
+        self._started = self._cycle.start(training, sync_frozen=None, run_name=configured_output_dir(args))
         if not self._started:
             return
 
@@ -291,35 +259,31 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         self._resume(run, state, others.get("optimizer"), others.get("lr_scheduler"))
 
         # Patch the Trainer for the duration of this run.
-        if run is not None:
-            follow_trainer(self._cycle.handle.final_model, run.trainer)
-            self._flow = StepFlow(run, self._cycle, self._data, self)
-            if local.num_replicas > 1 and not local.group_spans_replicas:
-                self._report = FinalReport(run, self._cycle)
-            self._extend(run)
+        follow_trainer(self._cycle.handle.final_model, run.trainer)
+        self._flow = StepFlow(run, self._cycle, self._data, self)
+        if local.num_replicas > 1 and not local.group_spans_replicas:
+            self._report = FinalReport(run, self._cycle)
+        self._extend(run)
 
-            # Without `attach`, `_training` does not enclose the loop.
-            if self._attached is None:
-                run.around_epoch(self._noting_exception()(operator.call))
-            if self._data is None:
-                self._cycle.handle.add_hyperparameters({LAST_STEP: state.max_steps})
+        if self._data is None:
+            self._cycle.handle.add_hyperparameters({LAST_STEP: state.max_steps})
 
-            around_event(run, run.trainer, "on_step_begin", self._begin_step)
-            if self._data is not None and not compares_completions(args):  # GRPO's loss need not fall.
-                run.around_training_step(self._record_loss)
-            run.save_first_replica()
+        around_event(run, run.trainer, "on_step_begin", self._begin_step)
+        if self._data is not None and not compares_completions(args):  # GRPO's loss need not fall.
+            run.around_training_step(self._record_loss)
+        run.save_first_replica()
 
-            if local.group_spans_replicas:
-                loader = others.get("train_dataloader")
-                self._collectives = DeferredCollectives(
-                    run,
-                    loader,
-                    self._cycle.settings.sync_every,
-                    self._cycle.handle.replica_group,
-                    self._gather_within_replica,
-                )
+        if local.group_spans_replicas:
+            loader = others.get("train_dataloader")
+            self._collectives = DeferredCollectives(
+                run,
+                loader,
+                self._cycle.settings.sync_every,
+                self._cycle.handle.replica_group,
+                self._gather_within_replica,
+            )
 
-            warn_of_evaluation(args, state, self._cycle.settings.sync_every)
+        warn_of_evaluation(args, state, self._cycle.settings.sync_every)
 
     def _register_buffers(self, args: Any, model: Any) -> None:
         """Include the model's buffers in periodic checkpoints, as `sync_frozen=True` would.
@@ -334,7 +298,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         if self._share_data or args.world_size > 1:
             self._cycle.register([unwrapped(model)])
 
-    def _resume(self, run: TrainerRun | None, state: Any, optimizer: Any, scheduler: Any) -> None:
+    def _resume(self, run: TrainerRun, state: Any, optimizer: Any, scheduler: Any) -> None:
         """Register the optimizer and the scheduler, restore their state, and move the Trainer to the job's step.
 
         The state comes from the Trainer's checkpoint or from the job's periodic one. With shared data, this starts that
@@ -350,21 +314,18 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             self._data.start(cycle)
 
         # The state comes either from the Trainer's checkpoint or from the job's periodic checkpoint.
-        if run is not None:
-            checkpoint = None if run.resumed_from is None else str(run.resumed_from)
-            saved_state = cycle.include_framework_state(partial(self._save_state, run.trainer))
-            if cycle.resumes_from_framework(checkpoint):
-                cycle.restore(run.resumed_from, state.global_step, strict=True, epoch=state.epoch)
-            else:
-                cycle.check_last_step(state.max_steps)
-                load_state(run.trainer, saved_state)
+        checkpoint = None if run.resumed_from is None else str(run.resumed_from)
+        saved_state = cycle.include_framework_state(partial(self._save_state, run.trainer))
+        if cycle.resumes_from_framework(checkpoint):
+            cycle.restore(run.resumed_from, state.global_step, strict=True, epoch=state.epoch)
+        else:
+            cycle.check_last_step(state.max_steps)
+            load_state(run.trainer, saved_state)
 
-            # Without shared data, the Trainer's own loader has to skip to the job's step too.
-            if self._data is None and cycle.local.steps != state.global_step:
-                continue_data_at(run, cycle.local.steps)
-            run.skip_to(cycle.local.steps)
-        elif cycle.local.steps:
-            state.global_step = cycle.local.steps
+        # Without shared data, the Trainer's own loader has to skip to the job's step too.
+        if self._data is None and cycle.local.steps != state.global_step:
+            continue_data_at(run, cycle.local.steps)
+        run.skip_to(cycle.local.steps)
 
         if self._data is not None:
             self._data.start_schedule(cycle)
@@ -446,9 +407,12 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         """Make sure that all processes have one model, and undo the callback's changes to the Trainer.
 
         If the job has ended or a peer is gone after the last round, it only logs a warning, and this machine keeps its
-        own model.
+        own model. It does nothing in a single process.
         """
-        is_merged = self._run is not None and self._cycle.handle.final_model.is_finished
+        if self._run is None:
+            return
+
+        is_merged = self._cycle.handle.final_model.is_finished
         try:
             self._agree_on_final_model(args)
         except (ClosedError, OperationTimeoutError, PeerLeftError, PeerLostError) as error:
@@ -467,14 +431,13 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         and the job admits no joiners. This is a collective.
         """
         # The export has to be the last collective: if the link fails during it, a later one would raise.
-        ends_with_finish = self._run is not None and self._admits_joiners()
+        ends_with_finish = self._admits_joiners()
         if ends_with_finish:
             self._cycle.handle.final_model.is_deferred = False
-        if self._started:
-            (self._report or self._cycle).finish(self._is_stop_asked())
+        (self._report or self._cycle).finish(self._is_stop_asked())
 
         # `restart` broadcasts the first worker's model. Only then may the deferred export be sent.
-        if self._run is not None and not ends_with_finish:
+        if not ends_with_finish:
             if self._needs_best_model_broadcast(args):
                 self._cycle.local.restart(self._cycle.local.steps)
             self._cycle.handle.final_model.is_deferred = False
@@ -534,11 +497,9 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         """Return whether a callback or the script has stopped the training.
 
         The Trainer also sets `should_training_stop` itself, at its last step and if its data has run out. Those cases
-        do not count. Without a Trainer, the result is True.
+        do not count.
         """
-        if self._run is None:
-            return True
-
+        assert self._run is not None
         state = self._run.trainer.state
         control = self._run.trainer.control
         is_at_own_end = self._data is None and state.global_step >= state.max_steps

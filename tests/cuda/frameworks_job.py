@@ -14,7 +14,6 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader
 
-from tests.bindings.frameworks.searches import searches_forbidden
 from tests.cuda.process import IS_LAUNCHED, LOCAL_RANK, MACHINE, encode_on_the_device, use_only_nccl_variables
 
 SYNC_EVERY, SAVED_AT, STEPS, BATCH = 3, 4, 8, 8
@@ -182,8 +181,7 @@ def main(folder, framework, *cases):
         # Under `gradkv launch` each machine has a disk of its own.
         disk = home / f"disk{MACHINE if IS_LAUNCHED else 0}"
         disk.mkdir(parents=True, exist_ok=True)
-        with searches_forbidden():
-            runs = [train(Run(*case.split(":"), disk, resumes)) for resumes in (False, True)]
+        runs = [train(Run(*case.split(":"), disk, resumes)) for resumes in (False, True)]
         torch.save(runs, home / f"{MACHINE}.{LOCAL_RANK}.pt")
 
 

@@ -12,8 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.bindings.frameworks.searches import searches_forbidden
-
 _failures = {}
 """By program and scenario: the report of its failure, or None if it has passed."""
 
@@ -55,6 +53,5 @@ def run_scenarios(namespace):
     for scenario in sys.argv[2:]:
         gc.collect()
         gc.freeze()  # the frameworks collect in each run, and would walk all that earlier scenarios have imported
-        with searches_forbidden():
-            namespace[f"check_{scenario}"]()
+        namespace[f"check_{scenario}"]()
         (passed / f"{scenario}.{os.getpid()}").touch()

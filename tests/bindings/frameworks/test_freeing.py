@@ -185,7 +185,7 @@ def begin_run(cycle, steps, start):
     """Each step adds 1 to all weights. Return the model."""
     net = torch.nn.Linear(2, 1, bias=False)
     torch.nn.init.constant_(net.weight, start)
-    cycle.start(TrainingRunSpec(net, torch.device("cpu"), "", optimizers=tuple, ddp=()))
+    cycle.start(TrainingRunSpec(net, torch.device("cpu"), ""))
     for _ in range(steps):
         net.weight.data += 1
         cycle.step()

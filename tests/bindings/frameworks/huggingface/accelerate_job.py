@@ -24,10 +24,8 @@ from probes import (
 )
 
 from kvstore.bindings.accelerate import compress_gradients, skip_initial_broadcast, use_local_steps
-from kvstore.compat import discovery
 from kvstore.errors import ConfigError, NotSupportedError, ParameterError
 from tests.bindings.frameworks.freeing import assert_freed
-from tests.bindings.frameworks.searches import search_allowed
 from tests.bindings.torch.initial_weights import Adapted, differing, sends_base
 
 TOPK = {"type": "topk", "ratio": 0.05}
@@ -172,9 +170,7 @@ def check_a_model_and_an_optimizer_that_are_prepared_later_are_passed_on():
     assert is_observed(later) and len(set(training.collectives[4:7])) == 1, training.collectives
 
 
-def check_the_inner_module_and_a_combined_optimizer_train_the_same():
-    """The accelerator knows neither the wrapper of the first nor the parts of the second."""
-
+def check_a_combined_optimizer_trains_the_same():
     class Combined(torch.optim.Optimizer):
         def __init__(self, part):
             self.part, self.param_groups, self.state, self.defaults = part, part.param_groups, part.state, {}
@@ -182,11 +178,18 @@ def check_the_inner_module_and_a_combined_optimizer_train_the_same():
             self.state_dict, self.load_state_dict = part.state_dict, part.load_state_dict
 
     whole, training = Training("uncompressed").run(), Training(None)
-    training.optimizer.optimizer = Combined(training.optimizer.optimizer)
-    with search_allowed(discovery):
-        arguments = training.accelerator, training.model.module, training.optimizer
-        training.local = use_local_steps(*arguments, compression_params=None, **LOCAL)
-        assert torch.equal(training.run(), whole)
+    part = training.optimizer.optimizer
+    training.optimizer.optimizer = Combined(part)
+    arguments = training.accelerator, training.model, training.optimizer
+    training.local = use_local_steps(*arguments, compression_params=None, **LOCAL)
+    assert torch.equal(training.run(), whole) and is_observed(part)
+
+
+def check_the_module_inside_the_prepared_one_is_refused():
+    training = Training(None)
+    training.local = use_local_steps(training.accelerator, training.model.module, training.optimizer, **LOCAL)
+    with pytest.raises(ConfigError, match="Pass the wrapper in place of the model"):
+        training.run()
 
 
 def adapted_training(accelerator, model):

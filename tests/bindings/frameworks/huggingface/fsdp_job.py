@@ -27,9 +27,7 @@ from kvstore.bindings.accelerate import compress_gradients, use_local_steps
 from kvstore.bindings.huggingface import CompressionCallback, LocalStepsCallback
 from kvstore.bindings.torch import LocalSteps, average_shards
 from kvstore.bindings.torch.internals import parameter_groups
-from kvstore.compat import trainer_search
 from kvstore.errors import ConfigError, NotSupportedError, ParameterError
-from tests.bindings.frameworks.searches import search_allowed
 
 RANK = int(os.environ["RANK"])
 STEPS, SAVED, RATE, CLIP = 5, 4, 0.01, 0.5
@@ -351,20 +349,20 @@ def check_a_mesh_without_replicas_is_refused_with_the_setting():
             for method in ("compression", "local"):
                 with pytest.raises(ConfigError, match=SETTING):
                     loop.start(method)
-    late, explicit = CompressionCallback(), ParallelismConfig(dp_shard_size=4)
-    trainer = trainer_for()
-    trainer.add_callback(late)
-    with search_allowed(trainer_search), pytest.raises(ConfigError, match=SETTING):
-        trainer.train()
+    explicit = ParallelismConfig(dp_shard_size=4)
     with pytest.raises(ConfigError, match=SETTING):
         trainer_for(LocalStepsCallback(**LOCAL), parallelism_config=explicit).train()
 
 
-def check_a_callback_in_the_constructor_chooses_the_mesh_too():
+def check_the_constructor_and_add_callback_choose_the_mesh_too():
     for make in (lambda: CompressionCallback(TOPK), lambda: LocalStepsCallback(**LOCAL)):
-        with search_allowed(trainer_search):
-            released = trained(in_constructor=[make()], max_steps=1)
-        assert torch.equal(released, trained(make(), max_steps=1))
+        attached = trained(make(), max_steps=1)
+        assert torch.equal(trained(in_constructor=[make()], max_steps=1), attached)
+
+        trainer = trainer_for()
+        trainer.add_callback(make())
+        mesh = trainer.accelerator.parallelism_config  # before `train`, since an evaluation shards the model too
+        assert (mesh.dp_replicate_size, mesh.dp_shard_size) == (2, 2)
 
 
 def check_replicas_that_span_machines_get_a_warning():

@@ -166,11 +166,6 @@ def check_what_the_trainer_cannot_share_is_refused():
         trainer.train()
     assert trainer.args.max_steps == -1
 
-    trainer = trainer_for(model=Model(), data=DATA)
-    trainer.add_callback(local_steps(share_data=True))
-    with pytest.raises(ConfigError, match=r"use callback\.attach\(trainer\)"):
-        trainer.train()
-
 
 class AccelerateScript:
     """Its schedule is made as accelerate expects: for the steps of the unprepared loader."""

@@ -1,4 +1,4 @@
-"""`LocalStepsCallback` on a simulated job. The tests call its events, as a loop without a Trainer may."""
+"""`LocalStepsCallback` on a simulated job."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ from kvstore.errors import ConfigError, ParameterError, PeerLostError
 from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
-ALONE = SimpleNamespace(world_size=1)
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(not find_spec("transformers"), reason="pip install '.[huggingface]' in a clone"),
@@ -35,44 +34,66 @@ def callback() -> Any:
     return LocalStepsCallback
 
 
-def test_events_without_a_trainer_get_a_warning(callback, make_job, caplog):
-    def begin(kv):
-        callback(kvstore=kv).on_train_begin(ALONE, SimpleNamespace(), None, model=torch.nn.Linear(1, 1))
+class Climbing(torch.nn.Linear):
+    """Under `climber`, each step adds `pace` to the bias, which starts at `start` as the weight does."""
 
-    make_job().parallel(begin)
-    assert "no Trainer is calling LocalStepsCallback, so its state is neither saved nor restored" in caplog.text
+    def __init__(self, start=0.0, pace=1.0):
+        super().__init__(3, 1)
+        self.pace = pace
+        torch.nn.init.constant_(self.weight, start)
+        torch.nn.init.constant_(self.bias, start)
+
+    def forward(self, x):
+        return {"loss": -self.pace * self.bias.sum() + 0 * self.weight.sum()}
 
 
-def test_only_trainable_parameters_are_averaged(callback: Any, make_job: Any, monkeypatch) -> None:
+def climber(model, folder, callbacks, **options):
+    """Build it before the workers' threads start, since each Trainer resets accelerate's state."""
+    from transformers import Trainer, TrainingArguments
+
+    gc.freeze()  # each run collects, which is slow among the objects of a freshly imported transformers
+    plain = {"optim": "sgd", "learning_rate": 1, "lr_scheduler_type": "constant", "max_grad_norm": 0}
+    arguments = TrainingArguments(folder, use_cpu=True, disable_tqdm=True, save_strategy="no", **plain | options)
+    return Trainer(model, arguments, train_dataset=[{"x": torch.ones(3)}] * 200, callbacks=callbacks)
+
+
+def on_event(name, action):
+    """Return a callback that calls `action(state, model)` at this event."""
+    from transformers import TrainerCallback
+
+    def event(self, args, state, control, model, **others):
+        action(state, model)
+
+    return type("OnEvent", (TrainerCallback,), {name: event})()
+
+
+def test_only_trainable_parameters_are_averaged(callback, make_job, monkeypatch, tmp_path):
     """Each adds its own number in every step: after two steps all have the mean, and continue from it."""
     monkeypatch.setenv("KVSTORE_ALLOW_MISMATCH", "1")
-    job = make_job(workers=2)
+    job, found = make_job(workers=2), ([], [])
 
-    def train(kv: Any) -> Any:
-        model = torch.nn.Linear(3, 1)
-        with torch.no_grad():
-            model.weight.fill_(kv.rank)
-            model.bias.fill_(kv.rank)
+    def make(kv):
+        model = Climbing(start=kv.rank, pace=1 + kv.rank)
         model.weight.requires_grad = False  # as beneath LoRA's adapters
-        local, state = callback(sync_every=2, kvstore=kv, compression_params=None), SimpleNamespace(max_steps=4)
-        local.on_train_begin(ALONE, state, None, model=model, optimizer=None)
-        found = []
-        for _ in range(4):
-            with torch.no_grad():
-                model.bias += 1 + kv.rank
-            local.on_step_end(ALONE, state, None, model=model)
-            found.append(model.bias.item())
-        return found, model.weight.tolist()
+        watch = on_event("on_step_end", lambda state, model: found[kv.rank].append(model.bias.item()))
+        return climber(model, tmp_path, [callback(2, kvstore=kv, compression_params=None), watch], max_steps=4)
 
-    first, second = job.parallel(train)
-    assert first == ([1.0, 3.0, 4.0, 6.0], [[0.0] * 3])
-    assert second == ([2.0, 3.0, 5.0, 6.0], [[1.0] * 3])
-    assert [key for key in job.machines[0].shard.stored if not key.startswith("broadcast/flags/")] == ["bias"]
+    trainers = [make(kv) for kv in job.stores]
+    job.parallel(lambda kv: trainers[kv.rank].train())
+    assert found == ([1.0, 3.0, 4.0, 6.0], [2.0, 3.0, 5.0, 6.0])
+    assert [trainer.model.weight.tolist() for trainer in trainers] == [[[0.0] * 3], [[1.0] * 3]]
+    assert [key for key in job.machines[0].shard.stored if key in ("weight", "bias")] == ["bias"]
 
 
 def test_a_wrong_setting_is_refused_at_once(callback):
     with pytest.raises(ParameterError, match="no setting 'sync_evry'; available, closest first: sync_every"):
         callback(sync_evry=10)
+
+
+@pytest.mark.parametrize("name", ["every", "learning_rate", "momentum"])
+def test_the_short_names_of_settings_are_refused_at_once(callback, name):
+    with pytest.raises(ParameterError, match=f"no setting '{name}'"):
+        callback(**{name: 1})
 
 
 def test_wrong_arguments_are_refused(callback):
@@ -94,15 +115,18 @@ def test_what_comes_from_the_trainer_is_no_setting(callback, name):
 def test_a_trainer_that_has_caught_up_stops_at_the_last_step_of_the_job(callback, make_job, tmp_path):
     from transformers import Trainer, TrainingArguments
 
+    from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
+    from kvstore.bindings.frameworks.local_training import LocalTraining
+
     stores, settings, batches = make_job(2, min_workers=1).stores, {"sync_every": 2, "round_deadline": 0.1}, []
 
     def train_without_the_other():
-        model, local = torch.nn.Linear(1, 1), callback(kvstore=stores[0], **settings)
-        local.on_train_begin(ALONE, SimpleNamespace(), None, model=model)
+        model, cycle = torch.nn.Linear(1, 1), LocalTraining({"kvstore": stores[0], **settings})
+        cycle.start(TrainingRunSpec(model, torch.device("cpu"), ""), sync_frozen=None)
         for _ in range(12):
             model.bias.data += 1
-            local.on_step_end(ALONE, SimpleNamespace(), None)
-        local.on_train_end(ALONE, SimpleNamespace(), None)
+            cycle.step()
+        cycle.finish()
         stores[0].close()
         return model.bias.item()
 
@@ -126,48 +150,65 @@ def test_a_trainer_that_has_caught_up_stops_at_the_last_step_of_the_job(callback
 
 
 def test_a_periodic_checkpoint_resumes_exactly(callback: Any, make_job: Any, tmp_path: Path) -> None:
-    def train(kv: Any) -> Any:
-        model = torch.nn.Linear(3, 1)
-        adam = torch.optim.Adam(model.parameters())
-        schedule = torch.optim.lr_scheduler.LinearLR(adam, total_iters=8)
-        local = callback(sync_every=2, kvstore=kv, compression_params=None)
-        state = SimpleNamespace(max_steps=8, global_step=0)
-        local.on_train_begin(ALONE, state, None, model=model, optimizer=adam, lr_scheduler=schedule)
-        for _ in range(state.global_step, state.max_steps):
-            model(torch.ones(3)).square().backward()
-            adam.step(), schedule.step(), adam.zero_grad()
-            local.on_step_end(ALONE, state, None)
-        wait_for_snapshot(kv)
-        return model.weight.tolist()
+    def train(job, last_step):
+        (kv,), steps = job.stores, []
 
-    undisturbed = make_job(checkpoint_dir=str(tmp_path), checkpoint_every=2).parallel(train)
-    assert make_job(resume=resume_text(latest_whole(tmp_path))).parallel(train) == undisturbed
+        def begin_step(state, model):
+            wait_for_snapshot(kv)
+            if state.global_step == last_step:
+                raise KeyboardInterrupt
+            steps.append(state.global_step)
+
+        callbacks = [callback(2, kvstore=kv, compression_params=None), on_event("on_step_begin", begin_step)]
+        adam = {"optim": "adamw_torch", "learning_rate": 0.1, "lr_scheduler_type": "linear"}
+        model = Climbing()
+        model.forward = lambda x: {"loss": (torch.nn.functional.linear(x, model.weight, model.bias) - 9).square().sum()}
+        with contextlib.suppress(KeyboardInterrupt):
+            climber(model, tmp_path / "out", callbacks, max_steps=8, **adam).train()
+        return steps, model.weight.tolist()
+
+    _, undisturbed = train(make_job(), None)
+    train(make_job(checkpoint_dir=str(tmp_path), checkpoint_every=2), 5)
+    assert train(make_job(resume=resume_text(latest_whole(tmp_path))), None) == ([4, 5, 6, 7], undisturbed)
 
 
-def test_the_callback_follows_the_model_and_a_second_training(callback, make_job):
+def test_the_callback_follows_the_model_and_a_second_training(callback, make_job, tmp_path):
+    def make(kv):
+        outputs = iter((2, 3))
+
+        def change_head(state, model):
+            if state.global_step == 0:
+                model.head = torch.nn.Linear(1, next(outputs))
+                torch.nn.init.constant_(model.head.bias, 10 + kv.rank)
+            else:
+                model.head.bias.data += 2 * kv.rank
+
+        model = Climbing()
+        model.head = torch.nn.Linear(1, 1)
+        callbacks = [callback(2, kvstore=kv, compression_params=None), on_event("on_step_begin", change_head)]
+        return climber(model, tmp_path, callbacks, max_steps=2)
+
     def train(kv):
-        model = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.Linear(1, 1))
-        local, state = callback(sync_every=2, kvstore=kv, compression_params=None), SimpleNamespace(max_steps=2)
-        for outputs in (2, 3):
-            local.on_train_begin(ALONE, state, None, model=model)
-            model[1] = torch.nn.Linear(1, outputs)
-            torch.nn.init.constant_(model[1].bias, 10 + kv.rank)
-            local.on_step_end(ALONE, state, None)
-            model[1].bias.data += 2 * kv.rank
-            local.on_step_end(ALONE, state, None)
-        return model[1].bias.tolist()
+        trainer = trainers[kv.rank]
+        trainer.train()
+        trainer.train()
+        return trainer.model.head.bias.tolist(), trainer.model.bias.item()
 
-    assert make_job(workers=2).parallel(train) == [[11.0] * 3] * 2
+    job = make_job(workers=2)
+    trainers = [make(kv) for kv in job.stores]
+    assert job.parallel(train) == [([11.0] * 3, 4.0)] * 2
 
 
-def test_workers_that_share_all_gpus_are_warned(callback, make_job, caplog, monkeypatch):
+def test_workers_that_share_all_gpus_are_warned(callback, make_job, caplog, monkeypatch, tmp_path):
     monkeypatch.setattr(DistStore, "local_rank", property(lambda kv: kv.rank))
 
-    def begin(kv):
-        args = SimpleNamespace(world_size=1, n_gpu=4)
-        callback(kvstore=kv).on_train_begin(args, SimpleNamespace(max_steps=100), None, model=torch.nn.Linear(1, 1))
+    def make(kv):
+        pretend = on_event("on_train_begin", lambda state, model: setattr(trainers[kv.rank].args, "_n_gpu", 4))
+        return climber(Climbing(), tmp_path, [pretend, callback(kvstore=kv)], max_steps=1)
 
-    make_job(workers=2).parallel(begin)
+    job = make_job(workers=2)
+    trainers = [make(kv) for kv in job.stores]
+    job.parallel(lambda kv: trainers[kv.rank].train())
     assert caplog.text.count("each use all 4 GPUs: launch them with --gpus-per-worker 1") == 1
 
 
@@ -324,13 +365,6 @@ def test_collectives_within_a_replica_take_objects_and_scalars_as_accelerate_doe
     for collectives in (Accelerator(cpu=True), WithinReplica(SimpleNamespace(size=1))):
         assert collectives.gather_for_metrics(["text"]) == ["text"]
         assert collectives.pad_across_processes(torch.tensor(3)).tolist() == 3
-
-
-def test_compression_without_a_trainer_is_refused():
-    from kvstore.bindings.huggingface import CompressionCallback
-
-    with pytest.raises(ConfigError, match="needs a Trainer: in a loop of your own, use codec_hook"):
-        CompressionCallback().on_train_begin(ALONE, SimpleNamespace(), None)
 
 
 def test_our_metrics_reach_the_history_and_callbacks_but_not_the_console(callback, make_job, tmp_path, capsys):

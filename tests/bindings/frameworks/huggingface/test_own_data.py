@@ -48,7 +48,7 @@ def site(tmp_path):
             self.read.append((self.state.global_step, int(inputs["x"])))
             return model(inputs["x"]).sum()
 
-    def make(store=None, data=ROWS, interrupted_at=None, attaches=True, **options):
+    def make(store=None, data=ROWS, interrupted_at=None, **options):
         arguments = TrainingArguments(
             tmp_path / "out", use_cpu=True, disable_tqdm=True, remove_unused_columns=False, report_to="none",
             per_device_train_batch_size=1, gradient_accumulation_steps=2, **{"save_strategy": "no"} | options,
@@ -57,7 +57,7 @@ def site(tmp_path):
         trainer.store, trainer.read, trainer.interrupted_at = store, [], interrupted_at
         if store is not None:
             trainer.callback = LocalStepsCallback(2, kvstore=store, compression_params=None)
-            trainer.callback.attach(trainer) if attaches else trainer.add_callback(trainer.callback)
+            trainer.callback.attach(trainer)
         return trainer
 
     gc.freeze()  # each run collects, which is slow among the objects of transformers
@@ -129,14 +129,11 @@ def test_a_resume_with_more_epochs_is_no_difference(site, resumed_job, caplog):
     assert "differs" not in caplog.text
 
 
-@pytest.mark.parametrize("attaches", [True, False])
 @pytest.mark.costly
-def test_the_job_continues_without_an_interrupted_trainer(attaches, site, make_job, monkeypatch, request, tmp_path):
-    if not attaches:
-        request.getfixturevalue("new_loop")
+def test_the_job_continues_without_an_interrupted_trainer(site, make_job, monkeypatch, tmp_path):
     monkeypatch.setattr("kvstore.local_steps.loop_engine.monotonic", lambda: -1e6)  # so `dead_after` has passed
     stores = make_job(2, min_workers=1).stores
-    healthy, interrupted = site(stores[0]), site(stores[1], interrupted_at=3, attaches=attaches)
+    healthy, interrupted = site(stores[0]), site(stores[1], interrupted_at=3)
     with ThreadPoolExecutor(1) as pool:
         training = pool.submit(healthy.train)
         with pytest.raises(KeyboardInterrupt):

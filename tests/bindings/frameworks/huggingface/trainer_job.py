@@ -34,11 +34,9 @@ from transformers.optimization import get_constant_schedule
 from transformers.trainer_pt_utils import LayerWiseDummyOptimizer
 
 from kvstore.bindings.huggingface import CompressionCallback, LocalStepsCallback
-from kvstore.compat import trainer_search
 from kvstore.errors import CheckpointError, ConfigError, NotSupportedError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 from tests.bindings.frameworks.freeing import assert_freed
-from tests.bindings.frameworks.searches import search_allowed
 from tests.bindings.torch.initial_weights import Adapted, differing, sends_base
 
 TOPK = {"type": "topk", "ratio": 0.05}
@@ -209,29 +207,31 @@ def check_a_second_train_continues_a_compiled_model():
         assert [log["gradkv/sent_bytes"] > 0 for log in watch.logs] == [True, True]
 
 
-def check_a_callback_that_is_not_attached_trains_and_resumes_the_same():
-    """Released scripts pass it to the constructor or to `add_callback`."""
-    options = {"model_init": lambda: language_model(), "name": "released", "max_steps": 5}
+def check_the_constructor_and_add_callback_train_and_resume_as_attach_does():
+    options = {"model_init": lambda: language_model(), "name": "added", "max_steps": 5}
     for make in (partial(CompressionCallback, TOPK), partial(local_steps, compression_params=None)):
         attached = trained(make(), **options)
-        with search_allowed(trainer_search):
-            assert torch.equal(trained(kind=partial(Trainer, callbacks=[make()]), save_steps=3, **options), attached)
-            trainer = trainer_for(**options)
-            trainer.add_callback(make())
-            trainer.train("released/checkpoint-3")
+        saving = {"save_steps": 3} | options
+        assert torch.equal(trained(kind=partial(Trainer, callbacks=[make()]), **saving), attached)
+        trainer = trainer_for(**options)
+        trainer.add_callback(make())
+        trainer.train("added/checkpoint-3")
         assert torch.equal(weights(trainer.model), attached)
+
+        dist.barrier()
+        if dist.get_rank() == 0:
+            shutil.rmtree("added/checkpoint-5")
+        assert torch.equal(trained(kind=partial(Trainer, callbacks=[make()]), resume=True, **options), attached)
 
 
 def check_attaching_again_or_to_the_next_trainer_changes_nothing():
     for callback in (CompressionCallback(TOPK), local_steps(compression_params=None)):
-        with search_allowed(trainer_search):  # the constructor cannot know that `attach` follows
-            first = trainer_for(kind=partial(Trainer, callbacks=[callback]), max_steps=5)
+        first = trainer_for(kind=partial(Trainer, callbacks=[callback]), max_steps=5)
         callback.attach(first)
         callback.attach(first)
         assert first.callback_handler.callbacks.count(callback) == 1
         first.train()
         assert torch.equal(trained(callback, max_steps=5), weights(first.model))
-        assert "_inner_training_loop" not in vars(first)
 
 
 def check_a_deleted_trainer_is_freed():
@@ -281,14 +281,12 @@ def check_a_changed_trainer_is_refused():
 
     class RenamedVariable(Trainer):
         def train(self, checkpoint=None):
-            self.callback_handler.on_train_begin(self.args, self.state, self.control)
+            self._inner_training_loop(2, self.args, checkpoint)
 
     version = re.escape(f"missing in transformers {transformers.__version__}")
     for make in (CompressionCallback, local_steps):
         with pytest.raises(NotSupportedError, match=f"resume_from_checkpoint, trial, which is {version}"):
             trainer_for(make(), kind=RenamedVariable, model=Small()).train()
-        with search_allowed(trainer_search), pytest.raises(NotSupportedError, match=f"trial, which is {version}"):
-            trainer_for(kind=partial(RenamedVariable, callbacks=[make()]), model=Small()).train()
         with pytest.MonkeyPatch.context() as patch:
             patch.delattr(Trainer, "_inner_training_loop")
             with pytest.raises(NotSupportedError, match=rf"Trainer\._inner_training_loop, which is {version}"):
@@ -424,8 +422,7 @@ def check_lora_sends_only_adapters():
     trainer_for(local_steps(), model=lora(0), **options).train()
     assert sent_since(before) < 4 * len(weights(language_model())) / 4, "the base model was broadcast"
     before = bytes_sent()
-    with search_allowed(trainer_search):
-        trainer_for(kind=partial(Trainer, callbacks=[local_steps()]), model=lora(0), **options).train()
+    trainer_for(kind=partial(Trainer, callbacks=[local_steps()]), model=lora(0), **options).train()
     assert sent_since(before) < 4 * len(weights(language_model())) / 4, "the base model was broadcast"
     whole = trained(local_steps(), model=lora(dist.get_rank()), save_steps=3, **options)
     assert torch.equal(trained(local_steps(), model=lora(0), resume="lora/checkpoint-3", **options), whole)
@@ -447,8 +444,7 @@ def check_only_weights_that_differ_are_sent_at_the_start():
             trainer.evaluate()
             trainer.train()
             trainer_for(make(), model=Adapted(rank), **options).train("adapted/checkpoint-1")
-            with search_allowed(trainer_search):
-                trainer_for(kind=partial(Trainer, callbacks=[make()]), model=Adapted(rank), max_steps=1).train()
+            trainer_for(kind=partial(Trainer, callbacks=[make()]), model=Adapted(rank), max_steps=1).train()
 
     for settings, kept in [({"exclude": "saved"}, ["saved"]), ({"sync_frozen": False}, ["frozen", "saved", "unsaved"])]:
         with mock.patch.dict(os.environ, KVSTORE_ALLOW_MISMATCH="1"):
