@@ -9,8 +9,6 @@ from pathlib import Path
 
 import numpy as np
 
-import kvstore
-
 
 class Probe:
     def __init__(self):
@@ -38,13 +36,10 @@ class Probe:
 
     def write_report(self, names):
         """Write `report.RANK.json`. `names` are the program's global variables."""
-        counts = {
-            "steps": max(self.steps.values(), default=0),  # an optimizer may wrap another
-            "batches": len(self.batches),
-            "samples": sum(self.batches),
-        }
+        steps = max(self.steps.values(), default=0)  # an optimizer may wrap another
+        counts = steps, len(self.batches), sum(self.batches)
         model = hashlib.sha256()
         for weight in names["model"].parameters() if "model" in names else ():
             model.update((weight.to_local() if hasattr(weight, "to_local") else weight).detach().numpy().tobytes())
-        report = {"version": kvstore.__version__, "printed": self.printed, "model": model.hexdigest(), **counts}
+        report = {"printed": self.printed, "model": model.hexdigest(), "counts": counts}
         Path(f"report.{self.rank}.json").write_text(json.dumps(report))

@@ -1,3 +1,0 @@
-from tests.released import lightning_checks
-
-lightning_checks.prepare(PYTHON)

@@ -1,1 +1,0 @@
-# gradkv launch -n 2 -- python train.py
