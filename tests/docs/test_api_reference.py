@@ -22,11 +22,18 @@ import pytest
 
 from kvstore.compression import registry
 from kvstore.optimizer import spec
-from scripts.tools.public_names import NOT_CALLED_BY_USERS, PLUMBING, autodoc_names
 from tests.launched import ROOT, run, run_program
 
 COMMAND = re.compile(r"# ((?:gradkv|torchrun) .*) example\.py\n")
 FRAMEWORK = re.compile(r"^(import|from) (torch|jax|ray|transformers|accelerate|lightning|kvstore\.bindings)\b", re.M)
+DIRECTIVE = re.compile(r"^\.\. (currentmodule|auto\w+):: ([\w.]+).*((?:\n +:.*)*)", re.MULTILINE)
+NOT_CALLED_BY_USERS = (
+    "BaseStore", "Checkpoints", "CompressionType", "GossipStore", "Group", "Handle", "KVStoreBackend", "Scaling",
+    "SharedLoader",
+)  # fmt: skip
+"""Only this package and Ray make these, so their constructors are not public. An enum's varies with Python."""
+PLUMBING = "for the framework bindings"
+"""A member whose docstring says so is not public."""
 
 
 def section(docstring: str, title: str) -> str:
@@ -43,6 +50,29 @@ def reference_parts() -> Iterator[Any]:
                 yield pytest.param(text, id=re.sub(r"\W+", "_", text.partition("\n")[0]).strip("_"), marks=marks)
 
 
+def exported(module_name: str) -> list[str]:
+    """Return a module's `__all__`, or else the public names that it defines."""
+    module = pkgutil.resolve_name(module_name)
+    defined = [name for name, value in vars(module).items() if getattr(value, "__module__", "") == module_name]
+    return getattr(module, "__all__", [name for name in defined if not name.startswith("_")])
+
+
+def autodoc_names(text: str) -> Iterator[tuple[str, bool]]:
+    """Yield the path of each object that a page's directives show, and whether they show all its members."""
+    current = ""
+    for kind, target, rest in DIRECTIVE.findall(text):
+        options = {name: re.findall(r"\w+", value) for name, value in re.findall(r":([\w-]+):(.*)", rest)}
+        if kind == "currentmodule":
+            current = target
+        elif kind == "automodule":
+            names = {*(options.get("members") or exported(target))} - {*options.get("exclude-members", ())}
+            paths = (f"{target}:{name}" for name in names)
+            yield from ((path, True) for path in paths if callable(pkgutil.resolve_name(path)))  # no type variables
+        else:
+            module, _, name = target.rpartition(".")
+            yield f"{module or current}:{name}", options.get("members") == []
+
+
 def shown_callables(text: str) -> Iterator[tuple[str, Any]]:
     """Yield the path and the object of each function, class and documented method that the directives show."""
     listed = re.findall(r"\w+", " ".join(re.findall(r":members:(.*)", text)))
@@ -51,7 +81,6 @@ def shown_callables(text: str) -> Iterator[tuple[str, Any]]:
         yield path, thing
 
         owners = [base for base in getattr(thing, "__mro__", ()) if base.__module__.startswith("kvstore")]
-        owners = [base for base in owners if not base.__module__.startswith("kvstore.compat")]  # no page shows those
         for name in {name for owner in owners for name in vars(owner) if not name.startswith("_")}:
             member = getattr(thing, name)
             is_documented = inspect.isroutine(member) and member.__doc__ and PLUMBING not in member.__doc__
