@@ -19,7 +19,7 @@ def train_60_steps(dies: int) -> list[Any]:
     """One worker dies after step 25. At step 35 the others wait until its replacement has entered the rounds."""
     kv: Any = kvstore.create("dist_sync")
     weights = {"w": np.zeros(1000, np.float32), "b": np.zeros(3, np.float32)}
-    local = kvstore.LocalSteps(kv, weights, every=5, momentum=0.0)
+    local = kvstore.LocalSteps(kv, weights, sync_every=5, outer_momentum=0.0)
     first = local.steps
     tell_on_entering(kv, "back")  # noqa: F821
     while local.steps < 60:
