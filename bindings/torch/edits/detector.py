@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import torch
 from kvstore.bindings.torch.edits.fingerprints import ROUNDING, are_comparable, fingerprints, norms, start_norms
-from kvstore.bindings.torch.edits.max_norm import renormalized_tables
+from kvstore.bindings.torch.edits.max_norm import record_renormalizations, renormalized_tables
 from kvstore.bindings.torch.model.parameters import Parameters, as_stored, refused
 from kvstore.torch_internals import for_each
 from torch import Tensor
@@ -78,6 +78,9 @@ class EditDetector:
         """The pending comparison: its parameters, and a function that waits for the sizes of their changes."""
         self._since_whole = RECURRING
         """The optimizer steps since the last edit of most tensors at once."""
+
+        if enabled and parameters.module is None:
+            record_renormalizations()
 
         # A resumed job keeps CPU copies of its weights, to undo an update before the first step.
         resumed_values = parameters.tensors if resumed and enabled else {}

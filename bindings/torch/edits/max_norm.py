@@ -2,26 +2,48 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 
-from kvstore.compat import discovery
+from kvstore.bindings.torch.internals import before_renormalizing
 from torch import Tensor, nn
+from torch.multiprocessing.reductions import StorageWeakRef
+
+_RENORMALIZED: set[Hashable] = set()
+"""The `_identity` of each table that PyTorch has renormalized since `record_renormalizations`."""
+
+
+def record_renormalizations() -> None:
+    """Record from now on which tables PyTorch renormalizes, for a binding that was given bare parameters."""
+    before_renormalizing(_record)
 
 
 def renormalized_tables(tensors: Mapping[str, Tensor], module: nn.Module | None) -> list[str]:
     """Return the names of the tensors that are the weights of embeddings with `max_norm`.
 
-    `module` is None if the binding was given bare parameters. The embeddings are then searched for in the whole
-    process.
+    `module` is None if the binding was given bare parameters. The recorded tables then take the place of its layers.
     """
     matrices = {name: tensor for name, tensor in tensors.items() if tensor.dim() == 2}
     if not matrices:
         return []
     if module is None:
-        return discovery.find_renormalized_tables(matrices)
+        return [name for name, matrix in matrices.items() if {_identity(matrix), matrix.shape} & _RENORMALIZED]
 
     table_ids = set()
     for layer in module.modules():
         if isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm:
             table_ids.add(id(layer.weight))
     return [name for name, tensor in matrices.items() if id(tensor) in table_ids]
+
+
+def _record(table: Tensor) -> None:
+    _RENORMALIZED.add(_identity(table))
+
+
+def _identity(table: Tensor) -> Hashable:
+    """Return the table's place in memory, which it does not keep allocated.
+
+    A tensor without memory of its own, such as the stand-in that `torch.compile` traces, is known only by its shape.
+    """
+    if type(table) not in (Tensor, nn.Parameter) or table.is_sparse:
+        return tuple(map(int, table.shape))
+    return StorageWeakRef(table.untyped_storage()), table.storage_offset()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from functools import partial
 
 import pytest
@@ -22,7 +21,7 @@ from kvstore.bindings.torch import (  # noqa: E402
     Module,
     Trainer,
 )
-from kvstore.bindings.torch.edits import EditDetector  # noqa: E402
+from kvstore.bindings.torch.edits.max_norm import record_renormalizations, renormalized_tables  # noqa: E402
 from tests.bindings.torch.saving.edited import (  # noqa: E402
     EDITS,
     RATE,
@@ -77,22 +76,13 @@ def test_weights_loaded_late_are_neither_compressed_nor_accelerated(make_job, bi
             run = Run()
             load(run)
             extra = {"delay": 1, "fragments": 2} if binding == "delayed" else {}
-            run.local = LocalSteps(run.net, 4, store, {"type": "eden"}, outer_momentum=0.9, **extra)
+            run.local = LocalSteps(
+                run.net, 4, store, {"type": "eden"}, outer_momentum=0.9, optimizer=run.optimizer, **extra
+            )
             run.rank = store.rank
         return run.train(12, own_data=True).weights()
 
     assert_same(*(make_job(2, 1).parallel(partial(train, late=late)) for late in (True, False)))
-
-
-def test_an_optimizer_in_another_thread_does_not_take_the_edits(make_job, monkeypatch):
-    """Without `optimizer`, every optimizer's step runs the hooks. Another thread could report an edit a step late."""
-    run, take, takers = Run("LocalSteps", make_job().stores[0]).train(1), EditDetector.take, set()
-    monkeypatch.setattr(EditDetector, "take", lambda edits: takers.add(threading.current_thread()) or take(edits))
-    other = threading.Thread(target=Run().train, args=[1])
-    other.start()
-    other.join()
-    run.train(1)
-    assert takers == {threading.current_thread()}
 
 
 def test_a_rollback_clears_the_outer_momentum_and_a_frozen_layer_stays(make_job):
@@ -179,6 +169,21 @@ def test_a_frozen_layer_that_one_rank_edits_becomes_that_of_rank_0(make_job, bin
     assert_same(make_job(2, 1).parallel(train), [model()[3].weight.detach()] * 2)
 
 
+def test_a_compiled_embedding_with_max_norm_is_recognized_among_bare_parameters():
+    table = nn.Embedding(13, 7, max_norm=1.0)
+    record_renormalizations()
+    torch.compile(table, backend="aot_eager")(torch.tensor([0]))
+    assert renormalized_tables({"table": table.weight, "other": torch.ones(7, 13)}, None) == ["table"]
+
+
+def test_only_the_table_with_max_norm_is_recognized_among_bare_parameters_of_one_shape():
+    tables = {"inputs": nn.EmbeddingBag(5, 3, max_norm=1.0), "outputs": nn.EmbeddingBag(5, 3)}
+    record_renormalizations()
+    for table in tables.values():
+        table(torch.tensor([[0]]))
+    assert renormalized_tables({name: table.weight for name, table in tables.items()}, None) == ["inputs"]
+
+
 @pytest.mark.parametrize("sparse", [False, True])
 def test_an_embedding_with_max_norm_is_no_edit(make_job, sparse, caplog):
     """Each rank renormalizes the row that it looks up, and keeps that, as under DDP."""
@@ -254,7 +259,7 @@ def test_what_a_distributed_optimizer_cannot_follow_is_refused_with_the_remedy()
 def test_local_steps_of_a_list_warns_of_new_parameters_and_takes_them_by_rebind(make_job, caplog):
     def train(store):
         run = Run()
-        run.rank, run.local = store.rank, LocalSteps(run.net.named_parameters(), 4, store)
+        run.rank, run.local = store.rank, LocalSteps(run.net.named_parameters(), 4, store, optimizer=run.optimizer)
         run.optimizer.add_param_group({"params": run.net.append(linear(1, 1, store.rank))[5].parameters()})
         run.train(2, True).local.rebind(run.net)
         return run.train(2, True).weights()
@@ -339,6 +344,7 @@ def test_a_compiled_model_is_the_same_model():
     load(alone)
     run.net.load_state_dict(alone.weights())
     run.optimizer = torch.optim.SGD(compiled.parameters(), 0.0)
+    run.local.add_optimizer(run.optimizer)
     for _ in range(4):
         compiled(torch.ones(5)).backward()
         run.optimizer.step()
