@@ -192,14 +192,11 @@ class Trainer:
         """Include objects other than the parameters and the optimizer in checkpoints, such as a scheduler.
 
         All ranks make the same call before the first step. In a resumed job, the call also loads the objects' state.
-        `keep` is an alias.
 
         Args:
             *stateful_objects: Objects with `state_dict` and `load_state_dict`.
         """
         self._registered_state.add(*stateful_objects)
-
-    keep = register_state
 
     @property
     def kvstore(self) -> KVStore:

@@ -10,11 +10,11 @@ from typing import Any
 import torch
 from kvstore.base import keyword_alias
 from kvstore.bindings.torch.communication.store import Compression, Store
+from kvstore.bindings.torch.internals import before_unscaling
 from kvstore.bindings.torch.model.parameters import Exclude, refused
 from kvstore.bindings.torch.optimizer.exchange import Timing
 from kvstore.bindings.torch.optimizer.stepping import OptimizerStepHooks
 from kvstore.bindings.torch.sparse.gradients import SparseParameters
-from kvstore.compat.callers import caller_reads_gradients
 from kvstore.store import KVStore
 from torch import Tensor
 
@@ -118,6 +118,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
             hierarchical=hierarchical,
             detect_edits=detect_edits,
         )
+        before_unscaling(_synchronize_for_scaler)
 
     @property
     def kvstore(self) -> KVStore:
@@ -132,8 +133,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
     def register_state(self, *stateful_objects: Any) -> None:
         """Include objects other than the parameters, the optimizer and the scaler in checkpoints.
 
-        All ranks make the same call before the first step. In a resumed job, all load the state of one rank. `keep` is
-        an alias.
+        All ranks make the same call before the first step. In a resumed job, all load the state of one rank.
 
         Args:
             *stateful_objects: Objects with `state_dict` and `load_state_dict`, such as a scheduler. Of the trained
@@ -141,12 +141,11 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         """
         self._stepping.registered_state.add(*stateful_objects)
 
-    keep = register_state
-
     def synchronize(self) -> None:
         """Wait until all gradients are averaged across workers. A step's last backward pass and `step` do so too.
 
-        Call it before you unscale or clip gradients, if a step may have fewer passes than `backward_passes_per_step`.
+        Call it before you clip or otherwise modify gradients, if a step may have fewer passes than
+        `backward_passes_per_step` on any rank. Otherwise `step` raises ConfigError. A `GradScaler` calls it by itself.
         """
         self._stepping.exchange.finish()
 
@@ -191,6 +190,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
 
         Raises:
             KVStoreError: A worker has failed or timed out. Nothing is updated.
+            ConfigError: The script has modified gradients before all ranks had the means: see `synchronize`.
         """
         # The hooks on the wrapped optimizer wait for the averaged gradients.
         return self.wrapped.step(**kwargs) if closure is None else self.wrapped.step(closure, **kwargs)
@@ -206,13 +206,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
 
     @property
     def param_groups(self) -> list[Any]:
-        """The wrapped optimizer's parameter groups.
-
-        When a `GradScaler` or Lightning's gradient clipping reads them, the gradients are averaged first.
-        """
-        exchange = self._stepping.exchange
-        if not exchange.has_means and caller_reads_gradients():  # This serves scripts that do not call `synchronize`.
-            exchange.finish()
+        """The wrapped optimizer's parameter groups."""
         groups: list[Any] = self.wrapped.param_groups
         return groups
 
@@ -280,6 +274,17 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
     def __repr__(self) -> str:
         """Return the wrapped optimizer's `repr` and the store's type, within `DistributedOptimizer(...)`."""
         return f"DistributedOptimizer({self.wrapped!r}, kvstore={self.kvstore.type!r})"
+
+
+def _synchronize_for_scaler(optimizer: Any) -> None:
+    """Average the gradients that a `GradScaler` is about to unscale, if they are those of a `DistributedOptimizer`.
+
+    The scaler skips a step whose gradients have overflowed, and all ranks must make the same decision.
+    """
+    if isinstance(optimizer, DistributedOptimizer):
+        optimizer.synchronize()
+    elif isinstance(inner := getattr(optimizer, "optimizer", None), torch.optim.Optimizer) and inner is not optimizer:
+        _synchronize_for_scaler(inner)  # It is a framework's wrapper, such as accelerate's.
 
 
 def _unwrapped(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:

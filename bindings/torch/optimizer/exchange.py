@@ -44,6 +44,12 @@ GROWTH = 3
 DEVICE_CALLS = 4
 """Each call waits for the device, so its gradients are sent in at most this many calls per step, plus a last one."""
 
+_IS_LATE = WeightSync.NUM_FLAGS
+"""The index of the flag that a rank gets the means only for the update, too late for its script to clip them.
+
+The flags of `WeightSync` come before it. After it, each parameter has a flag that says whether it was used.
+"""
+
 _AWAITED: WeakKeyDictionary[KVStore, dict[int, GradientExchange]] = WeakKeyDictionary()
 """The exchanges that the running backward pass has yet to wait for, by the number of their binding."""
 
@@ -61,14 +67,6 @@ class Timing:
             raise refused("backward_passes_per_step", self.passes, "an integer >= 1, or None for any number")
         if self.sync_when is not None and not callable(self.sync_when):
             raise refused("sync_when", repr(self.sync_when), "a function, such as lambda: accelerator.sync_gradients")
-
-    @property
-    def counts(self) -> bool:
-        """Whether the number of backward passes alone determines when a gradient is final.
-
-        That is so if `passes` is set and there is no `sync_when`.
-        """
-        return self.passes is not None and self.sync_when is None
 
 
 class GradientExchange:
@@ -135,7 +133,7 @@ class GradientExchange:
         self._flags_handle: Handle | None = None
         """The handle of the exchange that carries this step's flags."""
         if keys.store.num_workers > 1:
-            self._flags = keys.define_flags(WeightSync.NUM_FLAGS + len(parameters.tensors))
+            self._flags = keys.define_flags(_IS_LATE + 1 + len(parameters.tensors))
 
         weak_callback = WeakMethod(self._accumulated)  # The parameters may outlive this exchange.
         self._hooks: dict[str, Any] = {}
@@ -163,22 +161,25 @@ class GradientExchange:
         """
         return self._finished and all(self._parameters.tensors[name].grad is None for name in self._unused)
 
-    def finish(self) -> None:
+    def finish(self, for_update: bool = False) -> None:
         """Send any unsent gradients, and wait until all gradients are means. Those that no rank has used are None.
+
+        `for_update` says that the optimizer reads them next, so that the script cannot modify the means any more.
 
         Raises:
             KVStoreError: The store has failed, as when a worker is lost or late. It no longer writes to the gradients.
                 If the error has a `round`, as after NaN, all ranks skip this step, and `restart` begins the next one.
             ConfigError: Another exchange has taken over a parameter, a parameter that was frozen at first is being
-                trained, or a gradient was changed while in flight.
+                trained, or a gradient was changed before all ranks had its mean.
         """
         with defer_interrupts(), self._lock:
             if self.has_means:
+                self._check_unchanged()
                 return
             if self._finished:
                 self._reset_step()  # The script has assigned further gradients since backward.
 
-            self._send_rest()
+            self._send_rest(is_late=for_update)
 
             # An aborted round, as after NaN, is skipped by all ranks. Any other error is fatal, and is reported first.
             if errors := self._wait():
@@ -221,7 +222,7 @@ class GradientExchange:
             self._flags.after_round()
             self._weight_sync.receive(self._flags.result.tolist())
 
-    def _send_rest(self) -> None:
+    def _send_rest(self, is_late: bool = False) -> None:
         """Send all unsent gradients, with zeros for missing ones, and the flags. Raises ConfigError as `finish`."""
         self._check_hooks()
         self._check_unchanged()
@@ -235,7 +236,7 @@ class GradientExchange:
         flags = self._unsent_flags()
         if flags is not None:
             used = [name not in self._unused for name in self._parameters.tensors]
-            flags.own[:] = [*self._weight_sync.flags(), *used]
+            flags.own[:] = [*self._weight_sync.flags(), is_late, *used]
         self._send(self._take(), flags)
 
     def _conclude(self) -> None:
@@ -244,7 +245,7 @@ class GradientExchange:
         tensors = self._parameters.tensors
         if self._flags is not None:
             self._flags.after_round()
-            used_by_any_rank = self._flags.result[WeightSync.NUM_FLAGS :]
+            used_by_any_rank = self._flags.result[_IS_LATE + 1 :]
             self._unused = {name for name, used in zip(tensors, used_by_any_rank, strict=True) if not used}
 
         self._finished = True
@@ -262,6 +263,10 @@ class GradientExchange:
         self._parameters.release_frozen()
         if self._flags is not None:
             self._weight_sync.receive(self._flags.result.tolist())
+
+            # A late rank applies the means as they are. If this rank's script clipped them, the models would differ.
+            if self._flags.result[_IS_LATE]:
+                self._note_versions({name: tensor.grad for name, tensor in tensors.items() if tensor.grad is not None})
 
     def _unsent(self) -> list[str]:
         """Return the names of the gradients that the store does not have yet.
@@ -322,9 +327,10 @@ class GradientExchange:
         for name, (gradient, version) in self._versions.items():
             if has_changed_since(gradient, version):
                 raise ConfigError(
-                    f"the gradient of parameter {name!r} was modified before it was averaged across workers: call "
-                    f"synchronize() on the DistributedOptimizer first, for example before clip_grad_norm_, or tell it "
-                    f"which backward pass is the last: sync_when=lambda: accelerator.sync_gradients"
+                    f"the gradient of parameter {name!r} was modified before it was averaged on all workers: call "
+                    f"synchronize() on every worker's DistributedOptimizer first, for example before clip_grad_norm_, "
+                    f"or in Lightning's on_before_optimizer_step. Or tell it which backward pass is the last: "
+                    f"sync_when=lambda: accelerator.sync_gradients"
                 )
 
     def _note_versions(self, gradients: dict[str, Tensor]) -> None:
@@ -356,8 +362,8 @@ class GradientExchange:
                 )
 
             if not self._is_final(name):
-                if not self._timing.counts:  # Otherwise nothing would reveal clipping before the exchange.
-                    self._note_versions({name: self._parameters.tensors[name].grad})
+                # This may be the step's last pass after all, and clipping before the exchange must not go unnoticed.
+                self._note_versions({name: self._parameters.tensors[name].grad})
                 return
 
             self._make_ready(name)

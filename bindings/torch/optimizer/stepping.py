@@ -201,7 +201,7 @@ class OptimizerStepHooks:
         if self.synchronizes:
             self._interrupted = False
             try:
-                self.exchange.finish()
+                self.exchange.finish(for_update=True)
             except KeyboardInterrupt:
                 self._interrupted = True
                 raise
@@ -241,7 +241,7 @@ class OptimizerStepHooks:
 
             with torch.enable_grad():
                 loss = closure(*args, **kwargs)
-            self.exchange.finish()
+            self.exchange.finish(for_update=True)
             self._check_model()
             return loss if self._mean_loss is None else self._mean_loss.of(loss)
 

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 def compared(train, cases):
     import torch
 
-    store, found = kvstore.create("dist_sync"), {}  # noqa: F821
+    store, found = kvstore.joined("dist_sync") or kvstore.create("dist_sync"), {}  # noqa: F821
     for name, case in cases.items():
         progress = []
         for rank in (None, store.rank):
@@ -35,13 +35,9 @@ def with_lightning():
     import torch
 
     from kvstore.bindings.torch import DistributedOptimizer
-    from kvstore.compat import callers
-
-    readers = callers._GRADIENT_READERS
+    from kvstore.errors import ConfigError
 
     def train(net, data, distributed, passes=1, skips=False, manual=False, scaled=False, hooks=False):
-        callers._GRADIENT_READERS = () if hooks else readers  # the guide's hooks must suffice
-
         class Model(lightning.LightningModule):
             def __init__(self):
                 super().__init__()
@@ -86,14 +82,20 @@ def with_lightning():
         ).fit(Model(), torch.utils.data.DataLoader(data, batch_size=None))  # fmt: skip
 
     cases = {
-        "accumulated": {"passes": 3},
-        "skipped": {"passes": 3, "skips": True},
+        "accumulated, with hooks": {"passes": 3, "hooks": True},
         "scaled": {"passes": 3, "scaled": True},
         "manual": {"manual": True},
         "skipped, with hooks": {"passes": 3, "skips": True, "hooks": True},
         "scaled, with hooks": {"passes": 3, "scaled": True, "hooks": True},
     }
-    return compared(train, cases)
+    found = compared(train, cases)
+
+    # Without the guide's hooks, Lightning clips each rank's own gradients of an epoch's short last accumulation.
+    try:
+        compared(train, {"accumulated": {"passes": 3}})
+    except ConfigError as error:
+        found["accumulated"] = "on_before_optimizer_step" in str(error)
+    return found
 
 
 def with_hugging_face():
@@ -141,8 +143,8 @@ def with_hugging_face():
 def test_lightning(run_job, preloaded):
     for found in run_job(with_lightning, 2, 1, uses=[compared], python=preloaded).ok():
         assert found == {
-            "accumulated": [pytest.approx(0, abs=1e-4), 6],
-            "skipped": [pytest.approx(0, abs=1e-4), 6],
+            "accumulated": True,
+            "accumulated, with hooks": [pytest.approx(0, abs=1e-4), 6],
             "scaled": [pytest.approx(0, abs=1e-2), 6],  # the layers compute in float16
             "manual": [pytest.approx(0, abs=1e-4), (14 + 7) / 2],
             "skipped, with hooks": [pytest.approx(0, abs=1e-4), 6],

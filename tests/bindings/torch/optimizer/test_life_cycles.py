@@ -100,28 +100,68 @@ def test_a_closure_may_follow_backward_or_end_an_accumulation(compare, regressio
     assert compare(loop, backward_passes_per_step=2)[2] == 4
 
 
-@pytest.mark.parametrize("synchronizes", [True, False], ids=["as documented", "as in earlier releases"])
-def test_a_grad_scaler_sees_means_also_after_fewer_passes_than_announced(
-    compare, regression, monkeypatch, synchronizes
-):
-    if synchronizes:
-        monkeypatch.setattr("kvstore.compat.callers._GRADIENT_READERS", ())
-
+@pytest.mark.parametrize("calls", ["synchronize unscale clip", "unscale clip", "unscale", ""])
+def test_a_grad_scaler_sees_means_also_after_fewer_passes_than_announced(compare, regression, calls):
     def loop(net, optimizer, rank):
         scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
         for batch in range(4):
             net.zero_grad()
             loss = regression.loss(net, batch, rank)
             scaler.scale(loss * float("inf") if batch == 1 and rank != 0 else loss).backward()
-            if synchronizes and rank is not None:
+            if "synchronize" in calls and rank is not None:
                 optimizer.synchronize()
-            scaler.unscale_(optimizer)
-            clip_grad_norm_(net.parameters(), 0.1)
+            if "unscale" in calls:
+                scaler.unscale_(optimizer)
+            if "clip" in calls:
+                clip_grad_norm_(net.parameters(), 0.1)
             scaler.step(optimizer)
             scaler.update()
         return scaler.get_scale()
 
     assert compare(loop, backward_passes_per_step=3) == (512, (512, 512), 4)
+
+
+def test_clipping_a_short_accumulation_needs_synchronize(compare, regression):
+    def loop(net, optimizer, rank):
+        for passes in (3, 2, 1):
+            optimizer.zero_grad()
+            for batch in range(passes):
+                regression.loss(net, batch, rank).backward()
+            if passes == 2 and rank is not None:
+                optimizer.synchronize()
+            clip_grad_norm_(net.parameters(), 0.1)
+            if passes > 1:
+                optimizer.step()
+        if rank is not None:
+            with pytest.raises(ConfigError, match=r"call synchronize\(\)"):
+                optimizer.step()
+
+    assert compare(loop, backward_passes_per_step=3)[2] == 2
+
+
+@pytest.mark.parametrize("calls", ["clip", "synchronize clip", ""])
+@pytest.mark.parametrize("uses_closure", [False, True])
+def test_means_may_be_clipped_only_if_a_rank_without_a_batch_has_them_too(make_job, calls, uses_closure):
+    def train(store):
+        weight = torch.zeros(1, requires_grad=True)
+        optimizer = DistributedOptimizer(torch.optim.SGD([weight], 1.0), None, store)
+
+        def closure():
+            if store.rank == 0:
+                (4 * weight).sum().backward()
+            if "synchronize" in calls:
+                optimizer.synchronize()
+            if "clip" in calls:
+                clip_grad_norm_([weight], 0.5)
+
+        try:
+            optimizer.step(closure if uses_closure else closure())
+        except ConfigError as error:
+            return "call synchronize()" in str(error), weight.item()
+        return weight.item()
+
+    expected = {"clip": [(True, 0), -2], "synchronize clip": [pytest.approx(-0.5)] * 2, "": [-2, -2]}
+    assert make_job(2, 1).parallel(train) == expected[calls]
 
 
 def test_any_number_of_passes_on_each_rank(compare, regression):
