@@ -193,7 +193,7 @@ class LocalTraining(LifeCycle):
             self.local = LocalSteps(
                 unwrapped(training.model),
                 optimizer=inner_optimizers(training.optimizers()),
-                ddp=training.ddp,
+                ddp=training.ddp or None,  # With None, it refuses a wrapper that the model does not show.
                 **self.settings.values_of(names_of(Interface.TORCH)) | defaults,
             )
 
