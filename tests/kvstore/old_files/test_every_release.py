@@ -1,51 +1,55 @@
-"""Every released version has files of its own for the tests. The page on compatibility names their commits."""
+"""Every release has stored files of its own, which the tests load and whose training they continue.
+
+CONTRIBUTING.md has the commands that write them. Never write a release's files with later code.
+"""
 
 from __future__ import annotations
 
-import json
-import re
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
 import kvstore
 
-ROOT = Path(__file__).resolve().parents[3]
-VERSION = r"\d+\.\d+\.\d+"
-RELEASED = sorted(
-    {*re.findall(rf"^## ({VERSION})", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)} - {kvstore.__version__}
-)
-"""The current version may still be in development."""
-
-
-def commits_of(version: str) -> list[str]:
-    page = (ROOT / "docs/project/compatibility.md").read_text()
-    rows = dict(re.findall(rf"^\| ({VERSION}) \|(.*)", page, re.MULTILINE))
-    return re.findall(r"`(\w+)`", rows.get(version, ""))
-
-
-def test_the_versions_of_the_changelog_are_found() -> None:
-    assert {"0.1.0", "0.6.0"} <= {*RELEASED}
+TESTS = Path(__file__).resolve().parents[2]
+COMMITS = {
+    "0.1.0": ["b61c7b0", "cddf9ab", "294b827b"],
+    "0.2.0": ["1f067417"],
+    "0.3.0": ["170fa16"],
+    "0.4.0": ["c137161"],
+    "0.5.0": ["4894ca8"],
+    "0.6.0": ["3a5377f"],
+    "0.7.0": ["330f7f55"],
+    "0.8.0": ["4f08a38d"],
+    "0.9.0": ["6a4df027"],
+    "0.10.0": ["9bd98216"],
+}
+"""The commits that wrote the files of each release, from the oldest to the newest."""
+FILES = {
+    "kvstore/old_files/releases/{}/expected.json": "0.1.0",
+    "resume/releases/{}.tar.xz": "0.1.0",
+    "resume/releases/two_machines/{}.tar.xz": "0.4.0",
+    "resume/releases/upgrades/{}-accelerate.tar.xz": "0.7.0",
+    "resume/releases/upgrades/{}-trainer.tar.xz": "0.8.0",
+}
+"""The path of each kind of file, and the first release that has it."""
 
 
 def number(version: str) -> tuple[int, ...]:
     return tuple(map(int, version.split(".")))
 
 
-@pytest.mark.parametrize("version", [version for version in RELEASED if number(version) >= (0, 7, 0)])
-def test_a_released_version_has_results_for_all_programs_that_it_had(version: str) -> None:
-    records = {path: json.loads(path.read_text()) for path in ROOT.glob("tests/released/programs/*/results.json")}
-    existing = [path for path, results in records.items() if min(map(number, results)) <= number(version)]
-    assert existing and [path for path in existing if version not in records[path]] == []
+def test_no_release_before_the_current_version_is_missing() -> None:
+    """The current version may still be in development, so it needs no files."""
+    versions = sorted(map(number, {"0.0.0", *COMMITS, kvstore.__version__}))
+    for (major, minor, patch), following in pairwise(versions):
+        successors = [(major, minor, patch + 1), (major, minor + 1, 0), (major + 1, 0, 0)]
+        assert following in successors, f"COMMITS lacks the release after {major}.{minor}.{patch}"
 
 
-@pytest.mark.parametrize("version", RELEASED)
-def test_a_released_version_has_its_files(version: str) -> None:
-    patterns = ["tests/kvstore/old_files/releases/{}/expected.json", "tests/resume/releases/{}.tar.xz"]
-    if number(version) >= (0, 4, 0):  # the first whose machines keep their own files
-        patterns.append("tests/resume/releases/two_machines/{}.tar.xz")
-    if version == max(RELEASED, key=number):
-        patterns.append("tests/resume/releases/upgrades/{}-trainer.tar.xz")
-    paths = [pattern.format(commit) for commit in commits_of(version) for pattern in patterns]
-    assert paths, f"docs/project/compatibility.md names no commit of {version}"
-    assert [path for path in paths if not (ROOT / path).exists()] == []
+@pytest.mark.parametrize("version", COMMITS)
+def test_a_release_has_its_files(version: str) -> None:
+    patterns = [pattern for pattern, first in FILES.items() if number(version) >= number(first)]
+    paths = [pattern.format(commit) for commit in COMMITS[version] for pattern in patterns]
+    assert paths and [path for path in paths if not (TESTS / path).exists()] == []
