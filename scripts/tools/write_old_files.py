@@ -1,10 +1,10 @@
 """Write one file of every kind that a release saves, as fixtures for `tests/kvstore/old_files/test_releases.py`.
 
-    mkdir /tmp/release && git archive COMMIT | tar -x -C /tmp/release
-    PYTHONPATH=/tmp/release python scripts/tools/write_old_files.py tests/kvstore/old_files/releases/COMMIT
+Run it in a checkout of the release::
+
+    python scripts/tools/write_old_files.py tests/kvstore/old_files/releases/$(git rev-parse --short HEAD)
 
 Each training is saved after `SAVED` rounds and continues until `LAST`. `expected.json` has its values at both points.
-The script uses only calls that every release has.
 """
 
 from __future__ import annotations
@@ -69,9 +69,8 @@ def write_checkpoint(kind: str, optimizer: str, path: Path) -> dict[str, Any]:
 
 
 def write_job(folder: Path) -> Any:
-    """Write the checkpoint of two workers, and their snapshot if the release has snapshots."""
-    has_snapshots = "--resume" in subprocess.check_output([*SERVER, "launch", "--help"], text=True, cwd=folder)
-    options = ["--checkpoint-dir", "snapshot", "--checkpoint-every", str(SAVED)] if has_snapshots else []
+    """Write the checkpoint of two workers, and their periodic checkpoint."""
+    options = ["--checkpoint-dir", "snapshot", "--checkpoint-every", str(SAVED)]
     launch = [*SERVER, "launch", "-n", "2", "-s", "1", *options, "--", sys.executable, __file__, "--worker"]
     subprocess.run(launch, cwd=folder, check=True, timeout=PATIENCE)
     results = [folder / f"{rank}.json" for rank in range(2)]

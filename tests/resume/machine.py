@@ -3,7 +3,7 @@
     machine.py SYNC_EVERY SAMPLES STEPS
 
 With STEPS of 0 it trains for `ROUNDS` rounds, and then waits to be pre-empted. Otherwise it writes `report.json`, with
-the state in which it began and its final weights. It uses only the public API of 0.4.0.
+the state in which it began and its final weights.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def main(sync_every: str, samples: int, steps: int) -> None:
                     weights=flat(model.parameters()),
                     momentum=flat(state["exp_avg"] for state in self.optimizer.state.values()),
                     batch=flat(inputs["input"]),
-                    sync_every=callback.local.sync_every if length == "auto" else length,  # 0.4.0 lacks it
+                    sync_every=callback.local.sync_every,
                     logged_steps=[logs["step"] for logs in self.state.log_history],
                     noise=noise.item(),
                 )

@@ -1,7 +1,7 @@
 """One short training for each binding. It either saves at step `SAVE`, or starts from other weights and resumes.
 
-Only the public API is used, so this file also runs with earlier releases. As a program it is one rank of a process
-group: `trainings.py save|resume FOLDER...`, where each folder is named after a `Case`.
+As a program it is one rank of a process group: `trainings.py save|resume FOLDER...`, where each folder is named after
+a `Case`.
 """
 
 import sys
@@ -228,7 +228,9 @@ def torch_local_steps(run):
     model = make_model(run)
     optimizer = make_optimizer(model)
     scheduler = make_scheduler(optimizer)
-    local = LocalSteps(model, **run.local_settings, **({} if run.kv is None else {"kvstore": run.kv}))
+    local = LocalSteps(
+        model, optimizer=optimizer, **run.local_settings, **({} if run.kv is None else {"kvstore": run.kv})
+    )
     if run.way in ("periodic", "load", "resume"):
         local.register_state(optimizer, scheduler)
     if run.loads("load") or run.loads("state_dict"):

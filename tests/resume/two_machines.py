@@ -47,10 +47,10 @@ def resume(python: list[str], root: Path, sync_every: int | str, steps: int) -> 
     return {machine: json.loads((root / machine / "report.json").read_text()) for machine in MACHINES}
 
 
-def train_until_preempted(root: Path, sync_every: int | str) -> int:
+def train_until_preempted(root: Path) -> int:
     """Return the last step that a machine has reached."""
     with Commands() as commands:
-        job = start_job(commands, root, [sys.executable, PROGRAM, sync_every, SAMPLES, 0])
+        job = start_job(commands, root, [sys.executable, PROGRAM, "auto", SAMPLES, 0])
         steps = [int(command.expect(r"waiting at step (\d+)")[1]) for command in job]
         for command in job:
             command.process.terminate()
@@ -69,15 +69,14 @@ def unpack(release: str, root: Path, archives: Path = ARCHIVES) -> dict[str, Any
 
 def record(release: str) -> None:
     sys.stdout.write(f"writing with {Path(kvstore.__file__).parent}\n")
-    sync_every = 5 if kvstore.__version__ == "0.4.0" else "auto"  # which that release lacks
     with tempfile.TemporaryDirectory() as name:
         (root := Path(name).resolve() / "recorded").mkdir()
-        steps = train_until_preempted(root, sync_every) + FURTHER_STEPS
+        steps = train_until_preempted(root) + FURTHER_STEPS
         for secret in root.rglob("*secret*"):  # a later job makes its own
             secret.unlink()
-        reports = resume([sys.executable], shutil.copytree(root, root.with_name("resumed")), sync_every, steps)
+        reports = resume([sys.executable], shutil.copytree(root, root.with_name("resumed")), "auto", steps)
         starts = {machine: report["start"] for machine, report in reports.items()}
-        (root / "expected.json").write_text(json.dumps({"sync_every": sync_every, "steps": steps, "starts": starts}))
+        (root / "expected.json").write_text(json.dumps({"sync_every": "auto", "steps": steps, "starts": starts}))
         shutil.make_archive(str(ARCHIVES / release), "xztar", root)
 
 
