@@ -35,7 +35,7 @@ from kvstore.bindings.torch.model.sharding import check_averaging
 from kvstore.checkpoint.layouts import find_checkpoint
 from kvstore.config import ENVIRONMENT, Config, read_config
 from kvstore.distributed.store import DistStore
-from kvstore.errors import CheckpointError, ConfigError
+from kvstore.errors import CheckpointError, ConfigError, JoinError
 from kvstore.group.group import SingleProcessGroup, ranks_by_host
 from kvstore.launchers.adapters import find_adapter
 from kvstore.launchers.place import start_timeout
@@ -273,7 +273,17 @@ class Layout:
         # Unless the launcher has started all processes as one worker, each is a worker of its own.
         worker_names = {name for _, name in rendezvous.values(range(size), 0)} if spanning else {None}
         if len(worker_names) > 1 or None in worker_names:
-            self._join_as_worker(kvstore)
+            try:
+                self._join_as_worker(kvstore)
+            except JoinError:
+                # The job's refusal comes before any forward pass could reveal a wrapper.
+                if not ddps:
+                    log.error(
+                        "LocalSteps was given no DDP wrapper, so each of these %d processes joins as a worker. If they "
+                        "share the model under DDP, pass the wrapper in place of the model, or as ddp=wrapper",
+                        size,
+                    )
+                raise
 
             # If the job consists of exactly these processes, a DDP over all of them can be narrowed to replicas.
             if self.count == size:
