@@ -42,7 +42,7 @@ def test_a_job_saves_and_resumes(make_job, bucket, caplog):
     def train(store, until):
         weights = {"w": np.zeros(4, np.float32)}
         local = kvstore.LocalSteps(store, weights, 2, compression_params=None, outer_merge="mean")
-        loaded = store.keep("kept state 0", lambda: np.array([local.steps], np.uint8), replicated=False)
+        loaded = store.register_state("kept state 0", lambda: np.array([local.steps], np.uint8), replicated=False)
         start = local.steps, weights["w"][0], loaded
         while local.steps < until:
             weights["w"] += 1
