@@ -11,6 +11,7 @@ from kvstore.checkpoint.drafts import PLACEHOLDER, new_draft, try_folder
 from kvstore.checkpoint.finished import has_finished, mark_finished
 from kvstore.checkpoint.format import Checkpoint, atomic_write, read_checkpoint, write_checkpoint
 from kvstore.checkpoint.periodic import PeriodicCheckpoint, latest_whole, write_part
+from kvstore.checkpoint.registry import Entry
 from kvstore.checkpoint.versions import supersede, versions
 from kvstore.errors import CheckpointError
 from kvstore.launchers.resume import find_starting_point
@@ -42,7 +43,8 @@ def test_a_job_saves_and_resumes(make_job, bucket, caplog):
     def train(store, until):
         weights = {"w": np.zeros(4, np.float32)}
         local = kvstore.LocalSteps(store, weights, 2, compression_params=None, outer_merge="mean")
-        loaded = store.register_state("kept state 0", lambda: np.array([local.steps], np.uint8), replicated=False)
+        entry = Entry("steps", False, lambda: None, serialize_periodic=lambda: np.uint8([local.steps]))
+        loaded = store.checkpoints.register("kept state 0", entry)
         start = local.steps, weights["w"][0], loaded
         while local.steps < until:
             weights["w"] += 1
