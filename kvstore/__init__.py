@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from kvstore.values.rows import RowSparse
     from kvstore.values.seeded import SeededTable
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 __all__ = [
     "QSVRG",
     "STORES",

@@ -131,19 +131,10 @@ def _seed_global_generators(request: pytest.FixtureRequest) -> None:
 def _freeze_earlier_objects() -> None:
     """Hide the packages that earlier files have imported from the garbage collector.
 
-    The Trainer collects in each run, and `LocalSteps` without `optimizer` searches all objects. With the frameworks
-    imported, either takes longer than most tests.
+    The Trainer collects in each run. With the frameworks imported, that takes longer than most tests.
     """
     gc.collect()
     gc.freeze()
-
-
-@pytest.fixture(autouse=True)
-def _forget_global_optimizer_hooks() -> Iterator[None]:
-    """A `LocalSteps` without `optimizer` observes all optimizers until it is freed, which may be many tests later."""
-    yield
-    if discovery := sys.modules.get("kvstore.compat.discovery"):
-        discovery._ACTIVE_HOOKS.clear()
 
 
 @pytest.fixture

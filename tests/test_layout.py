@@ -30,7 +30,6 @@ OWNERS: dict[str, tuple[str, ...]] = {
         "bindings/",
         "compression/batched/",
         "compression/kernels/torch/",
-        "kvstore/compat/discovery.py",
         "kvstore/migrations/torch_files.py",
         "kvstore/launchers/process_group.py",
         "kvstore/local_steps/rounds/device.py",
@@ -66,8 +65,8 @@ LAYERS = (
     ("server", "bindings"),
 )
 """Modules and folders of `kvstore`, ground first: each imports itself and what stands before its line, nothing else."""
-ADAPTERS = ("compat", "migrations")
-"""This folder has adapters for every layer, so it belongs to none."""
+MIGRATIONS = "migrations"
+"""This folder reads stored data for several layers, so it belongs to none."""
 
 INSPECTING = {
     *("dis", "opcode", "__code__", "co_code", "co_names", "getsource"),
@@ -75,16 +74,6 @@ INSPECTING = {
     *("walk_stack", "extract_stack", "format_stack", "getouterframes"),
     *("get_objects", "get_referrers", "get_referents"),
 }
-SEARCHES = {
-    "kvstore/compat/callers.py": {"bindings/torch/optimizer/distributed.py"},
-    "kvstore/compat/discovery.py": {
-        "bindings/torch/edits/max_norm.py",
-        "bindings/torch/local_steps/optim/optimizers.py",
-        "bindings/torch/local_steps/replica/wrappers.py",
-    },
-    "kvstore/compat/trainer_search.py": {"bindings/huggingface/base.py"},
-}
-"""The modules that search on behalf of programs of earlier releases, and the modules that call each."""
 
 NOT_OF_FRAMEWORKS = ("_asdict", "_fields", "_replace", "_exit", "_gradkv", "_kvstore_c")
 """Public names of the standard library, and names that we give to files."""
@@ -228,13 +217,13 @@ def layer_name(module: str) -> str:
 
 def test_import_direction() -> None:
     height = {name: number for number, names in enumerate(LAYERS) for name in names}
-    assert {layer_name(module.name) for module in product()} == {*height, *ADAPTERS}
+    assert {layer_name(module.name) for module in product()} == {*height, MIGRATIONS}
     wrong = []
     for module in product():
         importer = layer_name(module.name)
         for target in {found.target for found in imports(module) if below(found.target, "kvstore")}:
             imported = layer_name(target)
-            if imported != importer and not {importer, imported} & {*ADAPTERS} and height[imported] >= height[importer]:
+            if imported != importer and MIGRATIONS not in (importer, imported) and height[imported] >= height[importer]:
                 wrong.append(f"{module.path} imports {target}")
     assert wrong == []
 
@@ -346,9 +335,7 @@ def test_bindings_do_not_reach_into_the_engine() -> None:
 
 
 def test_frameworks_reach_local_steps_through_public_members_and_the_handle() -> None:
-    earlier = next(module for module in product() if module.path == "kvstore/compat/framework_members.py")
-    members = "|".join(node.name for node in ast.walk(earlier.tree) if isinstance(node, ast.FunctionDef))
-    forbidden = re.compile(rf"(.*\.)?_?(local\.({members})|(local|handle)\._\w+)")
+    forbidden = re.compile(r"(.*\.)?_?(local|handle)\._\w+")
     folders = tuple(f"bindings/{name}/" for name in ("frameworks", "huggingface", "accelerate", "lightning"))
     found = [
         f"{module.path}:{node.lineno} {ast.unparse(node)}"
@@ -497,16 +484,9 @@ def test_inspection_is_recognized(code: str) -> None:
     assert inspections(ast.parse(code))
 
 
-def test_only_the_searches_for_earlier_programs_inspect_bytecode_the_stack_or_the_heap() -> None:
+def test_nothing_inspects_bytecode_the_stack_or_the_heap() -> None:
     shortens_tracebacks = "kvstore/errors.py"  # which only changes what is printed
-    assert {module.path for module in product() if inspections(module.tree)} == {*SEARCHES, shortens_tracebacks}
-
-
-def test_each_search_has_its_known_callers() -> None:
-    """Each of them searches only for an object that it was not given, which its own tests show."""
-    for path, callers in SEARCHES.items():
-        name = import_name(path)
-        assert {module.path for module in product() if name in {found.target for found in imports(module)}} == callers
+    assert {module.path for module in product() if inspections(module.tree)} == {shortens_tracebacks}
 
 
 @pytest.mark.slow
@@ -544,6 +524,5 @@ def test_wheel_holds_every_module_and_kernel(tmp_path: Path) -> None:
         names = set(archive.namelist())
     paths = [path.relative_to(ROOT).as_posix() for path in files(PRODUCT, (".py", ".cu", ".h", ".html", ".typed"))]
     expected = {path if path.startswith("kvstore/") else f"kvstore/{path}" for path in paths}
-    expected |= {f"kvstore/compat/{path.relative_to(ROOT)}" for path in files(("scripts/training",), (".py",))}
     assert expected - names == set()
     assert {name.split("/")[0] for name in names if ".dist-info/" not in name} == {"gradkv.py", "kvstore"}
