@@ -215,12 +215,13 @@ class BindingKeys:
                 key, SeededTable(table.shape, "zeros", like=torch.empty(0, dtype=table.dtype, device="cpu"))
             )
 
-    def define_flags(self, count: int) -> Piggyback:
+    def define_flags(self, count: int, name: str = "") -> Piggyback:
         """Define and return a `Piggyback` of `count` booleans that this binding sends with its gradients.
 
-        It is defined in the store under the binding's number, and replaces any earlier one.
+        It is defined in the store under the binding's number and `name`, and replaces any earlier one. A checkpoint may
+        lack the key, but must not have it with another shape. So flags with a new layout need a new `name`.
         """
-        flags = Piggyback(str(self.number), (count,), bool)
+        flags = Piggyback(f"{self.number}{name}", (count,), bool)
         flags.define(self.store)
         return flags
 

@@ -133,7 +133,7 @@ class GradientExchange:
         self._flags_handle: Handle | None = None
         """The handle of the exchange that carries this step's flags."""
         if keys.store.num_workers > 1:
-            self._flags = keys.define_flags(_IS_LATE + 1 + len(parameters.tensors))
+            self._flags = keys.define_flags(_IS_LATE + 1 + len(parameters.tensors), name="/gradients")
 
         weak_callback = WeakMethod(self._accumulated)  # The parameters may outlive this exchange.
         self._hooks: dict[str, Any] = {}
