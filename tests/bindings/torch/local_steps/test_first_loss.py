@@ -7,6 +7,8 @@ torch = pytest.importorskip("torch")
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
 from kvstore.checkpoint.periodic import latest_whole, resume_text  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 ALARM = "well above its best"
 
 
