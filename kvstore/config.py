@@ -122,7 +122,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         smoothness: the Lipschitz constant L of the loss's gradient, used to check the learning rate.
         rate_limit: a bandwidth limit per worker, in MB/s in each direction.
         checkpoint_dir: the checkpoint directory, '' for none. A job resumes from it if it holds a checkpoint.
-        checkpoint_every: the rounds between checkpoints; 0 for one every 2 s to 15 min, depending on the model's size.
+        checkpoint_every: the rounds between checkpoints; 0 chooses an interval by the model's size.
         checkpoint_upload_rate: the MB/s at which the checkpoint directory uploads files in the background, or 0 if it
             has stored a file once that is closed. Default: 5 on a FUSE mount that may have a write cache, else 0.
         resume: a checkpoint directory or saved file to resume from. The supervisor replaces it by the checkpoint it

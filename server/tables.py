@@ -23,7 +23,7 @@ _UNITS = ("B", "kB", "MB", "GB", "TB", "PB")
 
 
 def command_name() -> str:
-    """Return "gradkv", or the older name "kvstore-server" if the user ran the command by that name."""
+    """Return "gradkv", or "kvstore-server" if the user ran the command by that name."""
     return "kvstore-server" if Path(sys.argv[0]).name == "kvstore-server" else "gradkv"
 
 

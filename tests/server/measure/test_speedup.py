@@ -78,7 +78,8 @@ def test_fine_tuning_on_distant_machines_gets_the_command_of_the_readme(run_plan
 def test_the_example_of_the_quick_start(run_plan):
     page = (DOCS / "begin/start.md").read_text()
     output = run_plan(re.search(r"^gradkv plan (.*)", page, re.MULTILINE)[1])
-    assert "Recommended: local steps" in output and re.search(r"about (\S+ to \S+) times", page)[1] in output
+    (row,) = (row for row in rows("| task | link | estimate |") if row[0] == "`lora_2048`")
+    assert "Recommended: local steps" in output and row[2] in output
 
 
 def test_the_quick_start_has_the_thresholds_that_plan_prints(run_plan):
