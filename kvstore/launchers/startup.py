@@ -140,7 +140,7 @@ def _start(
         # A machine without the scheduler first checks that it sees rank 0's checkpoint directory.
         if job["checkpoint_dir"] and not share.scheduler:
             read_marker(job, timeout)
-        supervisor = SupervisorHandle({**settings, **job, "checkpoint_dir": None}, share, timeout)
+        supervisor = SupervisorHandle({**settings, **job}, share, timeout)
         on_failure.callback(supervisor.stop)
         BEFORE_DEATH.append(supervisor.begin_grace)  # torchrun signals only its workers.
         on_failure.callback(AtExit(partial(_finish, supervisor)).cancel)
