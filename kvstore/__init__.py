@@ -47,7 +47,6 @@ if TYPE_CHECKING:
     from kvstore.factory import ALIASES as ALIASES
     from kvstore.factory import STORES, create
     from kvstore.factory import joined as joined
-    from kvstore.factory import store_name as store_name
     from kvstore.local_steps.diloco import LocalSteps
     from kvstore.qsvrg import QSVRG
     from kvstore.runtime.handle import Handle
@@ -90,7 +89,7 @@ __all__ = [
     "create",
 ]
 _LAZY_NAMES = {
-    **dict.fromkeys(("ALIASES", "STORES", "create", "joined", "store_name"), "factory"),
+    **dict.fromkeys(("ALIASES", "STORES", "create", "joined"), "factory"),
     "CompressionType": "compression.codec",
     "Handle": "runtime.handle",
     "KVStore": "store",

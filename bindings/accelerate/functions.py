@@ -277,7 +277,7 @@ def use_local_steps(
         internals.after_prepare(extension.patches, accelerator, "prepare_scheduler", register_scheduler)
         include_state(accelerator, cycle, extension.patches)
 
-    return LocalStepsHandle(accelerator, module, optimizer, cycle if started else None)
+    return LocalStepsHandle(accelerator, optimizer, cycle if started else None)
 
 
 class LocalStepsHandle(FixedSettings):
@@ -287,7 +287,6 @@ class LocalStepsHandle(FixedSettings):
 
     Args:
         accelerator: The script's `accelerate.Accelerator`.
-        module: The model, without its wrappers.
         optimizer: The prepared optimizer whose steps are counted.
         local: The life cycle of the run, or None in a single process.
 
@@ -312,7 +311,7 @@ class LocalStepsHandle(FixedSettings):
         print(local.steps)
     """
 
-    def __init__(self, accelerator: Any, module: nn.Module, optimizer: Any, local: LocalTraining | None) -> None:
+    def __init__(self, accelerator: Any, optimizer: Any, local: LocalTraining | None) -> None:
         """Wrap the optimizer's `step` to count steps. With a life cycle, also warn at exit if `finish` is missing."""
         self._cycle = local
         self._loader: JobLoader | None = None

@@ -27,7 +27,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from kvstore import joined, store_name
+from kvstore import joined
 from kvstore.bindings.frameworks.framework_state import FrameworkState
 from kvstore.bindings.frameworks.life_cycle import LifeCycle, TrainingRunSpec
 from kvstore.bindings.frameworks.randomness import OwnRandomness
@@ -43,6 +43,7 @@ from kvstore.bindings.torch.local_steps.framework_handle import FrameworkHandle
 from kvstore.bindings.torch.model.parameters import Exclusion
 from kvstore.bindings.torch.model.sharding import independent_replicas
 from kvstore.errors import ConfigError, ParameterError
+from kvstore.factory import store_name
 from kvstore.local_steps.rounds.bits import DefaultCodec, is_default_codec
 from kvstore.local_steps.settings import Interface, Settings, names_of
 from kvstore.terminal import inform

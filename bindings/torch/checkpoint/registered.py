@@ -19,9 +19,9 @@ from kvstore.bindings.torch.checkpoint.serialize import (
     deserialize_into,
     other_optimizer,
     records_optimizer_kind,
+    represented,
     serialize,
 )
-from kvstore.bindings.torch.checkpoint.serialize import represented as represented
 from kvstore.bindings.torch.communication.store import BindingKeys
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
 from kvstore.bindings.torch.model.parameters import (

@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary
 
 import torch
-from kvstore import create, joined, store_name
+from kvstore import create, joined
 from kvstore.bindings.mxnet_like import KVStore as MXNetStore
 from kvstore.bindings.torch.communication.staging import through_host
 from kvstore.bindings.torch.hierarchy.reductions import TensorHierarchy
@@ -24,6 +24,7 @@ from kvstore.compression.registry import codec_class, codec_fields, params_to_st
 from kvstore.distributed.hierarchy.sum_within_machine import find_peers
 from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError, KVStoreError, NotSupportedError, is_aborted
+from kvstore.factory import store_name
 from kvstore.launchers.process_group import node_name
 from kvstore.piggyback import Piggyback
 from kvstore.runtime.handle import Handle

@@ -31,7 +31,7 @@ def work(gigabytes: float) -> None:
     from kvstore.bindings.torch import LocalSteps
 
     model = torch.nn.Linear(4, 4)
-    local = LocalSteps(model, sync_every=1, optimizer=torch.optim.SGD(model.parameters()), ddp=())
+    local = LocalSteps(model, sync_every=1, optimizer=torch.optim.SGD(model.parameters()))
     saved_at = []
 
     def save(folder: str) -> None:

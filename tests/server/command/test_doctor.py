@@ -17,7 +17,6 @@ from kvstore.server.doctor_codec import CodecRates
 from kvstore.server.doctor_cupy import CupyReport, _pip_command
 from kvstore.server.launch.processes.gpus import find_gpus
 from kvstore.server.measure.plan import parse_gpu_times
-from scripts.tools import gpu_report
 from tests.launched import ROOT
 
 ON_HOST = {"round": 5.0}
@@ -105,13 +104,6 @@ def test_the_process_that_times_the_codec(monkeypatch, device, text):
     pytest.importorskip("torch")
     monkeypatch.setattr(doctor, "CODEC_TIMER", (sys.executable, "-m", doctor_codec.__name__, device))
     assert text in "\n".join(doctor.time_codec(os.environ, 300))
-
-
-@pytest.mark.parametrize("options", [[], ["--elements", "1024"]])
-def test_the_earlier_gpu_report_runs_the_doctor(monkeypatch, options):
-    monkeypatch.setattr(doctor, "NEEDED", ("absent",))
-    result = CliRunner().invoke(gpu_report.main, options)
-    assert result.exit_code == 3 and "pip install absent" in result.stdout
 
 
 def test_a_missing_package_is_named(monkeypatch):

@@ -17,10 +17,10 @@ from kvstore.server.measure.gossip import (
     compare_schemes,
     exchanges,
     mix,
-    read_speeds,
     simulate,
     uniform,
 )
+from kvstore.server.measure.matrix import read_speeds
 
 
 @pytest.mark.slow

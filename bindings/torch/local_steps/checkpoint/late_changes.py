@@ -9,8 +9,8 @@ from __future__ import annotations
 import contextlib
 
 from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState
-from kvstore.bindings.torch.checkpoint.registered import RegisteredState, is_scheduler, represented
-from kvstore.bindings.torch.checkpoint.serialize import serialize
+from kvstore.bindings.torch.checkpoint.registered import RegisteredState, is_scheduler
+from kvstore.bindings.torch.checkpoint.serialize import represented, serialize
 from kvstore.bindings.torch.edits import checksums
 from kvstore.bindings.torch.edits.hooks import StepHooks, StepObserver
 from kvstore.bindings.torch.model.parameters import as_stored, has_elements

@@ -24,7 +24,7 @@ from typing import Any
 from weakref import WeakSet
 
 import torch.distributed as dist
-from kvstore import joined, store_name
+from kvstore import joined
 from kvstore.bindings.torch.communication.launched import worker_name
 from kvstore.bindings.torch.communication.store import Store, open_store
 from kvstore.bindings.torch.internals import set_ddp_process_group
@@ -36,6 +36,7 @@ from kvstore.checkpoint.layouts import find_checkpoint
 from kvstore.config import ENVIRONMENT, Config, read_config
 from kvstore.distributed.store import DistStore
 from kvstore.errors import CheckpointError, ConfigError, JoinError
+from kvstore.factory import store_name
 from kvstore.group.group import SingleProcessGroup, ranks_by_host
 from kvstore.launchers.adapters import find_adapter
 from kvstore.launchers.place import start_timeout
