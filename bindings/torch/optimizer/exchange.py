@@ -440,6 +440,10 @@ class GradientExchange:
         if (pass_id := backward_pass_id()) != self._graph_task:
             self._graph_task = pass_id
             after_backward(self._backward_ended)
+
+            # The script may have modified the partial sums of earlier passes, also those that this pass leaves alone.
+            for partial_sum in self._versions.keys() - self._ready.keys() - self._sent.keys():
+                del self._versions[partial_sum]
         return passes is not None
 
     def _make_ready(self, name: str) -> None:

@@ -164,6 +164,19 @@ def test_means_may_be_clipped_only_if_a_rank_without_a_batch_has_them_too(make_j
     assert make_job(2, 1).parallel(train) == expected[calls]
 
 
+def test_partial_sums_may_be_modified_although_the_last_pass_skips_a_head(make_job):
+    def train(store):
+        trunk, *heads = weights = [torch.zeros(1, requires_grad=True) for _ in range(3)]
+        optimizer = DistributedOptimizer(torch.optim.SGD(weights, 1.0), None, store, backward_passes_per_step=2)
+        for head in heads:
+            ((4 + 4 * store.rank) * (trunk + head)).sum().backward()
+            torch.nn.utils.clip_grad_value_(weights, 5)
+        optimizer.step()
+        return [weight.item() for weight in weights]
+
+    assert make_job(2, 1).parallel(train) == [[-5, -4.5, -5]] * 2
+
+
 def test_any_number_of_passes_on_each_rank(compare, regression):
     def loop(net, optimizer, rank):
         for batch in range(3):
