@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping
 
 from kvstore.bindings.torch.internals import before_renormalizing
+from kvstore.errors import ConfigError
 from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
@@ -26,13 +27,27 @@ def renormalized_tables(tensors: Mapping[str, Tensor], module: nn.Module | None)
     if not matrices:
         return []
     if module is None:
-        return [name for name, matrix in matrices.items() if {_identity(matrix), matrix.shape} & _RENORMALIZED]
+        return [name for name, matrix in matrices.items() if _was_renormalized(name, matrix)]
 
     table_ids = set()
     for layer in module.modules():
         if isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm:
             table_ids.add(id(layer.weight))
     return [name for name, tensor in matrices.items() if id(tensor) in table_ids]
+
+
+def _was_renormalized(name: str, matrix: Tensor) -> bool:
+    """Return whether a changed matrix is a recorded table. Raise ConfigError if only its shape is that of one."""
+    if _identity(matrix) in _RENORMALIZED:
+        return True
+    if tuple(matrix.shape) in _RENORMALIZED:
+        raise ConfigError(
+            f"{name!r} has changed outside of the optimizer, and has the shape of a compiled embedding with max_norm. "
+            "To tell its renormalization from an edit, gradkv needs the module: pass the model in place of its "
+            "parameters",
+            key=name,
+        )
+    return False
 
 
 def _record(table: Tensor) -> None:

@@ -169,11 +169,14 @@ def test_a_frozen_layer_that_one_rank_edits_becomes_that_of_rank_0(make_job, bin
     assert_same(make_job(2, 1).parallel(train), [model()[3].weight.detach()] * 2)
 
 
-def test_a_compiled_embedding_with_max_norm_is_recognized_among_bare_parameters():
+def test_a_compiled_embedding_with_max_norm_needs_its_module():
     table = nn.Embedding(13, 7, max_norm=1.0)
     record_renormalizations()
     torch.compile(table, backend="aot_eager")(torch.tensor([0]))
-    assert renormalized_tables({"table": table.weight, "other": torch.ones(7, 13)}, None) == ["table"]
+    with pytest.raises(ConfigError, match="pass the model in place of its parameters"):
+        renormalized_tables({"table": table.weight}, None)
+    assert renormalized_tables({"other": torch.ones(7, 13)}, None) == []
+    assert renormalized_tables({"table": table.weight, "head": torch.ones(13, 7)}, table) == ["table"]
 
 
 def test_only_the_table_with_max_norm_is_recognized_among_bare_parameters_of_one_shape():
