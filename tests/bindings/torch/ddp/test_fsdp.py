@@ -149,17 +149,20 @@ def check_broadcast_in_bounded_exchanges():
         average_shards(net)
     assert max(sizes) <= 200 and torch.equal(net[0].weight.full_tensor(), model(0)[0].weight)
 
+def local_steps(net):
+    return LocalSteps(net, optimizer=())
+
 def check_a_backend_that_only_sums_is_refused():
     def summing(output, input, op, group):
         output.fill_(group.size())
-    for start in (lambda net: average_shards(net, mesh["machines"].get_group()), LocalSteps):
+    for start in (lambda net: average_shards(net, mesh["machines"].get_group()), local_steps):
         with mock.patch.object(torch.distributed, "reduce_scatter_single", summing, create=True):
             with pytest.raises(NotSupportedError, match="sums the gradients of a replica's 2 processes"):
                 start(stack(mesh["devices"]))
 
 def check_a_model_on_the_meta_device_is_refused():
     net = fully_shard(torch.nn.Linear(4, 4, device="meta"), mesh=mesh)
-    for start in (average_shards, LocalSteps):
+    for start in (average_shards, local_steps):
         with pytest.raises(ConfigError, match="'weight' is on the meta device.*to_empty"):
             start(net)
     average_shards(net.to_empty(device="cpu"))
