@@ -60,6 +60,7 @@ def in_a_new_order(store, step):
 
 
 def after_a_set_value(store, step):
+    store.barrier()  # A value that is set amid the other rank's pulls would end their run, and pause prefetching.
     if store.rank:
         store.set_value(3, ONES)
     store.barrier()
