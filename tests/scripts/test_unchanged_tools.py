@@ -27,6 +27,9 @@ def test_two_machines_train_one_model_through_a_join_a_preemption_and_a_resume(n
     program = tmp_path / "load.py"
     program.write_text(shlex.split(TOOLS[name].load)[-1])
     tool = replace(TOOLS[name], load=shlex.join([*preloaded, str(program)]))
+
+    # On a loaded machine, measured times can make one round as long as the whole job, which then repeats more samples.
+    tool = replace(tool, variables=tool.variables | {"KVSTORE_TIMINGS": '{"step": 1, "exchange": 1}'})
     if name != "trl-sft":  # README's command starts exactly as it does for users
         tool = replace(tool, variables=tool.variables | {"PYTHONPATH": f"{os.environ['PYTHONPATH']}:{PROBE}"})
     assert run(tool, Path(sys.executable), tmp_path).startswith("one model, 2.")
