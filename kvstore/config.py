@@ -101,7 +101,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
             `timeout`. Default: `timeout` if that is set, else the timeout of PyTorch's default process group, or else
             30 minutes.
         join_timeout: seconds to wait for processes to join, once the scheduler has answered. It does not run while a
-            command of `gradkv launch` or `gradkv join` is still starting. Default: `timeout`, or 15 minutes in a job of
+            command of `gradkv launch` or `gradkv join` is still starting. Default: `timeout`, or far longer in a job of
             `gradkv launch` with remote workers. `gradkv join HOST:PORT` waits as long for the first machine.
         grace: seconds that workers get to save and exit after SIGTERM, while the scheduler and servers keep serving.
             Default: twice `timeout`. If set, it also limits their time after a failure, which is otherwise `timeout`.
