@@ -718,7 +718,7 @@ class LocalSteps(FixedSettings):
             average.equalize(self._layout, self._link)
         self._final_model.send()
 
-        # The script may wrap the final model anew, such as for an evaluation on all processes.
+        # The script may wrap the final model again, such as for an evaluation on all processes.
         self._wrapper_check.close()
 
     def restart(self, steps: int = 0, *, epoch: float | None = None) -> None:

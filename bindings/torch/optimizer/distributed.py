@@ -145,7 +145,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         """Wait until all gradients are averaged across workers. A step's last backward pass and `step` do so too.
 
         Call it before you clip or otherwise modify gradients, if a step may have fewer passes than
-        `backward_passes_per_step` on any rank. Otherwise `step` raises ConfigError. A `GradScaler` calls it by itself.
+        `backward_passes_per_step` on any rank. Otherwise `step` raises ConfigError. `GradScaler` needs no such call.
         """
         self._stepping.exchange.finish()
 
