@@ -50,4 +50,4 @@ spec:
                     - {name: PET_MASTER_PORT, value: "29400"}
                     - name: KVSTORE_SECRET
                       valueFrom:
-                        secretKeyRef: {name: gradkv, key: secret, optional: true}
+                        secretKeyRef: {name: gradkv, key: secret}

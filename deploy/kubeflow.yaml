@@ -3,7 +3,8 @@
 #   kubectl apply -f deploy/kubeflow.yaml
 #
 # and users refer to it: runtimeRef: {name: gradkv}, trainer: {numNodes: 8, command: [torchrun, train.py]}
-# Each node has one GPU, unless the TrainJob sets resourcesPerNode.
+# Their namespace needs the secret that jobset.yaml describes. Each node has one GPU,
+# unless the TrainJob sets resourcesPerNode.
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: ClusterTrainingRuntime
 metadata:
@@ -56,4 +57,4 @@ spec:
                         - {name: PET_MASTER_PORT, value: "29400"}
                         - name: KVSTORE_SECRET
                           valueFrom:
-                            secretKeyRef: {name: gradkv, key: secret, optional: true}
+                            secretKeyRef: {name: gradkv, key: secret}

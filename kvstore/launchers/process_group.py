@@ -19,8 +19,8 @@ from kvstore.config import Config, read_config
 from kvstore.errors import JoinError
 from kvstore.launchers.attempt import attempt_name
 from kvstore.launchers.machine import this_machine
-from kvstore.launchers.place import RETRY, SHARED, Job, WorkerPlace, start_timeout, wait_for_scheduler
-from kvstore.launchers.torchrun import random_job
+from kvstore.launchers.place import RETRY, Job, WorkerPlace, start_timeout, wait_for_scheduler
+from kvstore.launchers.secret import decode_job, encode_job, random_job
 from kvstore.torch_internals import new_groups_meet_in, store_of, timeout_of
 
 _MIN_LEADER_TIMEOUT = timedelta(hours=6)
@@ -183,14 +183,14 @@ class ProcessGroupAdapter:
         return random_job(config)
 
     def publish(self, job: Job, config: Config, timeout: float) -> None:
-        """Write `job` to the group's store for the other workers, without the secret if the user has set one."""
-        public = job | {"secret": ""} if config.secret else job  # Anyone who reaches the store can read it.
-        self._meeting.store.set(self._entry, json.dumps(public))
+        """Write `job` to the group's store for the other workers, without its secret."""
+        self._meeting.store.set(self._entry, encode_job(job, config))
 
     def find_job(self, config: Config, defaults: Job, timeout: float) -> Job:
         """Wait until the first worker has published the job and its scheduler listens, and return the job.
 
-        Raises `JoinError` if either takes more than `timeout` seconds.
+        Raises `JoinError` if either takes more than `timeout` seconds, and `ConfigError` if this machine cannot
+        derive the job's secret.
         """
         if self._meeting.missing([self._entry], timeout):
             raise JoinError(
@@ -198,12 +198,7 @@ class ProcessGroupAdapter:
                 "allows more time"
             )
 
-        def read_job() -> Job:
-            """Return the shared settings of the job that is published in the store."""
-            job = json.loads(self._meeting.store.get(self._entry))
-            return {name: job[name] for name in SHARED}
-
-        return wait_for_scheduler(read_job, timeout)
+        return wait_for_scheduler(lambda: decode_job(self._meeting.store.get(self._entry), config), timeout)
 
     def is_first_on_machine(self, job: Job, timeout: float) -> bool:
         """Return whether this worker has local rank 0."""

@@ -6,15 +6,14 @@ user's, which is kept in the shared home directory. It reads what to resume from
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Mapping
 
 from kvstore.config import Config
 from kvstore.errors import ConfigError
 from kvstore.launchers.place import Job, read_place, wait_for_scheduler
+from kvstore.launchers.secret import derived_secret, digest
 from kvstore.launchers.shared_directory import read_marker
-from kvstore.network.security import user_secret
 
 FIRST_PORT = 20_000
 PORTS = 10_000
@@ -54,13 +53,10 @@ class Slurm:
         """Derive the job's id, secret and port from the job step, so that every task gets the same ones.
 
         A port in `config` is kept. Otherwise the port is one of the `PORTS` from `FIRST_PORT`, chosen by the job's id.
-
-        The secret also depends on the user's stored secret. It is "" if `config` has its own secret or is insecure.
         """
-        job_id = _digest(self.step)
-        secret = "" if config.secret or config.insecure else _digest(f"{self.step} {user_secret()}")
+        job_id = digest(self.step)
         port = config.root_port or FIRST_PORT + int(job_id, 16) % PORTS
-        return {"job": job_id, "secret": secret, "root_port": port}
+        return {"job": job_id, "secret": derived_secret(self.step, config), "root_port": port}
 
     def publish(self, job: Job, config: Config, timeout: float) -> None:
         """Do nothing, since the other ranks derive the job's settings themselves."""
@@ -86,8 +82,3 @@ def first_host(hosts: str) -> str:
     """Return the first host of a Slurm host list: 'rack[2-4,7]-gpu[01-16],login' gives 'rack2-gpu01'."""
     # Replace each bracketed list of ranges by its first number, so that only the commas between hosts remain.
     return re.sub(r"\[(\d+)[^]]*]", r"\1", hosts).partition(",")[0]
-
-
-def _digest(text: str) -> str:
-    """Return a 128-bit BLAKE2b hash of `text` in hexadecimal."""
-    return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()

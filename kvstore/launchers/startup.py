@@ -128,10 +128,9 @@ def _start(
         "resume": "" if gossip else config.resume,
     }
 
-    # Rank 0 chooses the job's id, secret and port, and the other ranks learn them through the adapter.
+    # Rank 0 chooses the job's id and port, and the other ranks learn them through the adapter.
     job |= adapter.find_job(config, job, timeout) if place.rank else adapter.new_job(config)
-    if config.secret or (config.insecure and place.rank == 0):
-        job["secret"] = config.secret
+    job["secret"] = config.secret or job["secret"]
 
     # The servers are dealt out to the machines in turn.
     server_ranks = tuple(range(place.host, job["num_servers"], place.hosts))

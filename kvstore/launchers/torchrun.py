@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import secrets
 from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any
@@ -11,7 +9,8 @@ from typing import Any
 from kvstore.config import Config
 from kvstore.errors import JoinError
 from kvstore.launchers.attempt import attempt_name
-from kvstore.launchers.place import SHARED, Job, read_place, wait_for_scheduler
+from kvstore.launchers.place import Job, read_place, wait_for_scheduler
+from kvstore.launchers.secret import decode_job, encode_job, random_job
 
 _VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GROUP_RANK", "GROUP_WORLD_SIZE", "MASTER_ADDR")
 """torchrun's variables for rank, worker count, local rank, machine index, machine count and rank 0's host."""
@@ -29,31 +28,31 @@ class Torchrun:
         self.place = read_place(environment, _VARIABLES)
 
     def new_job(self, config: Config) -> Job:
-        """Return a random job id and secret, and the configured port."""
+        """Return the settings of a new job from `random_job`."""
         return random_job(config)
 
     def publish(self, job: Job, config: Config, timeout: float) -> None:
-        """Write `job` to torchrun's store for the other ranks, without the secret if the user has set one."""
-        public = job | {"secret": ""} if config.secret else job  # Anyone who reaches the store can read it.
-        open_store(timeout).set("job", json.dumps(public))
+        """Write `job` to torchrun's store for the other ranks, without its secret."""
+        open_store(timeout).set("job", encode_job(job, config))
 
     def find_job(self, config: Config, defaults: Job, timeout: float) -> Job:
         """Wait until rank 0 has published the job in the store and its scheduler listens, and return the job.
 
-        Raises `JoinError` if either takes more than `timeout` seconds.
+        Raises `JoinError` if either takes more than `timeout` seconds, and `ConfigError` if this machine cannot
+        derive the job's secret.
         """
         store = open_store(timeout)
 
         def read_job() -> Job:
             """Return the shared settings of the job in the store, blocking until rank 0 has published it."""
             try:
-                job = json.loads(store.get("job"))
+                published = store.get("job")
             except RuntimeError as error:
                 raise JoinError(
                     f"rank 0 did not start a scheduler within {timeout:g} s: check its output. KVSTORE_JOIN_TIMEOUT "
                     "allows more time"
                 ) from error
-            return {name: job[name] for name in SHARED}
+            return decode_job(published, config)
 
         return wait_for_scheduler(read_job, timeout)
 
@@ -64,14 +63,6 @@ class Torchrun:
         """
         # Under `torchrun --virtual-local-rank` every worker has local rank 0.
         return self.place.local_rank == 0 and open_store(timeout).add(f"{job['job']}/{self.place.host}", 1) == 1
-
-
-def random_job(config: Config) -> Job:
-    """Return a random job id and secret, and the configured port, as `LauncherAdapter.new_job` does.
-
-    This serves the adapters that can send rank 0's choices to the other ranks.
-    """
-    return {"job": secrets.token_hex(8), "secret": secrets.token_hex(16), "root_port": config.root_port}
 
 
 def open_store(timeout: float) -> Any:

@@ -13,8 +13,8 @@ from unittest.mock import Mock, call
 import pytest
 
 from kvstore.config import Config
-from kvstore.errors import CheckpointError, JoinError
-from kvstore.launchers import startup, supervised, torchrun
+from kvstore.errors import CheckpointError, ConfigError, JoinError
+from kvstore.launchers import secret, startup, supervised, torchrun
 from kvstore.launchers.adapters import find_adapter
 from kvstore.launchers.place import SHARED
 from kvstore.launchers.process_group import ProcessGroupAdapter
@@ -79,12 +79,13 @@ def of_slurm(rank, host=0):
 def test_a_scheduler_that_is_gone_is_not_joined(store, port):
     with socket.create_server(("127.0.0.1", 0)) as gone:
         old = gone.getsockname()[1]
+    config = Config(insecure=True)
     former, job = ({**dict.fromkeys(SHARED, ""), "root_uri": "127.0.0.1", "root_port": n} for n in (old, port))
-    store.jobs = [former, {**job, "PATH": "of a stranger"}]
-    assert find_adapter(of_torchrun(1)).find_job(Config(), {}, 5.0) == job
-    store.jobs = [former]
+    store.jobs = [json.loads(secret.encode_job(each, config)) for each in (former, {**job, "PATH": "of a stranger"})]
+    assert find_adapter(of_torchrun(1)).find_job(config, {}, 5.0) == job
+    store.jobs = [json.loads(secret.encode_job(former, config))]
     with pytest.raises(JoinError, match=f"cannot be reached at 127.0.0.1:{old}"):
-        find_adapter(of_torchrun(1)).find_job(Config(), {}, 0.0)
+        find_adapter(of_torchrun(1)).find_job(config, {}, 0.0)
 
 
 def test_one_supervisor_a_machine_and_no_secret_in_the_store(store, shares, port, monkeypatch):
@@ -95,7 +96,46 @@ def test_one_supervisor_a_machine_and_no_secret_in_the_store(store, shares, port
             found = [os.environ[name] for name in ("DMLC_WORKER_ID", "DMLC_PS_ROOT_PORT", "KVSTORE_SECRET")]
         assert found == [str(rank), str(port), "known to us alone"]
     assert shares == [SupervisorShare(True, (0,)), SupervisorShare(False, (1,))]
-    assert store.jobs[0]["secret"] == ""
+    assert store.jobs[0]["secret"] == secret.digest("")
+
+
+def torchrun_pair(store, monkeypatch):
+    return find_adapter(of_torchrun(0)), find_adapter(of_torchrun(1, host=1))
+
+
+def process_group_pair(store, monkeypatch):
+    rendezvous = Mock(store=store, values=lambda ranks, _: [("node", "127.0.0.1")] * len(ranks), missing=lambda *_: [])
+    monkeypatch.setitem(sys.modules, "torch.distributed", Mock(get_rank=Mock(side_effect=[0, 1])))
+    return [ProcessGroupAdapter(rendezvous, [0, 1], 5.0) for _ in range(2)]
+
+
+def publish_job(adapter, config, port):
+    job = dict.fromkeys(SHARED, "") | adapter.new_job(config) | {"root_uri": "127.0.0.1", "root_port": port}
+    adapter.publish(job, config, 5.0)
+    return job
+
+
+@pytest.mark.parametrize("pair", [torchrun_pair, process_group_pair])
+def test_machines_with_one_home_derive_a_secret_that_is_not_in_the_store(pair, store, port, monkeypatch):
+    first, second = pair(store, monkeypatch)
+    monkeypatch.setattr(secret, "user_secret", lambda: "of the shared home")
+    job = publish_job(first, Config(), port)
+
+    assert second.find_job(Config(), {}, 5.0) == job
+    assert len(job["secret"]) == 32 and job["secret"] not in json.dumps(store.jobs)
+    assert first.new_job(Config())["secret"] != job["secret"]
+
+
+@pytest.mark.parametrize("pair", [torchrun_pair, process_group_pair])
+@pytest.mark.parametrize("config", [Config(), Config(secret="set on rank 0 alone"), Config(insecure=True)])
+def test_a_machine_that_cannot_know_the_secret_is_refused(pair, config, store, port, monkeypatch):
+    first, second = pair(store, monkeypatch)
+    monkeypatch.setattr(secret, "user_secret", lambda: "of the first home")
+    publish_job(first, config, port)
+
+    monkeypatch.setattr(secret, "user_secret", lambda: "of the second home")
+    with pytest.raises(ConfigError, match="Set KVSTORE_SECRET to the same value on all machines"):
+        second.find_job(Config(), {}, 5.0)
 
 
 @pytest.mark.parametrize("environment", [of_torchrun, of_slurm])
