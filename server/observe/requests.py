@@ -27,52 +27,51 @@ class HttpResponse(NamedTuple):
     status: HTTPStatus = HTTPStatus.OK
 
 
-def respond(history: JobHistory, path: str, token: str) -> HttpResponse:
+def respond(history: JobHistory, path: str, token: str, authorization: str = "") -> HttpResponse:
     """Return the response to a request for `path`, which includes the query.
 
     An unknown path gets status 404 if the token is right, and an invalid URL gets 400.
 
-    `/` is the dashboard's page, `/data` the job's view as JSON, and `/metrics` is for Prometheus. Every path but
-    `/metrics` needs `token` in the query, and gets status 403 without it.
+    `/` is the dashboard's page, `/data` the job's view as JSON, and `/metrics` is for Prometheus. Every path
+    needs `token`, in the query or as the bearer token in `authorization`, the request's header of that name. It gets
+    status 403 otherwise.
     """
     try:
         url = urlsplit(path)
     except ValueError as error:
         return HttpResponse(f"Invalid URL: {error}".encode(), status=HTTPStatus.BAD_REQUEST)
 
-    if url.path == "/metrics":
-        from kvstore.server.observe.metrics import metrics_text
-
-        return HttpResponse(metrics_text(history), "text/plain; version=0.0.4; charset=utf-8")
-
-    given_token = parse_qs(url.query).get("token", [""])[0]
+    given_token = parse_qs(url.query).get("token", [authorization.removeprefix("Bearer ")])[0]
     if not secrets.compare_digest(given_token.encode(), token.encode()):
-        return HttpResponse(
-            b"Missing or wrong token. Open the full URL that the launcher printed.", status=HTTPStatus.FORBIDDEN
-        )
+        advice = b"Open the full URL that the launcher printed. For /metrics, add that URL's ?token=... as well."
+        return HttpResponse(b"Missing or wrong token. " + advice, status=HTTPStatus.FORBIDDEN)
 
     match url.path:
         case "/":
             return HttpResponse(PAGE.read_bytes(), "text/html; charset=utf-8")
         case "/data":
             return HttpResponse(msgspec.json.encode(view_of(history)), "application/json")
+        case "/metrics":
+            from kvstore.server.observe.metrics import metrics_text
+
+            return HttpResponse(metrics_text(history), "text/plain; version=0.0.4; charset=utf-8")
     return HttpResponse(b"Not found. Available: /, /data and /metrics.", status=HTTPStatus.NOT_FOUND)
 
 
 class Handler(BaseHTTPRequestHandler):
     """Reads one HTTP request from `connection`, and answers it within its constructor.
 
-    `respond` returns the response for a path.
+    `respond` returns the response for a path and the request's Authorization header.
     """
 
-    def __init__(self, connection: socket.socket, respond: Callable[[str], HttpResponse]) -> None:
+    def __init__(self, connection: socket.socket, respond: Callable[[str, str], HttpResponse]) -> None:
         """Read the request from `connection` and send the response, blocking until that is done."""
         self._respond = respond
         super().__init__(connection, connection.getpeername(), cast(Any, None))
 
     def do_GET(self) -> None:
         """Send the response for the requested path, with headers that forbid caching, referrers and sniffing."""
-        answer = self._respond(self.path)
+        answer = self._respond(self.path, self.headers.get("Authorization", ""))
         self.send_response(answer.status)
         self.send_header("Content-Type", answer.kind)
         self.send_header("Content-Length", str(len(answer.body)))

@@ -15,8 +15,10 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Self
+from urllib.parse import quote
 
-from kvstore.errors import AddressError
+from kvstore.config import MIN_SECRET_LENGTH
+from kvstore.errors import AddressError, ConfigError
 from kvstore.network.messages import Status
 from kvstore.server.observe.history import JobHistory
 from kvstore.server.observe.progress import ProgressReporter
@@ -24,6 +26,8 @@ from kvstore.server.observe.progress import ProgressReporter
 LOOPBACK = "127.0.0.1"
 DASHBOARD_VARIABLE = "KVSTORE_PAGE"
 """The environment variable in which a launcher passes a `DashboardAddress` to the scheduler that it starts."""
+TOKEN_VARIABLE = "KVSTORE_DASHBOARD_TOKEN"
+"""The environment variable with a token of the user's choice, which Prometheus can know before the job starts."""
 EVERY = 1.0
 """Seconds between two samples of the job's status."""
 REQUEST_TIMEOUT = 10.0
@@ -38,7 +42,7 @@ class DashboardAddress:
 
     The launcher opens the socket and passes it to the scheduler, so a bad port is reported before anything runs, and
     the address survives a restart. `token` is part of the URL, because other users of the machine can reach the port
-    too. `/metrics` needs no token.
+    too.
     """
 
     listener: socket.socket
@@ -46,13 +50,23 @@ class DashboardAddress:
 
     @classmethod
     def at(cls, port: int) -> Self:
-        """Listen on the loopback `port`, or on a free one if it is 0, and return the address with a new random token.
+        """Listen on the loopback `port`, or on a free one if it is 0, and return the address.
+
+        Its token is the value of `TOKEN_VARIABLE`, or else a new random one.
 
         Raises:
             AddressError: The port is taken, or may not be used.
+            ConfigError: The user's token is too short.
         """
+        token = os.environ.get(TOKEN_VARIABLE, "").strip() or secrets.token_urlsafe(12)
+        if len(token) < MIN_SECRET_LENGTH:
+            raise ConfigError(
+                f"{TOKEN_VARIABLE} needs at least {MIN_SECRET_LENGTH} characters; generate one with: "
+                "openssl rand -hex 32"
+            )
+
         try:
-            return cls(socket.create_server((LOOPBACK, port), backlog=16), secrets.token_urlsafe(12))
+            return cls(socket.create_server((LOOPBACK, port), backlog=16), token)
         except OSError as error:
             reason = os.strerror(error.errno or 0)
             text = f"no dashboard at {LOOPBACK}:{port}: {reason}; set --dashboard or KVSTORE_DASHBOARD to PORT or off"
@@ -72,7 +86,7 @@ class DashboardAddress:
     @property
     def url(self) -> str:
         """The dashboard's URL on the loopback address, including the token."""
-        return f"http://{LOOPBACK}:{self.listener.getsockname()[1]}/?token={self.token}"
+        return f"http://{LOOPBACK}:{self.listener.getsockname()[1]}/?token={quote(self.token)}"
 
     def __enter__(self) -> Self:
         return self
@@ -155,10 +169,10 @@ class Observer:
         """Answer one HTTP request on `connection`, then close it and free its place among the concurrent requests."""
         from kvstore.server.observe.requests import Handler, HttpResponse, respond
 
-        def answer(path: str) -> HttpResponse:
+        def answer(path: str, authorization: str) -> HttpResponse:
             """Return the response for `path`, computed under the history's lock."""
             with self._guard:
-                return respond(self._history, path, token)
+                return respond(self._history, path, token, authorization)
 
         try:
             with connection, contextlib.suppress(OSError):  # The browser has gone.

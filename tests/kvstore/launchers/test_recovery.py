@@ -38,7 +38,8 @@ def until(condition):
 
 def metrics():
     ask = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
-    return ask(f"http://127.0.0.1:{os.environ['KVSTORE_DASHBOARD']}/metrics", timeout=60).read().decode()
+    url = "http://127.0.0.1:{KVSTORE_DASHBOARD}/metrics?token={KVSTORE_DASHBOARD_TOKEN}".format_map(os.environ)
+    return ask(url, timeout=60).read().decode()
 
 def train():
     here = pathlib.Path(os.environ["HERE"])
@@ -139,7 +140,7 @@ def test_a_job_survives_its_scheduler_and_a_server(launcher, tmp_path, monkeypat
         "HERE": tmp_path, "TMPDIR": tmp_path / "tmp", "KVSTORE_KERNELS": "numpy", "KVSTORE_HEARTBEAT": 0.2,
         "KVSTORE_CHECKPOINT_DIR": tmp_path / "checkpoints", "KVSTORE_CHECKPOINT_EVERY": 5, "KVSTORE_IMPORT": "plugin",
         "KVSTORE_DASHBOARD": free_port(), "PYTHONPATH": os.pathsep.join([str(tmp_path), *sys.path]),
-        "KVSTORE_CHUNK_ELEMENTS": 256,
+        "KVSTORE_CHUNK_ELEMENTS": 256, "KVSTORE_DASHBOARD_TOKEN": "the-same-after-a-restart",
     }  # fmt: skip
     for name, value in variables.items():
         monkeypatch.setenv(name, str(value))

@@ -21,13 +21,14 @@ import numpy as np
 import kvstore
 
 ask = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
+scrape = urllib.request.Request(sys.argv[1] + "/metrics", headers={"Authorization": "Bearer known-to-prometheus"})
 w = np.zeros(1000, np.float32)
 with kvstore.create("dist_sync") as kv:
     kv.broadcast("w", w, out=w)
     numbers = ""
     while 'gradkv_push_bytes_total{codec="none",worker="0"}' not in numbers:
         kv.pushpull("w", w + 1, out=w)
-        numbers = ask(sys.argv[1] + "/metrics", timeout=30).read().decode()
+        numbers = ask(scrape, timeout=30).read().decode()
 """
 
 
@@ -38,8 +39,10 @@ def test_a_job_serves_its_numbers_and_writes_a_trace(tmp_path: Path) -> None:
         port = free.getsockname()[1]
     options = ["-n", "1", "--dashboard", str(port), "--env", f"KVSTORE_TRACE={trace}", "--env", "KVSTORE_HEARTBEAT=0.2"]
     program = [sys.executable, str(tmp_path / "train.py"), f"http://127.0.0.1:{port}"]
-    output = run("-m", "kvstore.server", "launch", *options, "--", *program)
-    assert f"dashboard at http://127.0.0.1:{port}/?token=" in output
+    output = run(
+        "-m", "kvstore.server", "launch", *options, "--", *program, KVSTORE_DASHBOARD_TOKEN="known-to-prometheus"
+    )
+    assert f"dashboard at http://127.0.0.1:{port}/?token=known-to-prometheus" in output
     rows = defaultdict(list)
     for event in json.loads(gzip.decompress(trace.read_bytes()))["traceEvents"]:
         rows[event["ph"], event["pid"]].append(event)

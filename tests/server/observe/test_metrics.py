@@ -94,7 +94,7 @@ def five_rounds(sequence: int, now: float) -> Status:
 
 def test_metrics_are_served_while_the_scheduler_goes_on() -> None:
     with DashboardAddress.at(0) as address:
-        url = f"http://127.0.0.1:{address.listener.getsockname()[1]}/metrics"
+        url = address.url.replace("/?", "/metrics?")
         observer = Observer(address)
         try:
             observer.start()
@@ -102,7 +102,7 @@ def test_metrics_are_served_while_the_scheduler_goes_on() -> None:
             while read(NO_PROXY.open(url, timeout=30).read())["gradkv_rounds_total",] != 5:
                 pass
             with pytest.raises(urllib.error.HTTPError, match="403") as refused:
-                NO_PROXY.open(url.replace("metrics", "data"), timeout=30)
+                NO_PROXY.open(url.partition("?")[0], timeout=30)
             refused.value.close()
         finally:
             observer.close()

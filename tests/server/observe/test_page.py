@@ -14,6 +14,7 @@ import msgspec
 import pytest
 from msgspec import structs
 
+from kvstore.errors import ConfigError
 from kvstore.network.messages.gossip import GossipStatus
 from kvstore.server.observe.history import JobHistory
 from kvstore.server.observe.requests import PAGE, respond
@@ -48,7 +49,7 @@ def test_the_page_follows_a_job(tmp_path: Path) -> None:
         try:
             observer.start()
             observer.look(five_rounds)
-            metrics = f"http://127.0.0.1:{address.listener.getsockname()[1]}/metrics"
+            metrics = address.url.replace("/?", "/metrics?")
             while read(NO_PROXY.open(metrics, timeout=30).read())["gradkv_rounds_total",] != 5:
                 pass  # until the observer's thread has added the status to its history
             shown = browse(address.url, tmp_path)
@@ -100,14 +101,22 @@ def test_who_asks_and_never_ends_does_not_take_all_files_of_the_scheduler() -> N
         place = address.listener.getsockname()
         slow = [stack.enter_context(socket.create_connection(place, 5)) for _ in range(MAX_CONCURRENT_REQUESTS + 1)]
         assert slow[-1].recv(1) == b"", "it is turned away"
-        slow[0].sendall(b"GET /metrics HTTP/1.0\r\n\r\n")
+        slow[0].sendall(f"GET /metrics?token={address.token} HTTP/1.0\r\n\r\n".encode())
         assert slow[0].recv(12) == b"HTTP/1.0 200"
 
 
-def test_only_the_numbers_are_shown_without_the_token() -> None:
+def test_a_token_that_could_be_guessed_is_refused(monkeypatch) -> None:
+    monkeypatch.setenv("KVSTORE_DASHBOARD_TOKEN", "1234")
+    with pytest.raises(ConfigError, match="KVSTORE_DASHBOARD_TOKEN needs at least 16 characters"):
+        DashboardAddress.at(0)
+
+
+def test_nothing_is_shown_without_the_token() -> None:
     job = JobHistory()
-    assert respond(job, "/metrics", "secret").status == 200
-    assert {respond(job, path, "secret").status for path in ("/", "/data", "/data?token=", "/?token=wrong")} == {403}
+    for path in ("/", "/data", "/metrics", "/data?token=", "/?token=wrong"):
+        assert {respond(job, path, "secret", header).status for header in ("", "Bearer wrong")} == {403}
+    assert respond(job, "/metrics?token=secret", "secret").status == 200
+    assert respond(job, "/metrics", "secret", "Bearer secret").status == 200
     assert respond(job, "/?token=secret", "secret").body == PAGE.read_bytes()
     assert respond(job, "/data?token=secret", "secret").kind == "application/json"
     assert respond(job, "/../etc/passwd?token=secret", "secret").status == 404
