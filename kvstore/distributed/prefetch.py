@@ -18,7 +18,6 @@ that are not prefetched. These rules keep prefetching invisible:
 from __future__ import annotations
 
 import contextlib
-import logging
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
@@ -34,10 +33,6 @@ from kvstore.network.messages import ValueEntry
 from kvstore.runtime.handle import Handle
 from kvstore.shared_types import Frame, Key
 
-log = logging.getLogger("kvstore")
-
-ROUND_TRIP_WARNING_KEYS = 64
-"""The number of different keys that a script may push and wait for one at a time before it gets a warning."""
 MAX_PREFETCH_BYTES = 1 << 20
 """The most bytes that are prefetched at once.
 
@@ -190,39 +185,3 @@ def _fail(arrivals: Sequence[Handle], error: KVStoreError) -> None:
     """Fail the handles of all prefetches of an operation with `error`."""
     for arrival in arrivals:
         arrival.fail(error)
-
-
-class RoundTripWarning:
-    """Detects a script that waits for each of many keys right after its push, and suggests a faster way.
-
-    The warning is logged once, on rank 0.
-    """
-
-    def __init__(self) -> None:
-        """Start with no pushed key and no key that was waited for."""
-        self._last_pushed: DistKey | None = None
-        self._waited_for: set[Key] = set()
-        """The keys that the script has waited for right after their push."""
-
-    def note_push(self, keys: Sequence[DistKey]) -> None:
-        """Remember the pushed key if it is the call's only one and this is rank 0. Otherwise forget the last one."""
-        self._last_pushed = keys[0] if len(keys) == 1 and keys[0].rank == 0 else None
-
-    def note_wait(self, key: DistKey | None) -> None:
-        """Record a blocking pull, and warn once many different keys were awaited right after their push.
-
-        `key` is None if the call has several keys.
-        """
-        follows_its_push = key is self._last_pushed
-        self._last_pushed = None
-        if key is None or not follows_its_push or len(self._waited_for) >= ROUND_TRIP_WARNING_KEYS:
-            return
-
-        self._waited_for.add(key.key)
-        if len(self._waited_for) == ROUND_TRIP_WARNING_KEYS:
-            log.warning(
-                "this script has pushed and pulled %d keys in turn, and waited for a round trip each time. It is "
-                "several times faster to push all keys before the first pull, or to pass them as lists: "
-                "kv.pushpull(keys, gradients, out=weights)",
-                ROUND_TRIP_WARNING_KEYS,
-            )

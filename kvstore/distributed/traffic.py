@@ -26,7 +26,7 @@ from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import nothing
 from kvstore.distributed.outputs import Outputs, outputs_of_pull, outputs_of_rows
 from kvstore.distributed.plan import Bucket, PlanCache
-from kvstore.distributed.prefetch import Prefetcher, RoundTripWarning
+from kvstore.distributed.prefetch import Prefetcher
 from kvstore.distributed.prepare import Preparer
 from kvstore.distributed.pushes import BucketPush, DensePush, KeyPush
 from kvstore.distributed.settings import JobSettings
@@ -89,7 +89,6 @@ class PushPullFrontend:
         self._before_push = before_push
         self._preparer = Preparer("_device_" in name, config.limits.frame)
         self._prefetcher = Prefetcher(calls, thread, keys, config.timeout)
-        self._advice = RoundTripWarning()
 
     @contextlib.contextmanager
     def exclusive_call(self) -> Iterator[None]:
@@ -139,7 +138,6 @@ class PushPullFrontend:
         """
         priority = check_priority(priority)
         key = self._only_key(names)
-        self._advice.note_wait(key)
 
         # Only the pull of a single synchronous key takes part in prefetching.
         if key is None or not key.sync:
@@ -246,7 +244,6 @@ class PushPullFrontend:
 
             self._before_push(plan.keys, what)
             self._prefetcher.note_push(plan.keys)
-            self._advice.note_push(plan.keys)
 
             # From here on, a gradient with NaN or Inf aborts the round on all ranks.
             try:
@@ -346,6 +343,5 @@ class PushPullFrontend:
         return unbucketed_pushes + key_pushes + bucket_pushes
 
     def wait_for_pushpull(self, names: Keys, handle: Handle) -> Any:
-        """Wait for a blocking `pushpull`, and return its result. The wait counts for `RoundTripWarning`."""
-        self._advice.note_wait(self._only_key(names))
+        """Wait for a blocking `pushpull`, and return its result."""
         return self._calls.wait(handle)

@@ -5,7 +5,6 @@ This module is pure: it uses no sockets, threads or clocks.
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Iterable
 from typing import Any
@@ -29,8 +28,6 @@ from kvstore.server.shard.stored import INTEGER_KINDS, JOINT, StoredChunk, Store
 from kvstore.server.shard.updates import KeyUpdater, finish_round
 from kvstore.shared_types import Role
 
-log = logging.getLogger("kvstore.server")
-
 
 class SyncUpdates(KeyUpdater):
     """The update logic of one synchronous key, whose rounds combine one push from every worker.
@@ -45,7 +42,6 @@ class SyncUpdates(KeyUpdater):
         self._saved_only: dict[int, tuple[int, KVStoreError]] = {}
         """By chunk index, the first round that was completed only for a checkpoint, and the error that its pulls get.
         """
-        self._has_warned_of_rounding = False
 
     def owner(self, rank: int) -> int:
         """Return `JOINT` for every rank, since all workers share the rounds."""
@@ -250,23 +246,11 @@ class SyncUpdates(KeyUpdater):
     def _mean_of_integers(self, total: Array, count: int) -> Array:
         """Return `total / count` in the key's dtype: rounded down, or as a logical OR for booleans.
 
-        The first inexact result logs a warning. It is not an error, because counters such as BatchNorm's are averaged
-        along with a model, and may be rounded.
+        An inexact result is not an error, because counters such as BatchNorm's are averaged along with a model.
         """
         stored = self.stored
         is_bool = stored.dtype.kind == "b"
-        mean, remainder = np.divmod(total.astype(widest_integer(stored.dtype), copy=False), count)
-
-        if not self._has_warned_of_rounding and remainder.any():
-            self._has_warned_of_rounding = True
-            log.warning(
-                "key %r has dtype %s, which cannot hold the mean of %d workers that average=True asks for: %s. "
-                "Initialize the key with a floating-point dtype, or use a store without average=True for exact sums",
-                stored.key,
-                stored.dtype.name,
-                count,
-                "it is true where any worker's value is" if is_bool else "the mean is rounded down",
-            )
+        mean = total.astype(widest_integer(stored.dtype), copy=False) // count
 
         # Casting the sum of booleans back gives their logical OR.
         result: Array = (total if is_bool else mean).astype(stored.dtype, copy=False)

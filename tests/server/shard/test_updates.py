@@ -145,28 +145,24 @@ def test_average(dtype: str, pushed: float, expected: float) -> None:
 
 
 @pytest.mark.parametrize(
-    ("dtype", "pushed", "expected", "warning"),
+    ("dtype", "pushed", "expected"),
     [
-        ("int8", (100, 120), 110, ""),
-        ("uint8", (255, 255), 255, ""),
-        ("int32", (-(2**31), -(2**31)), -(2**31), ""),
-        ("bool", (1, 1), True, ""),
-        ("int64", (1, 2), 1, "the mean is rounded down"),
-        ("int16", (-1, -2), -2, "the mean is rounded down"),
-        ("bool", (0, 1), True, "it is true where any worker's value is"),
+        ("int8", (100, 120), 110),
+        ("uint8", (255, 255), 255),
+        ("int32", (-(2**31), -(2**31)), -(2**31)),
+        ("bool", (1, 1), True),
+        ("int64", (1, 2), 1),
+        ("int16", (-1, -2), -2),
+        ("bool", (0, 1), True),
     ],
 )
-def test_a_mean_of_integers_is_exact_or_warns_once(
-    dtype: str, pushed: tuple[int, int], expected: int, warning: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_mean_of_integers_is_rounded_down(dtype: str, pushed: tuple[int, int], expected: int) -> None:
     harness = Harness(2, dtype=dtype, average=True)
     for number in (1, 2):
         for rank, value in enumerate(pushed):
             harness.push(rank, number, value)
         assert harness.values() == [[expected] * 2]
         assert harness.stored.chunks[0].master.dtype == dtype
-    text = f"key 'w' has dtype {dtype}, which cannot hold the mean of 2 workers that average=True asks for: {warning}"
-    assert [message.partition(". ")[0] for message in caplog.messages] == ([text] if warning else [])
 
 
 def test_average_over_more_workers_than_the_type_can_count() -> None:

@@ -268,22 +268,8 @@ def test_mistakes_in_a_list_get_the_usual_errors(make_job):
 LOOPS = {
     "in turn": lambda store, keys: [(store.push(key, ONES), store.pull(key, out=ONES.copy())) for key in keys],
     "pushpull": lambda store, keys: [store.pushpull(key, ONES, out=ONES.copy()) for key in keys],
-    "two outs": lambda store, keys: [(store.push(k, ONES), store.pull(k, [ONES.copy(), ONES.copy()])) for k in keys],
-    "uneven rounds": lambda store, keys: (store.pushpull(keys[::3], [ONES] * 22), LOOPS["in turn"](store, keys)),
-    "pushes first": lambda store, keys: ([store.push(key, ONES) for key in keys], [store.pull(key) for key in keys]),
     "handles": lambda store, keys: [one.wait() for one in [store.pushpull_async(key, ONES) for key in keys]],
-    "one key": lambda store, keys: [store.pushpull(0, ONES, out=ONES.copy()) for _ in keys],
 }
-
-
-@pytest.mark.parametrize("loop", LOOPS)
-def test_a_loop_that_waits_for_each_of_many_keys_is_told_the_faster_way_once(make_job, caplog, loop):
-    job, keys = make_job(2, 1), list(range(prefetch.ROUND_TRIP_WARNING_KEYS))
-    job.parallel(lambda store: (store.expect_identical_pushes(), store.init(keys, [ONES] * len(keys))))
-    job.parallel(lambda store: [LOOPS[loop](store, keys) for _ in range(2)])
-    assert caplog.text.count("push all keys before the first pull") == (
-        loop not in ("pushes first", "handles", "one key")
-    )
 
 
 @pytest.mark.real_clock
