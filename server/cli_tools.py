@@ -225,24 +225,22 @@ def doctor(timeout: float) -> int:
 @click.command()
 @click.argument("checkpoint_dir", type=click.Path(file_okay=False, path_type=Path))
 @click.argument("output_dir", type=click.Path(file_okay=False, path_type=Path))
+@click.option("--strict", is_flag=True, help="Also exit with code 1 if the model lacks its tokenizer or processor.")
 @click.option(
-    "--strict",
-    is_flag=True,
-    help="Exit with code 1 after any warning, such as when the job did not save a final model.",
+    "--last-checkpoint", is_flag=True, help="Write the weights of the last checkpoint, as for an unfinished job."
 )
-def export(checkpoint_dir: Path, output_dir: Path, strict: bool) -> int:
+def export(checkpoint_dir: Path, output_dir: Path, strict: bool, last_checkpoint: bool) -> int:
     """Get a finished job's model from its checkpoints.
 
     CHECKPOINT_DIR is the --checkpoint-dir of a job with local steps. The model files that the job saved at its end are
-    written to OUTPUT_DIR. If the job saved none, export warns, and writes the last round's weights and the model's
-    configuration instead. It does not need PyTorch.
+    written to OUTPUT_DIR. Exits with 0 only if they are the verified final model. It does not need PyTorch.
 
     \b
     gradkv export saved adapter
     """
     from kvstore.server.export import export as run
 
-    click.echo(run(checkpoint_dir, output_dir, strict))
+    click.echo(run(checkpoint_dir, output_dir, strict, last_checkpoint))
     return 0
 
 

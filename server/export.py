@@ -15,6 +15,7 @@ from kvstore.checkpoint.final import (
     FOLDER,
     PACK_BYTES,
     TRAINED,
+    VERSION,
     Block,
     File,
     Manifest,
@@ -29,25 +30,28 @@ from kvstore.checkpoint.format import atomic_write
 from kvstore.checkpoint.periodic import PeriodicCheckpoint, complete, job_hash, latest_round, parts_in, run_of
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.migrations import final_weights
+from kvstore.server.export_checkpoint import write_last_checkpoint
 from kvstore.values.dtypes import NDArray
 
 _FOLDERS = (FOLDER, final_weights.FOLDER)
 """The subfolders of a checkpoint directory that may hold the final model: the current one, and that of version 1."""
 _NOT_SENT = "the script did not get as far as sending its final files"
+_COMPANION_FILES = {"tokenizer": r"tokenizer|vocab|\.model$", "processor": r"processor"}
+"""A pattern that matches the name of at least one file of each companion of a model."""
 
 
-def export(directory: Path, output: Path, strict: bool = False) -> str:
+def export(directory: Path, output: Path, strict: bool = False, last_checkpoint: bool = False) -> str:
     """Write the final model in a checkpoint directory to `output`, and return a message that describes it.
-
-    The message ends with a warning if this is not the model that the script saves, as when the job did not finish.
 
     Args:
         directory: The job's checkpoint directory, or the subfolder that holds its final model.
         output: A new or empty directory.
-        strict: Raise `CheckpointError` instead of returning a warning. The model is still written.
+        strict: Also demand the tokenizer or processor that the model needs.
+        last_checkpoint: Write the weights of the last periodic checkpoint instead.
 
     Raises:
-        CheckpointError: There is no model. Or its files are damaged, and `output` has only the trained tensors.
+        CheckpointError: There is no model, or it is not the verified final one, or `strict` finds that it lacks a
+            companion. Whatever the job has stored is still written.
         ConfigError: One of the paths is wrong.
     """
     if output.exists() and any(path.name != PLACEHOLDER for path in output.iterdir()):
@@ -59,30 +63,50 @@ def export(directory: Path, output: Path, strict: bool = False) -> str:
     if not directory.is_dir():
         raise ConfigError(f"{directory} does not exist: pass the job's --checkpoint-dir, on its first machine")
 
+    if last_checkpoint:
+        manifest = write_last_checkpoint(directory, output)
+        text = f"wrote to {output} the last checkpoint, with {manifest.source}{_how_to_load(output)}"
+        if manifest.problem:
+            text += f". This model is incomplete, because {manifest.problem}. Resume the job to get all of it"
+            raise CheckpointError(text, path=str(directory))
+    else:
+        manifest, text = _write_final_model(directory, output)
+
+    if lacking := _lacking_companions(manifest, output):
+        text += f". It has no {' or '.join(lacking)}: copy that from your base model, or add it with register_export"
+        if strict:
+            raise CheckpointError(text, path=str(directory))
+    return text
+
+
+def _write_final_model(directory: Path, output: Path) -> tuple[Manifest, str]:
+    """Write the stored final model to `output`, and return its manifest and the message that describes it.
+
+    Raises `CheckpointError` afterwards if it is not the verified final model.
+    """
     # Version 1 of the format has a folder of its own.
     final, manifest = _model_in(directory)
     is_version_1 = final.folder.name == final_weights.FOLDER
     manifest = final_weights.export(final, output) if is_version_1 else _write_files(final, manifest, output)
 
-    # The *floor* is the fallback model, which has only the last round's weights and is stored in case the script does
-    # not send its final files.
-    text = _describe_files(manifest, final.round, output)
+    # The *floor* is the fallback model, which is stored in case the script does not send its final files.
+    if manifest.is_floor:
+        what = f"the weights of the last round (round {final.round}), without a tokenizer or a best model"
+    else:
+        what = f"what the job saved when it finished, after round {final.round}"
+    text = f"wrote to {output} {what}: {manifest.source}{_how_to_load(output)}"
+
     problem = manifest.problem or (_NOT_SENT if manifest.is_floor else "")
     if (latest := latest_round(directory)) > final.round:
         problem = f"the job has since continued to round {latest} without finishing"
-    if not problem:
-        return text
-
-    text += (
-        f". WARNING: this export is NOT the model that your script saves, because {problem}. Take the script's own "
-        f"copy if it has saved one. Otherwise keep {directory}, remove the cause and run the job's `launch` command "
-        "again, which resumes training from its last checkpoint"
-    )
-
-    # A manifest without files means that only the bare tensors were written, which is an error even without `strict`.
-    if strict or not (manifest.files or is_version_1):
-        raise CheckpointError(text, path=str(directory))
-    return text
+    if problem:
+        raise CheckpointError(
+            f"{text}. This is NOT the verified final model, because {problem}. Take the script's own copy if it has "
+            f"saved one. Otherwise keep {directory}, remove the cause and run the job's `launch` command again, which "
+            "resumes training from its last checkpoint. `gradkv export --last-checkpoint` gives that checkpoint",
+            path=str(directory),
+        )
+    return manifest, text
 
 
 def describe_final(directory: Path, job: str) -> str:
@@ -110,27 +134,25 @@ def describe_final(directory: Path, job: str) -> str:
     return f"The first machine has the model: {command} writes its files"
 
 
-def _describe_files(manifest: Manifest, round: int, output: Path) -> str:
-    """Return the message that says which model was written to `output`, after which round, and from what source.
+def _how_to_load(output: Path) -> str:
+    """Return the sentence that says how to load the bare trained tensors in `output`, or "" if it has none."""
+    if not (output / TRAINED).exists():
+        return ""
+    return (
+        ". Build the model as your script does, load any other weights, and call "
+        f"model.load_state_dict(safetensors.torch.load_file({str(output / TRAINED)!r}), strict=False)"
+    )
 
-    It adds how to load bare trained tensors, or that the files include no tokenizer.
-    """
-    # A floor is the fallback model, which the job stores in case the script does not send its final files.
-    if manifest.is_floor:
-        text = f"wrote to {output} the weights of the last round (round {round}), without a tokenizer or a best model"
-        text += f": {manifest.source}"
-    else:
-        text = f"wrote to {output} what the job saved when it finished, after round {round}: {manifest.source}"
 
-    lacks_tokenizer = not any(re.search("tokenizer|processor", file.path) for file in manifest.files)
-    if (output / TRAINED).exists():
-        text += (
-            ". Build the model as your script does, and call "
-            f"model.load_state_dict(safetensors.torch.load_file({str(output / TRAINED)!r}), strict=False)"
-        )
-    elif manifest.files and lacks_tokenizer and not manifest.is_floor:
-        text += ". It has no tokenizer or processor, which a script can add with register_export"
-    return text
+def _lacking_companions(manifest: Manifest, output: Path) -> list[str]:
+    """Return the companions that the model in `output` needs, and of which it has no file."""
+    names = [path.name for path in output.rglob("*")]
+    present = {kind for kind, pattern in _COMPANION_FILES.items() if any(re.search(pattern, name) for name in names)}
+
+    # An earlier version does not say which companion a model of transformers or PEFT needs, so either will do.
+    if manifest.version < VERSION and not present and {"config.json", "adapter_config.json"} & set(names):
+        return list(_COMPANION_FILES)
+    return [kind for kind in manifest.companions if kind not in present]
 
 
 def _write_files(final: PeriodicCheckpoint, manifest: Manifest, output: Path) -> Manifest:
@@ -144,11 +166,15 @@ def _write_files(final: PeriodicCheckpoint, manifest: Manifest, output: Path) ->
         for file in manifest.files:
             _assemble(file, final.folder, manifest.inline, values, output / file.path)
     except CheckpointError as error:
-        # This manifest has no files, so the fallback below applies. Its first argument is the format's version.
-        manifest = Manifest(3, problem=str(error))
+        # This manifest has no files, so the fallback below applies.
+        manifest = Manifest(VERSION, problem=str(error))
     if not manifest.files:
         write_tensors(output / TRAINED, values)
         manifest.source = "only the trained tensors of the last round, without buffers"
+    elif manifest.version < VERSION and (unverified := final_weights.unverified_tensors(manifest, values)):
+        if not (output / TRAINED).exists():
+            write_tensors(output / TRAINED, unverified)
+        manifest.problem = manifest.problem or f"the saved files do not have the trained values of {min(unverified)!r}"
     return manifest
 
 
@@ -209,12 +235,12 @@ def _model_in(directory: Path) -> tuple[PeriodicCheckpoint, Manifest]:
     elif has_finished(periodic[-1]):
         advice = (
             "This job has finished without them, so take the model that its script has saved. Before 0.9.0, a job "
-            "kept only models of transformers and PEFT"
+            "kept only models of transformers and PEFT. --last-checkpoint gives the weights of its last checkpoint"
         )
     else:
         advice = (
             "If the job has stopped, and no other machine has taken it over, run its `launch` command again: it "
-            "resumes from its last checkpoint"
+            "resumes from its last checkpoint. To get that checkpoint's weights instead, add --last-checkpoint"
         )
     raise CheckpointError(
         f"{directory} has no final weights. A job with local steps writes them when it has finished. {advice}",

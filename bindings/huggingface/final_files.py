@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tempfile
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,22 +11,15 @@ from kvstore.bindings.huggingface.internals import save_without_upload
 from kvstore.bindings.huggingface.known_trainers import SAVE, SAVE_METHODS
 from kvstore.bindings.torch.local_steps.checkpoint.final_model import FinalModelUploader
 from kvstore.bindings.torch.local_steps.checkpoint.overrides import is_overridden, library_method
-from kvstore.checkpoint.final_files import Files, span_of, stamps_in
 
 
 def follow_trainer(final_model: FinalModelUploader, trainer: Any) -> None:
     """Set up `final_model` to export this Trainer's files, but only its floor until `is_deferred` is cleared.
 
-    The *floor* is the fallback export: the weights of the last round, and the configuration. If the script has
-    overridden a save method, the Trainer's save methods are watched for the files that they write.
+    The *floor* is the fallback export: the weights of the last round, and the configuration.
     """
     final_model.is_deferred = True
     final_model.framework_save = partial(_save_for_export, final_model, trainer)
-    final_model.script_saves.tokenizer_files = partial(_processor_files, trainer)
-
-    if final_model.is_enabled and _script_takes_part(trainer):
-        for name in SAVE_METHODS:
-            final_model.script_saves.watch(trainer, name, default_folder=lambda: trainer.args.output_dir)
 
 
 def save_with_library(final_model: FinalModelUploader, trainer: Any, folder: str) -> None:
@@ -52,14 +44,14 @@ def _save_for_export(final_model: FinalModelUploader, trainer: Any, folder: str)
     Under FSDP, or for a model without `save_pretrained`, the model and the processor are saved separately. Otherwise
     `save_with_library` saves them, and `training_args.bin` is deleted, since it may contain the Hub's token.
     """
-    # With sharded state dicts, `save_model` writes nothing. Of a plain module, it would write the frozen base too.
-    if trainer.is_fsdp_enabled or not hasattr(unwrapped(trainer.model), "save_pretrained"):
+    # With sharded state dicts, `save_model` writes nothing. Of a plain module, it cannot write tied weights.
+    if trainer.is_fsdp_enabled or library_method(unwrapped(trainer.model), "save_pretrained") is None:
         return _save_parts(final_model, trainer, folder)
 
     save_with_library(final_model, trainer, folder)
     Path(folder, "training_args.bin").unlink(missing_ok=True)  # It is a pickle, which may contain the Hub's token.
     if _script_takes_part(trainer):
-        return "the files of the library's save, since the script has not saved these weights with its own method"
+        return "the files of the library's save, and not of the script's own save method"
     return "the files of trainer.save_model"
 
 
@@ -78,24 +70,12 @@ def _script_saves_parts(trainer: Any) -> bool:
 
 def _save_parts(final_model: FinalModelUploader, trainer: Any, folder: str) -> str:
     """Save the model in `final_model`'s default way, and then the processor. Return the source's description."""
-    source = final_model.save_by_default(folder)
-    _save_processor(trainer, folder)
+    source = final_model.save_by_default(folder, with_frozen=True)
+    if save := library_method(_processor(trainer), "save_pretrained"):
+        save(folder)
     return source
 
 
 def _processor(trainer: Any) -> Any:
     """Return the Trainer's tokenizer or processor, or else its data collator's tokenizer, or None."""
     return trainer.processing_class or getattr(trainer.data_collator, "tokenizer", None)
-
-
-def _save_processor(trainer: Any, folder: str) -> None:
-    """Save the Trainer's processor with the library's own `save_pretrained`, if it has one."""
-    if save := library_method(_processor(trainer), "save_pretrained"):
-        save(folder)
-
-
-def _processor_files(trainer: Any) -> Files:
-    """Save the processor to a temporary directory, and return the contents of its files by relative path."""
-    with tempfile.TemporaryDirectory(prefix="gradkv-model-") as folder:
-        _save_processor(trainer, folder)
-        return {path.relative_to(folder).as_posix(): [span_of(path.read_bytes())] for path in stamps_in(Path(folder))}

@@ -28,7 +28,6 @@
 | a parameter group's `_all_reduce_hook`, `_is_hsdp`, and settings | read | FSDP2 has only setters |
 | its `_reduce_scatter_param_indices` | read, if it exists | the hook is not told the flat tensor's order |
 | its `mesh_info`, with a class of `_fully_shard._fsdp_common` | replaced | HSDP's all-reduce can only be postponed |
-| a save method that the script has overridden | wrapped | no hook says which files it has written |
 | `_hf_peft_config_loaded` of a model of transformers | read | `peft_config` stays after an adapter is merged |
 """
 
@@ -46,7 +45,6 @@ from weakref import WeakMethod
 
 import torch
 import torch.distributed as dist
-from kvstore.bindings.torch.patches import Patches
 from kvstore.torch_internals import warn_of_missing
 from torch import Tensor, nn
 
@@ -476,42 +474,6 @@ class ParameterGroup:
 
 
 # Saving models
-
-
-def around_save(patches: Patches, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-    """Turn calls of a model's or a trainer's save method into `wrapper(method, *args, **kwargs)`.
-
-    It sets a `_WrappedSave` as an instance attribute of `owner`, until `patches` is closed.
-    """
-    patches.set(owner, name, _WrappedSave(owner, name, wrapper))
-
-
-class _WrappedSave:
-    """A save method that is called through a wrapper function.
-
-    Pickles and deep copies of its owner get the plain method, and so do not need gradkv.
-    """
-
-    def __init__(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-        """Keep the current method `name` of `owner`, take over its metadata, and prepare how it is pickled.
-
-        `owner` is not changed.
-        """
-        self._method = getattr(owner, name)
-        self._wrapper = wrapper
-        functools.update_wrapper(self, self._method, updated=())
-
-        # A copy has no attributes yet when this one is restored, so `getattr` finds the method of its class.
-        is_assigned = name in vars(owner)
-        self._reduced = (functools.partial, (self._method,)) if is_assigned else (getattr, (owner, name))
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Return `wrapper(method, *args, **kwargs)`, where `method` is the original save method."""
-        return self._wrapper(self._method, *args, **kwargs)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Have pickles and copies restore the original save method, without the wrapper."""
-        return self._reduced
 
 
 def has_added_adapter(model: nn.Module) -> bool:

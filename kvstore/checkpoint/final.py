@@ -4,18 +4,20 @@ A worker describes each file of the model as a sequence of pieces. The servers a
 the other pieces are sent. The export then needs no knowledge of the model's library.
 
 A job stores its model twice. The *floor* has the weights of the last round and the configuration, and is stored as soon
-as that round is merged. The *final files* are those that the library or the script saves. They replace the floor only
-once all of them have arrived.
+as that round is merged. The *final files* are those that the library saves, with those of `register_export`. They replace
+the floor only once all of them have arrived.
 
 | file | content |
 |---|---|
 | round-7.ID.server-0-of-2 | the trained tensors, in the layout of `periodic`. No job resumes from them |
 | pack-NAME | pieces that the servers lacked, one after another |
 | round-7.ID.manifest-3 | a `Manifest`, as compressed JSON. The one with the highest number counts |
+| layout | see `model_layout` |
 
 ID is a hash of the job and of the trained tensors, so a best model does not overwrite the floor's tensors.
 
-This describes version 3. Version 2 has a file block-SHA256 for each piece, and one manifest without a number.
+This describes version 4, whose final files the worker has verified. In version 3 it has not, and the manifest names no
+companions. Version 2 also has a file block-SHA256 for each piece, and one manifest without a number.
 `kvstore.migrations.final_weights` reads version 1.
 """
 
@@ -27,7 +29,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 import numpy as np
@@ -40,6 +42,7 @@ from kvstore.values.dtypes import NDArray
 from kvstore.values.state import VALUE
 
 FOLDER = "gradkv-final"
+VERSION: Final = 4
 TRAINED = "trained.safetensors"
 """The name of the exported file with the tensors that are loaded into a model which the user builds."""
 PACK_BYTES = 2**28
@@ -48,7 +51,7 @@ PACK_BYTES = 2**28
 Digest = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
 
 # A path must not be absolute, or contain a `..` component, a NUL or a newline.
-_RelativePath = Annotated[str, msgspec.Meta(pattern=r"^(?!(.*/)?\.\.(/|\Z))[^/\0\n][^\0\n]*\Z")]
+RelativePath = Annotated[str, msgspec.Meta(pattern=r"^(?!(.*/)?\.\.(/|\Z))[^/\0\n][^\0\n]*\Z")]
 _MANIFEST = re.compile(r"round-([0-9]{1,18})\.([0-9a-f]{8})\.manifest(?:-([0-9]{1,18}))?")
 
 
@@ -75,7 +78,7 @@ class File(msgspec.Struct):
     In version 2, a piece that is a digest names a file block-SHA256.
     """
 
-    path: _RelativePath
+    path: RelativePath
     digest: Digest
     pieces: list[Slice | Block | Digest]
 
@@ -88,14 +91,16 @@ class Manifest(msgspec.Struct):
         problem: Why the files are not the model that the script has. It is empty if no problem is known.
         is_floor: Whether the files are the floor, and not the final files.
         inline: Small pieces, such as the configuration. So most floors consist of this file and the trained tensors.
+        companions: What the model needs to prepare its inputs: "tokenizer", "processor", both or neither.
     """
 
-    version: Literal[2, 3]
+    version: Literal[2, 3, 4]
     files: list[File] = []
     source: str = ""
     problem: str = ""
     is_floor: bool = False
     inline: bytes = b""
+    companions: list[str] = []
 
     def packs(self) -> set[str]:
         """Return the names of the packs that the files use."""
@@ -122,16 +127,21 @@ def latest_model(folder: Path) -> tuple[PeriodicCheckpoint, Manifest] | None:
     """
     # Index the complete sets of tensors as their manifests name them, and try the latest manifest first.
     checkpoints = {(found.round, found.job): found for found in complete(parts_in(folder))} if folder.is_dir() else {}
-    problem = "no worker has finished sending the model's files"
+    problem = ""
 
     for _, model_id, path in _manifests(folder):
         if model_id in checkpoints:
             try:
-                return checkpoints[model_id], Manifest.decode(path.read_bytes())
+                manifest = Manifest.decode(path.read_bytes())
             except (OSError, CheckpointError) as error:
                 problem = f"{path} cannot be read: {error}"
+            else:
+                # A later manifest that cannot be read may have said that this model is outdated.
+                manifest.problem = manifest.problem or problem
+                return checkpoints[model_id], manifest
 
-    return (max(checkpoints.values()), Manifest(3, problem=problem)) if checkpoints else None
+    problem = problem or "no worker has finished sending the model's files"
+    return (max(checkpoints.values()), Manifest(VERSION, problem=problem)) if checkpoints else None
 
 
 def trained_tensors(checkpoint: Checkpoint) -> dict[str, NDArray]:
@@ -158,7 +168,7 @@ def write_values(final: PeriodicCheckpoint, part: int, chunks: Sequence[Captured
 
     Earlier models are removed if this completes the model. Raises `CheckpointError`.
     """
-    with _writing(final.folder):
+    with writing(final.folder):
         if not final.part(part).exists():
             write_checkpoint(final.part(part), part_of(job, chunks, {}, {}, ()))
         _remove_replaced(final)
@@ -166,7 +176,7 @@ def write_values(final: PeriodicCheckpoint, part: int, chunks: Sequence[Captured
 
 def write_pack(folder: Path, name: str, blocks: Iterable[bytes]) -> None:
     """Write `blocks` one after another into the pack `name` in `folder`. Raises `CheckpointError`."""
-    with _writing(folder), atomic_write(pack_path(folder, name)) as file:
+    with writing(folder), atomic_write(pack_path(folder, name)) as file:
         file.writelines(blocks)
 
 
@@ -176,7 +186,7 @@ def write_manifest(final: PeriodicCheckpoint, manifest: Manifest) -> None:
     The manifest of a *floor*, the weights of the last round that are stored before the final files, first removes the
     manifests of other models. Raises `CheckpointError`.
     """
-    with _writing(final.folder):
+    with writing(final.folder):
         manifests = _manifests(final.folder)
         if manifest.is_floor:
             # Training has continued since those were written. If the disk is full, none may pass for this model.
@@ -192,14 +202,14 @@ def write_manifest(final: PeriodicCheckpoint, manifest: Manifest) -> None:
 
 
 def write_problem(folder: Path, problem: str) -> None:
-    """Record in the latest manifest why the stored model is not the script's, and clean up after a failed upload.
+    """Record in the latest manifest why the stored model is not the final one, and clean up after a failed upload.
 
     The manifest is written again with `problem`, under the next number. Before that, the packs, tensors and older
     manifests that the stored model does not use are deleted.
 
     Nothing is recorded if no model with files is stored. Raises `CheckpointError`.
     """
-    with _writing(folder):
+    with writing(folder):
         found = latest_model(folder)
         if found is None or not found[1].files:
             return
@@ -251,7 +261,7 @@ def _remove_unused(final: PeriodicCheckpoint, manifest: Manifest) -> None:
 
 
 @contextmanager
-def _writing(folder: Path) -> Iterator[None]:
+def writing(folder: Path) -> Iterator[None]:
     """Create `folder` if needed, and turn an `OSError` in the block into a `CheckpointError`."""
     try:
         folder.mkdir(exist_ok=True)

@@ -22,27 +22,19 @@ Span: TypeAlias = Any
 """A flat NumPy array or tensor of bytes, on any device, or a range of a file. It has a length, and can be sliced."""
 Files: TypeAlias = Mapping[str, Sequence[Span]]
 """The spans of each file, by its relative path."""
-Stamp: TypeAlias = tuple[int, int, int]
-"""A file's inode, size and modification time in nanoseconds, which change when the file is written."""
 
 _MAX_SPAN_BYTES = 2**26
 """The size of the spans into which a file is cut if it is not in the safetensors format."""
-
-
-class FileChangedError(OSError):
-    """Raised when a span is read from a file that has been written since the span was created."""
 
 
 @dataclass(frozen=True)
 class _FileRange:
     """A span that refers to a byte range of a file on disk, and is read on demand.
 
-    The file is not memory-mapped, because a mapped file that shrinks kills the process. `stamp` identifies the file's
-    version.
+    The file is not memory-mapped, because a mapped file that shrinks kills the process.
     """
 
     path: Path
-    stamp: Stamp
     start: int
     stop: int
 
@@ -52,14 +44,11 @@ class _FileRange:
     def __getitem__(self, part: slice) -> _FileRange:
         """Return the sub-range for the slice `part`, without reading the file. The slice's step is ignored."""
         start, stop, _ = part.indices(len(self))
-        return _FileRange(self.path, self.stamp, self.start + start, self.start + stop)
+        return _FileRange(self.path, self.start + start, self.start + stop)
 
     def read(self) -> NDArray:
-        """Read the range into an array of bytes. Raise `FileChangedError` if the file no longer has its stamp."""
-        data = np.fromfile(self.path, np.uint8, count=len(self), offset=self.start)
-        if _stamp(self.path) != self.stamp:
-            raise FileChangedError(f"{self.path} has changed since it was saved")
-        return data
+        """Read the range into an array of bytes."""
+        return np.fromfile(self.path, np.uint8, count=len(self), offset=self.start)
 
 
 def read_span(span: Span) -> NDArray:
@@ -72,44 +61,23 @@ def span_of(data: bytes) -> Span:
     return np.frombuffer(data, np.uint8)
 
 
-def stamps_in(folder: Path) -> dict[Path, Stamp]:
-    """Return the stamp of every file in `folder` and its subfolders, by path. Raises `OSError`."""
-    return {path: _stamp(path) for path in sorted(folder.rglob("*")) if path.is_file()}
+def files_on_disk(folder: Path) -> dict[str, list[Span]]:
+    """Return the spans of the files in `folder` and its subfolders, by their relative paths.
 
-
-def files_on_disk(folder: Path, paths: Iterable[Path]) -> dict[str, list[Span]]:
-    """Return the spans of the files `paths`, by their paths relative to `folder`.
-
-    The spans are lazy byte ranges. Only the files' stamps and the headers of safetensors files are read now.
+    The spans are lazy byte ranges. Only the headers of safetensors files are read now.
 
     Raises `OSError`, and `ValueError` for an invalid safetensors header.
     """
+    paths = (path for path in sorted(folder.rglob("*")) if path.is_file())
     return {path.relative_to(folder).as_posix(): _spans_of_file(path) for path in paths}
-
-
-def with_current_spans(files: Files) -> Files:
-    """Return `files` with fresh spans for the files on disk, which may have been rewritten since.
-
-    Files in memory are unchanged. Raises the same errors as `files_on_disk`.
-    """
-    paths = {name: spans[0].path for name, spans in files.items() if isinstance(spans[0], _FileRange)}
-    return {**files, **{name: _spans_of_file(path) for name, path in paths.items()}}
-
-
-def _stamp(path: Path) -> Stamp:
-    """Return the file's inode, size and modification time in nanoseconds. Raises `OSError`."""
-    status = path.stat()
-    return status.st_ino, status.st_size, status.st_mtime_ns
 
 
 def _spans_of_file(path: Path) -> list[Span]:
     """Cut a file into spans: the header and each tensor of a safetensors file, or else parts of a fixed size.
 
-    The spans are `_FileRange`s with the file's current stamp, and only a safetensors header is read now. The fixed size
-    is `_MAX_SPAN_BYTES`. An empty file has one empty span.
+    The fixed size is `_MAX_SPAN_BYTES`. An empty file has no spans.
     """
-    stamp = _stamp(path)
-    whole = _FileRange(path.absolute(), stamp, 0, stamp[1])
+    whole = _FileRange(path.absolute(), 0, path.stat().st_size)
 
     starts: Iterable[int] = range(0, len(whole), _MAX_SPAN_BYTES)
     if path.suffix == ".safetensors":
@@ -120,5 +88,4 @@ def _spans_of_file(path: Path) -> list[Span]:
         header.pop("__metadata__", None)
         starts = (header_end + tensor["data_offsets"][0] for tensor in header.values())
 
-    # An empty file has a span too, so that reading it notices if another process is about to fill it.
-    return [whole[start:stop] for start, stop in pairwise(sorted({0, len(whole), *starts}))] or [whole]
+    return [whole[start:stop] for start, stop in pairwise(sorted({0, len(whole), *starts}))]

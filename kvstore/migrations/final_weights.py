@@ -1,15 +1,19 @@
-"""Reads version 1 of the final model, which 0.8.0 wrote to DIR/final: trained tensors, and a description of them."""
+"""Reads version 1 of the final model, and checks the files of versions 2 and 3, which no worker has verified.
+
+0.8.0 wrote version 1 to DIR/final. It has the trained tensors, and a description of them.
+"""
 
 from __future__ import annotations
 
 import zlib
+from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Literal
 
 import msgspec
 
-from kvstore.checkpoint.final import TRAINED, Manifest, trained_tensors, write_tensors
+from kvstore.checkpoint.final import TRAINED, Manifest, Slice, trained_tensors, write_tensors
 from kvstore.checkpoint.periodic import PeriodicCheckpoint
 from kvstore.errors import CheckpointError
 from kvstore.values.dtypes import NDArray
@@ -51,6 +55,20 @@ class FinalModelV1Description(msgspec.Struct):
             return TRAINED, values
         name = "adapter_model.safetensors" if "adapter_config.json" in self.configs else "model.safetensors"
         return name, {self.names[key]: array for key, array in values.items()}
+
+
+def unverified_tensors(manifest: Manifest, values: Mapping[str, NDArray]) -> dict[str, NDArray]:
+    """Return those of the servers' `values` whose bytes are not all in the files of `manifest`."""
+    pieces = (piece for file in manifest.files for piece in file.pieces if isinstance(piece, Slice))
+    sizes = {(str(piece.key), piece.start): piece.stop - piece.start for piece in pieces}
+    used: Counter[str] = Counter()
+    for (key, _), size in sizes.items():
+        used[key] += size
+
+    # Of several equal values, the files refer only to the first.
+    checksums = {key: zlib.crc32(value.tobytes()) for key, value in values.items()}
+    held = {checksums[key] for key, value in values.items() if used[key] >= value.nbytes}
+    return {key: value for key, value in values.items() if checksums[key] not in held}
 
 
 def export(final: PeriodicCheckpoint, output: Path) -> Manifest:

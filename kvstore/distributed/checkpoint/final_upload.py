@@ -9,16 +9,18 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+import msgspec
 import numpy as np
 
 from kvstore.checkpoint.final import PACK_BYTES, Block, File, Manifest, Slice
 from kvstore.checkpoint.final_files import Files, Span, read_span
+from kvstore.checkpoint.model_layout import ModelLayout
 from kvstore.distributed.calls import OperationRunner
 from kvstore.distributed.checkpoint.periodic import WRITE_TIMEOUT
 from kvstore.distributed.group import PIECE_BYTES
 from kvstore.distributed.operation import Request
-from kvstore.distributed.settings import to_all_servers
 from kvstore.network.messages import WriteFinal
+from kvstore.network.wire import to_frames
 from kvstore.runtime.state_machine import server_address
 from kvstore.shared_types import Key
 from kvstore.values.dtypes import NDArray
@@ -51,6 +53,8 @@ class FinalUpload:
         self._current_round = current_round
         self._stored: dict[bytes, Block] = {}
         """The blocks in the servers' packs, by their SHA-256."""
+        self._used_packs: set[str] = set()
+        """The packs of the latest manifest that this worker has sent."""
 
     def forget(self) -> None:
         """Forget the uploaded blocks and the `before_leaving` callback, since another upload replaces ours."""
@@ -73,13 +77,18 @@ class FinalUpload:
         manifest.files = [packer.add_file(path, spans) for path, spans in files.items()]
         manifest.inline = bytes(packer.inline)
         self._send_packs(packer.packs)
+        self._used_packs = manifest.packs()
 
         # Ask the servers to write their values and the manifest, which are identified by round and checksum.
         checksum = 0
         for value in values.values():
             checksum = zlib.crc32(value.reshape(-1).view(np.uint8).data, checksum)
         model_id = {"round": self._current_round(), "name": checksum}
-        value_requests = to_all_servers(self._num_servers, self._message("values", keys=list(values), **model_id))
+        keys = to_frames(list(values))
+        value_requests = [
+            Request(server_address(server), self._message("values", **model_id), keys, size=sum(map(len, keys)))
+            for server in range(self._num_servers)
+        ]
         manifest_request = self._request("manifest", manifest.encode(), **model_id)
 
         if manifest.is_floor:
@@ -91,19 +100,19 @@ class FinalUpload:
             # The manifest completes the model, so it is sent only after all servers have written their values.
             self._calls.run("writing the final weights", value_requests, WRITE_TIMEOUT)
             self._calls.run("completing the final model", [manifest_request], WRITE_TIMEOUT)
-
-            # Remember only the blocks of the packs that the new manifest uses.
-            kept_packs = manifest.packs()
-            self._stored = {digest: block for digest, block in stored.items() if block.pack in kept_packs}
+            self._keep_used(stored)
 
     def report_problem(self, problem: str) -> None:
-        """Send server 0 the reason why the stored model is not the script's, for `gradkv export` to show.
-
-        This also forgets the uploaded blocks, and waits for the server's answer.
-        """
-        self._stored = {}
+        """Send server 0 the reason why the stored model is not the final one, and wait for its answer."""
+        self._keep_used(self._stored)
         request = self._request("problem", problem.encode(errors="replace"))
         self._calls.run("completing the final model", [request], WRITE_TIMEOUT)
+
+    def report_training(self, layout: ModelLayout) -> None:
+        """Send server 0 the layout of the model that is being trained, which also outdates a stored final model."""
+        self._keep_used(self._stored)
+        request = self._request("layout", msgspec.json.encode(layout))
+        self._calls.run("describing the model's files", [request], WRITE_TIMEOUT)
 
     def before_leaving(self, callback: Callable[[FinalUpload], None]) -> None:
         """Register `callback` to run if this worker leaves the job cleanly, and no later upload has begun.
@@ -111,6 +120,10 @@ class FinalUpload:
         It is called with this object, and replaces any earlier callback.
         """
         self._calls.before_leaving = lambda: callback(self)
+
+    def _keep_used(self, stored: Mapping[bytes, Block]) -> None:
+        """Remember only those of the `stored` blocks that the latest manifest uses. Server 0 removes the others."""
+        self._stored = {digest: block for digest, block in stored.items() if block.pack in self._used_packs}
 
     def _send_packs(self, packs: Mapping[str, list[Span]]) -> None:
         """Send each pack's blocks to server 0, then a request that completes the pack, and await the answers."""

@@ -483,18 +483,18 @@ class WriteFinal(WorkerRequest, frozen=True, kw_only=True, tag="write_final"):
 
     | content | what the server does | name |
     |---|---|---|
-    | values | writes the current values of `keys` | a checksum of those values |
+    | values | writes the current values of the keys that the frames list | a checksum of those values |
     | block | keeps the frame as block `number` of a pack | the pack's name, read as hexadecimal |
     | pack | writes that pack, which has `number` blocks | the same |
     | manifest | writes the frame as the manifest | the checksum of the values that it uses |
     | problem | adds the frame's text to the latest manifest | none |
+    | layout | writes the frame as the model's layout, and marks the latest manifest as outdated | none |
     """
 
-    content: Literal["values", "block", "pack", "manifest", "problem"]
+    content: Literal["values", "block", "pack", "manifest", "problem", "layout"]
     round: Count = 0
     name: Count = 0
     number: Count = 0
-    keys: list[Key] = []
 
 
 class State(Tagged, frozen=True, kw_only=True, tag="state"):

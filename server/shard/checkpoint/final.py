@@ -10,10 +10,13 @@ from functools import partial
 from pathlib import Path
 
 from kvstore.checkpoint import final
+from kvstore.checkpoint.model_layout import write_layout
 from kvstore.checkpoint.periodic import CapturedChunk, PeriodicCheckpoint, job_hash
 from kvstore.errors import CheckpointError
 from kvstore.network.messages import WriteFinal
+from kvstore.network.wire import from_frames
 from kvstore.server.shard.shard import Shard
+from kvstore.shared_types import Key
 from kvstore.values.state import VALUE
 
 
@@ -32,7 +35,7 @@ class FinalWriter:
     def receive(self, message: WriteFinal, data: bytes, folder: Path, job: str, server: int) -> Callable[[], None]:
         """Handle a `WriteFinal` request, and return a function that does its file write, possibly on another thread.
 
-        Depending on `message.content`, that writes this server's values, the manifest, a problem report or a pack. A
+        Depending on `message.content`, that writes this server's values, the manifest, a problem, a layout or a pack. A
         "block" of a pack is only buffered. `data` is the message's payload, and `server` is this server's rank.
 
         Raises:
@@ -41,12 +44,15 @@ class FinalWriter:
         target = PeriodicCheckpoint(folder, message.round, job_hash(f"{job}/{message.name}"), self._num_servers)
         match message.content:
             case "values":
-                return partial(final.write_values, target, server, self._chunks(message), job_hash(job))
+                chunks = self._chunks(from_frames([data], list[Key]))
+                return partial(final.write_values, target, server, chunks, job_hash(job))
             case "manifest":
                 return partial(final.write_manifest, target, final.Manifest.decode(data))
             case "problem":
                 self._blocks = {}
                 return partial(final.write_problem, folder, data.decode(errors="replace"))
+            case "layout":
+                return partial(write_layout, folder, data)
             case "block":
                 if message.name != self._pack:  # Any remaining blocks belong to a worker that was lost.
                     self._pack = message.name
@@ -56,15 +62,15 @@ class FinalWriter:
             case "pack":
                 return partial(final.write_pack, folder, f"{message.name:x}", self._take_blocks(message))
 
-    def _chunks(self, message: WriteFinal) -> list[CapturedChunk]:
-        """Return the values of this server's chunks of the keys in `message`, without optimizer state.
+    def _chunks(self, keys: list[Key]) -> list[CapturedChunk]:
+        """Return the values of this server's chunks of `keys`, without optimizer state.
 
         The arrays are the chunks' current values, and not copies. Keys that are not stored here are skipped.
         """
         stored = self._shard.stored
         return [
             CapturedChunk(key, stored[key].shape, chunk.start, 0, {VALUE: chunk.value})
-            for key in message.keys
+            for key in keys
             if key in stored
             for chunk in stored[key].chunks.values()
         ]

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import filecmp
 import logging
+import re
+import shutil
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -11,23 +14,25 @@ from functools import partial
 from pathlib import Path
 from typing import TypeAlias
 
+from kvstore.bindings.torch.local_steps.checkpoint.checkpoint_layout import layout_of
 from kvstore.bindings.torch.local_steps.checkpoint.floor import Contents, as_files, floor_contents, gather_untrained
 from kvstore.bindings.torch.local_steps.checkpoint.model_files import (
+    companions_of,
     pretrained_model,
     save_pretrained,
-    save_trained,
-    saves_frozen_base,
+    save_tensors,
+    trained_state,
 )
-from kvstore.bindings.torch.local_steps.checkpoint.overrides import is_overridden
-from kvstore.bindings.torch.local_steps.checkpoint.script_saves import ScriptSaves
+from kvstore.bindings.torch.local_steps.checkpoint.verification import complete_files
 from kvstore.bindings.torch.local_steps.checkpoint.watched_weights import WatchedWeights, changing_tensors
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica.layout import Layout
 from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
 from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
 from kvstore.bindings.torch.model.parameters import Parameters, refused
-from kvstore.checkpoint.final import TRAINED, Manifest
-from kvstore.checkpoint.final_files import FileChangedError, Files, files_on_disk, stamps_in, with_current_spans
+from kvstore.checkpoint.final import TRAINED, VERSION, Manifest
+from kvstore.checkpoint.final_files import files_on_disk
+from kvstore.checkpoint.model_layout import run_number
 from kvstore.distributed.checkpoint.final_upload import FinalUpload
 from kvstore.errors import KVStoreError
 
@@ -36,24 +41,17 @@ log = logging.getLogger("kvstore")
 Save: TypeAlias = Callable[[str], str]
 """Writes the model into a folder, and returns the words with which `gradkv export` describes the files."""
 
-_OF_SCRIPT = "the files that the script has saved with its own method"
-"""The description that `gradkv export` gives of files that the script's own save method has written."""
-_NOT_SENT = "the model was not sent to the first machine for `gradkv export`: %s"
-_MAX_RETRIES = 2
-"""How often an upload is repeated because the script's files changed while they were read."""
+_WEIGHTS = re.compile(r"(adapter_|pytorch_)?model(-.*)?\.(safetensors|bin)")
+"""Matches the names of the files in which transformers and PEFT look for a folder's weights."""
+_REGISTERED = "registered"
+"""The subfolder for the files of `register_export`, if they contain other weights than the library's files."""
 
 
-def registered_save(save: Callable[[str], object]) -> Save:
-    """Wrap the argument of `register_export` as a `Save`. Raises `ParameterError` if it is not callable."""
+def registered_save(save: Callable[[str], object]) -> Callable[[str], object]:
+    """Return the argument of `register_export`. Raises `ParameterError` if it is not callable."""
     if not callable(save):
         raise refused("save", repr(save), "a function that writes the model into the folder that it is given")
-
-    def save_and_describe(folder: str) -> str:
-        """Call the script's function on `folder`, and return the fixed description of its files."""
-        save(folder)
-        return "the files that the script has chosen with register_export"
-
-    return save_and_describe
+    return save
 
 
 class _Offer(Enum):
@@ -69,14 +67,10 @@ class FinalModelUploader:
 
     The *floor* is the weights and configuration, sent from memory; see `kvstore.checkpoint.final`. Every process must
     make the same calls. Failures are logged and not raised, because the script has yet to save its own copy. The final
-    files come from the first of these that exists:
-
-    1. `registered`, the function that the script has passed to `register_export`.
-    2. `script_saves`, if a method that the script has overridden has saved these very weights.
-    3. `framework_save`.
-    4. `save_by_default`.
+    files are those of `framework_save` or else `save_by_default`, which are verified, and those of `registered`.
 
     Attributes:
+        registered: The function that the script has passed to `register_export`.
         is_deferred: Whether the framework has yet to choose its final weights, so that this replica sends only the
             floor.
         weights: Watches the weights of the last upload. It outlives this object, and has to be closed separately.
@@ -85,8 +79,8 @@ class FinalModelUploader:
     def __init__(
         self, layout: Layout, link: WorkerLink, parameters: Parameters, steps: ReplicaSteps, group_spans_replicas: bool
     ) -> None:
-        """Start with no save function and nothing uploaded. No save method is watched until `send`."""
-        self.registered: Save | None = None
+        """Start with no save function and nothing uploaded."""
+        self.registered: Callable[[str], object] | None = None
         self.framework_save: Save | None = None
         self.is_deferred = False
         self._layout = layout
@@ -100,11 +94,11 @@ class FinalModelUploader:
         self._floor_steps: int | None = None
         """The steps that this process had taken at the last `send`."""
 
-        # The round and the save function of the last final files.
-        self._last_sent: tuple[int, Save | None] | None = None
-        self._is_uploader = False
-        """Whether this worker was the last one to be elected. Only that worker uploads the files of `script_saves`."""
-        self.script_saves = ScriptSaves(parameters, self._is_first, after_save=self._send_script_files)
+        self._described: set[str] | None = None
+        """The names of the trained tensors when `after_step` last acted, or None if it has not since `send`."""
+
+        # The round and the save functions of the last final files.
+        self._last_sent: tuple[int, object, object] | None = None
         self.weights = WatchedWeights()
 
     @property
@@ -123,6 +117,24 @@ class FinalModelUploader:
         """
         return self._steps.steps_taken == self._floor_steps
 
+    def after_step(self) -> None:
+        """Tell the first machine that the model is being trained, and how its checkpoints can be exported.
+
+        A final model that it has stored then no longer passes for the job's result. Only the first worker sends this:
+        after its first step, after the first that follows `finish`, and when the trained tensors have changed.
+        """
+        worker = self._link.worker
+        if worker is None or not self.is_enabled or self._parameters.tensors.keys() == self._described:
+            return
+
+        self._described = set(self._parameters.tensors)
+        store = worker.kvstore
+        if store.rank == min(self._link.status.workers, default=store.rank):
+            with _logging_failure():
+                layout = layout_of(self._parameters, run_number(store.checkpoints.library_state.training_run))
+                with store.checkpoints.steps.final_upload() as upload:
+                    upload.report_training(layout)
+
     def send(self) -> None:
         """Upload the floor if the model has trained since the last call, and the final files if they have changed.
 
@@ -130,37 +142,39 @@ class FinalModelUploader:
         """
         has_trained = not self.is_finished
         self._floor_steps = self._steps.steps_taken
+        self._described = None
         if not self.is_enabled:
             return
 
-        # New training outdates the earlier final files. If the script has overridden `save_pretrained`, record its
-        # calls.
+        # New training outdates the earlier final files.
         if has_trained:
             self._last_sent = None
-        model = pretrained_model(self._parameters)
-        if model is not None and is_overridden(model, "save_pretrained"):
-            self.script_saves.watch(model, "save_pretrained")
 
         # The floor is sent first, so that a model exists even if the final files fail.
         self._upload_in_turn(self._send_floor, is_needed=has_trained, needs_whole_group=False)
 
-        # A script's way to save may have collectives over the whole process group.
+        # The function of `register_export` may have collectives over the whole process group.
         self._upload_in_turn(self._send_final_files, self._has_new_model(), self._group_spans_replicas)
 
-    def save_by_default(self, folder: str) -> str:
+    def save_by_default(self, folder: str, with_frozen: bool = False) -> str:
         """Save the model into `folder` with `save_pretrained` if it has that, or else as its trained state dict.
 
-        All processes that hold shards must call this. It returns the description of the files, as a `Save` does.
+        In the second case, `with_frozen` also writes the whole state dict to `model.safetensors`. All processes that
+        hold shards must call this. It returns the description of the files, as a `Save` does.
         """
         if (model := pretrained_model(self._parameters)) is not None:
             save_pretrained(model, folder, self._is_first)
             return "the files of model.save_pretrained"
-        save_trained(self._parameters, self._modified_frozen(), folder, self._is_first)
-        return "its state dict, without the frozen parameters that training has not changed"
+
+        save_tensors(trained_state(self._parameters, self._modified_frozen()), Path(folder, TRAINED), self._is_first)
+        if not with_frozen:
+            return "its state dict, without the frozen parameters that training has not changed"
+        whole = trained_state(self._parameters, self._parameters.frozen)
+        save_tensors(whole, Path(folder, "model.safetensors"), self._is_first)
+        return f"its state dict in model.safetensors, and without the unchanged frozen parameters in {TRAINED}"
 
     def close(self) -> None:
-        """Stop watching the script's save methods, and drop the save functions."""
-        self.script_saves.close()
+        """Drop the save functions."""
         self.registered = self.framework_save = self._last_sent = None
 
     def _upload_in_turn(
@@ -183,7 +197,6 @@ class FinalModelUploader:
         # Each pass elects the lowest ready rank. A replica that fails withdraws its offer, so the next one is tried.
         while (sender_index := self._layout.replica.leader_value(worker and _next_sender(worker, offer))) is not None:
             is_sender = sender_index == self._layout.index
-            self._is_uploader = is_sender and worker is not None
             if worker is not None and not is_sender:
                 with suppress(KVStoreError), worker.kvstore.checkpoints.steps.final_upload() as final_upload:
                     final_upload.forget()
@@ -216,13 +229,10 @@ class FinalModelUploader:
     def _floor_contents(self, is_first_pass: bool) -> Contents:
         """Return the floor's files for the first pass, without frozen parameters, or for the second pass.
 
-        The second pass has the modified frozen parameters, and all others too unless the script chooses its own files.
         If the first pass fails, it falls back to the trained tensors alone.
         """
         if not is_first_pass:
-            # A script that chooses its files may leave out a frozen base, which could take hours to send.
-            with_frozen = self.registered is None and not self.script_saves.has_overrides
-            return floor_contents(self._parameters, with_frozen, self._modified_frozen())
+            return floor_contents(self._parameters, with_frozen=True, modified=self._modified_frozen())
 
         try:
             return floor_contents(self._parameters, with_frozen=False)
@@ -234,7 +244,7 @@ class FinalModelUploader:
         if sender is None:
             return
 
-        # The description lists the weight and configuration files. The manifest's first argument is its format version.
+        # The description lists the weight and configuration files.
         source = ", ".join(path for path in contents if path.endswith((".safetensors", "config.json")))
         checkpoints = sender.kvstore.checkpoints.steps
         global_weights = checkpoints.global_weights()
@@ -242,7 +252,7 @@ class FinalModelUploader:
             upload.send(
                 global_weights,
                 as_files(contents, self._parameters, global_weights),
-                Manifest(3, source=source, is_floor=True),
+                Manifest(VERSION, source=source, is_floor=True),
             )
 
     def _modified_frozen(self) -> list[str]:
@@ -260,26 +270,18 @@ class FinalModelUploader:
         if worker is None or not self._is_first or self.is_deferred:
             return False
 
-        # In place of the script's override, the library would send a frozen base.
-        uses_override = self.registered is None and self.script_saves.has_overrides
-        if uses_override and saves_frozen_base(self._parameters) and not self.script_saves.files_of_present_model():
-            return False
-
         # The upload is repeated only for another round, another save function, or weights that the script has changed.
-        current = worker.kvstore.round, self.registered or self.framework_save
+        current = worker.kvstore.round, self.registered, self.framework_save
         if current == self._last_sent and not self.weights.have_changed():
             return False
         self._last_sent = current
-        self._watch_weights()
-        return True
 
-    def _watch_weights(self) -> None:
-        """Fingerprint the current weights in `weights`, which holds them for as long as the model lives."""
         module = self._parameters.module
         self.weights.watch(changing_tensors(self._parameters), owner=self if module is None else module)
+        return True
 
     def _send_final_files(self, sender: LocalStepsWorker | None) -> bool:
-        """Save the model under TMPDIR, unless the script has saved it, and upload the files through `sender`.
+        """Save the model under TMPDIR, verify the files, and upload them through `sender`.
 
         Returns:
             Whether this process has uploaded them. It is False without a `sender`, and after a failure, which is
@@ -287,60 +289,82 @@ class FinalModelUploader:
         """
         replica = self._layout.replica
         with ExitStack() as stack, _logging_failure(sender):
-            files = self.script_saves.files_of_present_model()
-            source = _OF_SCRIPT
-
-            # The leader decides for all processes whether the script's files serve. Otherwise each saves into a
-            # temporary folder, which lives until the upload has ended.
-            if not replica.leader_value(bool(files) and self.registered is None):
-                try:
-                    make_folder = partial(
-                        tempfile.TemporaryDirectory, prefix="gradkv-model-", ignore_cleanup_errors=True
-                    )
-                    folder = replica.run_on_all_ranks(lambda: stack.enter_context(make_folder()))[replica.position]
-                    source = (self.registered or self.framework_save or self.save_by_default)(folder)
-                    files = files_on_disk(Path(folder), stamps_in(Path(folder)))
-                    if sender is not None and not files:
-                        raise FileNotFoundError("no file was written there")
-                except Exception as error:
-                    message = f"worker {self._layout.index} could not save it under TMPDIR: {error!r:.400}"
-                    raise KVStoreError(message) from error
+            # Each process saves into a temporary folder, which lives until the upload has ended.
+            try:
+                make_folder = partial(tempfile.TemporaryDirectory, prefix="gradkv-model-", ignore_cleanup_errors=True)
+                root = Path(replica.run_on_all_ranks(lambda: stack.enter_context(make_folder()))[replica.position])
+                source = self._save(root / "model", root / _REGISTERED, sender is not None)
+                files = files_on_disk(root / "model")
+            except Exception as error:
+                message = f"worker {self._layout.index} could not save it under TMPDIR: {error!r:.400}"
+                raise KVStoreError(message) from error
 
             if sender is not None:
-                self._upload_final_files(sender, files, source)
+                manifest = Manifest(
+                    VERSION, source=source, companions=companions_of(pretrained_model(self._parameters))
+                )
+                checkpoints = sender.kvstore.checkpoints.steps
+                global_weights = checkpoints.global_weights()
+                with checkpoints.final_upload() as upload:
+                    upload.send(global_weights, files, manifest)
+                    upload.before_leaving(partial(_report_change, self.weights))
                 return True
         return False
 
-    def _upload_final_files(self, sender: LocalStepsWorker, files: Files, source: str) -> None:
-        """Upload `files` as the final model, and check at exit whether the script has changed the weights since.
+    def _save(self, folder: Path, registered_folder: Path, is_sender: bool) -> str:
+        """Write the final files into the new `folder`, and return their description. The whole replica must call this.
 
-        `source` describes the files for `gradkv export`.
+        The function of `register_export` gets the new `registered_folder`, whose files the sender then moves.
         """
-        checkpoints = sender.kvstore.checkpoints.steps
-        global_weights = checkpoints.global_weights()
-        with checkpoints.final_upload() as upload:
-            upload.send(global_weights, files, Manifest(3, source=source))
-            upload.before_leaving(partial(_report_change, self.weights))
+        replica = self._layout.replica
+        folder.mkdir()
+        registered_folder.mkdir()
 
-    def _send_script_files(self, files: Files) -> None:
-        """Upload the `files` that an overridden save method has just written, if the run is over.
+        # The library saves first, since the script's function may merge an adapter or swap in a moving average.
+        try:
+            source: str = replica.run_on_all_ranks(partial(self.framework_save or self.save_by_default, str(folder)))[0]
+            is_writing = replica.leader_value(is_sender)
+            if is_writing and (added := complete_files(self._parameters, self._modified_frozen(), folder, replica)):
+                source += f", with the trained tensors that those omit ({len(added)}, such as {added[0]!r})"
+        finally:
+            # After a failure too, because other replicas may be waiting in this function's collectives.
+            if self.registered is not None:
+                self.registered(str(registered_folder))
 
-        Only the last elected uploader does so, and only without `register_export`. The other workers take no part. If
-        other processes could be waiting for this one, the upload is postponed until it leaves the job.
-        """
-        worker = self._link.worker
-        is_over = self.is_finished and not self.is_deferred
-        if worker is None or not (is_over and self._is_uploader) or self.registered is not None:
-            return
+        if self.registered is not None and is_sender:
+            source += _add_registered(registered_folder, folder)
+        return source
 
-        self._watch_weights()
-        if self._layout.replica.size == 1 and not self._group_spans_replicas:
-            with _logging_failure(worker):
-                _send_as_they_are(files, partial(self._upload_final_files, worker, source=_OF_SCRIPT))
-        else:
-            # The other processes may wait in a collective, which would time out during a long upload.
-            with _logging_failure(), worker.kvstore.checkpoints.steps.final_upload() as upload:
-                upload.before_leaving(partial(_send_late, files))
+
+def _add_registered(registered: Path, folder: Path) -> str:
+    """Move the files in `registered` into `folder`, and return the words that describe them for `gradkv export`.
+
+    They replace files of the same name. But if they would change the model that `folder` loads, as the weights of a
+    moving average or a merged adapter would, all of them go into a subfolder.
+    """
+    paths = [path.relative_to(registered) for path in registered.rglob("*") if path.is_file()]
+    if not paths:
+        raise FileNotFoundError("no file was written by the function of register_export")
+
+    has_library_weights = any(_WEIGHTS.fullmatch(path.name) for path in folder.iterdir())
+
+    def changes_model(path: Path) -> bool:
+        """Return whether the registered file at `path` would change the model that `folder` loads."""
+        if str(path) == "config.json" and has_library_weights:
+            return b'"model_type"' not in (registered / path).read_bytes()  # It is not a configuration of transformers.
+        if (folder / path).exists():
+            return path.suffix == ".safetensors" and not filecmp.cmp(registered / path, folder / path, shallow=False)
+        return has_library_weights and bool(_WEIGHTS.fullmatch(str(path)))
+
+    is_apart = any(map(changes_model, paths))
+    target = folder / _REGISTERED if is_apart else folder
+    for path in paths:
+        (target / path).parent.mkdir(parents=True, exist_ok=True)
+        shutil.move(registered / path, target / path)
+
+    if is_apart:
+        return f". The files of register_export would load as another model, so they are in the subfolder {_REGISTERED}"
+    return ", and the files of register_export"
 
 
 @contextmanager
@@ -350,33 +374,10 @@ def _logging_failure(sender: LocalStepsWorker | None = None) -> Iterator[None]:
         yield
     except Exception as error:
         problem = str(error) if isinstance(error, KVStoreError | OSError) else f"{error!r:.400}"
-        log.warning(_NOT_SENT, problem)
+        log.warning("the model was not sent to the first machine for `gradkv export`: %s", problem)
         if sender is not None:
             with suppress(KVStoreError), sender.kvstore.checkpoints.steps.final_upload() as upload:
                 upload.report_problem(problem)
-
-
-def _send_as_they_are(files: Files, send: Callable[[Files], None]) -> None:
-    """Call `send` with the current contents of `files`, and retry up to `_MAX_RETRIES` times if they change.
-
-    The script, or a worker that shares its folder, may have written the files again.
-    """
-    for _ in range(_MAX_RETRIES):
-        with suppress(FileChangedError, ValueError):  # A file that is being written may lack its header.
-            return send(with_current_spans(files))
-
-    # The last attempt lets its error through.
-    return send(with_current_spans(files))
-
-
-def _send_late(files: Files, upload: FinalUpload) -> None:
-    """Upload the script's `files` while the worker leaves the job, and log and report a failure."""
-    try:
-        _send_as_they_are(files, lambda current: upload.send({}, current, Manifest(3, source=_OF_SCRIPT)))
-    except (KVStoreError, OSError, ValueError) as error:
-        log.warning(_NOT_SENT, error)
-        with suppress(KVStoreError):
-            upload.report_problem(str(error))
 
 
 def _report_change(weights: WatchedWeights, upload: FinalUpload) -> None:
@@ -393,12 +394,8 @@ def _next_sender(worker: LocalStepsWorker, offer: _Offer) -> int | None:
 
     The result is None if a worker has already succeeded, if none is ready, or if the collective fails, which is logged.
     """
-    try:
+    with _logging_failure():
         offers = worker.kvstore.group_at_round().all_gather(offer, "sending the final model", _Offer)
-    except KVStoreError as error:
-        log.warning("the first machine may lack the model for `gradkv export`: %s", error)
-        return None
-
-    if _Offer.SENT in offers.values():
-        return None
-    return min((rank for rank in offers if offers[rank] is _Offer.READY), default=None)
+        if _Offer.SENT not in offers.values():
+            return min((rank for rank in offers if offers[rank] is _Offer.READY), default=None)
+    return None

@@ -17,15 +17,18 @@ import numpy as np
 
 import torch
 from kvstore.bindings.torch.local_steps.checkpoint.model_files import (
+    ADAPTER_WEIGHTS,
+    base_layer_tensors,
     has_adapters,
     is_peft_model,
+    library_state,
     on_host,
     pretrained_model,
     saves_frozen_base,
+    trained_outside,
     trained_state,
     without_ties,
 )
-from kvstore.bindings.torch.local_steps.checkpoint.overrides import library_method
 from kvstore.bindings.torch.model.parameters import Parameters, is_sharded
 from kvstore.checkpoint.final import TRAINED
 from kvstore.checkpoint.final_files import Files, Span, span_of
@@ -56,15 +59,18 @@ def floor_contents(parameters: Parameters, with_frozen: bool, modified: Collecti
     if model is None:
         return {TRAINED: trained_state(parameters, modified)}
 
-    # Some scripts replace `state_dict` by one that has only the adapter, under the names of its file.
-    state = (library_method(model, "state_dict") or model.state_dict)(keep_vars=True)
+    state = library_state(model)
     if has_adapters(model):
-        return _adapter_contents(model, state, with_frozen)
+        trained_ids = {*parameters.names, *(id(parameters.frozen[name]) for name in modified)}
+        contents = adapter_contents(model, state, trained_ids, with_frozen)
+    elif with_frozen or not saves_frozen_base(parameters):
+        contents = configuration(model) | {"model.safetensors": without_ties(state)}
+    else:
+        return configuration(model) | {TRAINED: trained_state(parameters, modified)}
 
-    contents = _configuration(model)
-    if with_frozen or not saves_frozen_base(parameters):
-        return contents | {"model.safetensors": without_ties(state)}
-    return contents | {TRAINED: trained_state(parameters, modified)}
+    if outside := trained_outside(parameters, state):
+        contents[TRAINED] = outside
+    return contents
 
 
 def gather_untrained(contents: Contents, parameters: Parameters, is_sender: bool) -> None:
@@ -101,14 +107,16 @@ def as_files(contents: Contents, parameters: Parameters, values: Mapping[Key, ND
     return files
 
 
-def _configuration(model: Any) -> Contents:
+def configuration(model: Any) -> Contents:
     """Return the text files of a whole transformers model: its configurations, and any remote code that it uses."""
     config = copy.deepcopy(model.config)
     config.architectures = [type(model).__name__.removeprefix("FSDP")]
     config.dtype = model.dtype
     contents: Contents = {"config.json": config.to_json_string()}
     if model.can_generate():
-        contents["generation_config.json"] = model.generation_config.to_json_string()
+        generation = copy.copy(model.generation_config)
+        generation.compile_config = None  # transformers neither saves nor loads it.
+        contents["generation_config.json"] = generation.to_json_string()
 
     # The configuration of a model with remote code names the files that define its classes.
     classes = (*type(model).__mro__, type(config))
@@ -120,11 +128,14 @@ def _configuration(model: Any) -> Contents:
     return contents
 
 
-def _adapter_contents(model: Any, state: Mapping[str, Tensor], with_frozen: bool) -> Contents:
+def adapter_contents(
+    model: Any, state: Mapping[str, Tensor], trained_ids: Collection[int], with_frozen: bool
+) -> Contents:
     """Return the configuration and weights of each adapter, at the paths where `save_pretrained` puts them.
 
     A PEFT model gives all its adapters, and one of transformers only the first active one. PEFT picks the tensors from
-    `state`, and may include the embeddings only if `with_frozen`.
+    `state`, and may include the embeddings only if `with_frozen`. The base model's tensors that have `trained_ids` are
+    added.
     """
     is_peft = is_peft_model(model)
     contents: Contents = {}
@@ -143,7 +154,8 @@ def _adapter_contents(model: Any, state: Mapping[str, Tensor], with_frozen: bool
         save_embeddings = "auto" if with_frozen else False
         tensors = sys.modules["peft"].get_peft_model_state_dict(model, dict(state), name, False, save_embeddings)
         prefix = "" if is_peft else "base_model.model."
-        contents[f"{folder}adapter_model.safetensors"] = {prefix + key: tensor for key, tensor in tensors.items()}
+        picked = {prefix + key: tensor for key, tensor in tensors.items()}
+        contents[folder + ADAPTER_WEIGHTS] = base_layer_tensors(model, state, trained_ids) | picked
     return contents
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Collection, Mapping
 from pathlib import Path
@@ -13,22 +14,69 @@ from kvstore.bindings.torch.internals import has_added_adapter, local_part
 from kvstore.bindings.torch.local_steps.checkpoint.overrides import library_method
 from kvstore.bindings.torch.local_steps.replica.shards import all_gather
 from kvstore.bindings.torch.model.parameters import Parameters, is_sharded
-from kvstore.checkpoint.final import TRAINED
 from torch import Tensor, nn
+
+ADAPTER_WEIGHTS = "adapter_model.safetensors"
+_COMPANIONS = {
+    "input_ids": "tokenizer",
+    "decoder_input_ids": "tokenizer",
+    "pixel_values": "processor",
+    "input_features": "processor",
+    "input_values": "processor",
+}
+"""What prepares each input of a transformers model, by the name of the argument of its `forward`."""
 
 
 def pretrained_model(parameters: Parameters) -> Any:
-    """Return the outermost model of transformers or PEFT that has all trained parameters, or None."""
+    """Return the outermost model of transformers or PEFT that has all the module's trained parameters, or None."""
     modeling = sys.modules.get("transformers.modeling_utils")
     if modeling is None or parameters.module is None:
         return None
 
-    # `parameters.names` is keyed by the ids of the trained tensors.
+    # `parameters.names` is keyed by the ids of the trained tensors, which may include some outside of the module.
+    trained_ids = parameters.names.keys() & set(map(id, parameters.module.parameters()))
     for module in parameters.module.modules():
         is_pretrained = isinstance(module, modeling.PreTrainedModel) or is_peft_model(module)
-        if is_pretrained and parameters.names.keys() <= set(map(id, module.parameters())):
+        if is_pretrained and trained_ids <= set(map(id, module.parameters())):
             return module
     return None
+
+
+def companions_of(model: Any) -> list[str]:
+    """Return what a result of `pretrained_model` needs to prepare its inputs: "processor", "tokenizer" or both."""
+    if model is None:
+        return []
+    base = model.get_base_model() if is_peft_model(model) else model
+    return sorted(
+        {_COMPANIONS[name] for name in inspect.signature(type(base).forward).parameters if name in _COMPANIONS}
+    )
+
+
+def library_state(model: Any) -> dict[str, Any]:
+    """Return the model's state dict with its own tensors, bypassing a script's `state_dict`."""
+    # Some scripts replace that method by one that has only the adapter, under the names of its file.
+    return dict((library_method(model, "state_dict") or model.state_dict)(keep_vars=True))
+
+
+def base_layer_tensors(model: Any, state: Mapping[str, Any], ids: Collection[int]) -> dict[str, Tensor]:
+    """Return the tensors of `state` that have these `ids` and are part of no adapter, named as in an adapter's file."""
+    prefix = "" if is_peft_model(model) else "base_model.model."
+    return {
+        prefix + name: tensor
+        for name, tensor in without_ties(state).items()
+        if id(tensor) in ids and model.peft_config.keys().isdisjoint(name.split("."))
+    }
+
+
+def running_statistics(parameters: Parameters) -> dict[str, Tensor]:
+    """Return the buffers of the model's normalization layers that have tracked batches, by name.
+
+    Training changes them even if their layers are frozen.
+    """
+    layers = () if parameters.module is None else parameters.module.modules()
+    tracking = (layer for layer in layers if getattr(layer, "num_batches_tracked", None))
+    ids = {id(buffer) for layer in tracking for buffer in layer.buffers(recurse=False)}
+    return {name: tensor for name, tensor in parameters.frozen.items() if id(tensor) in ids}
 
 
 def save_pretrained(model: Any, folder: str, is_first: bool) -> None:
@@ -56,25 +104,30 @@ def save_pretrained(model: Any, folder: str, is_first: bool) -> None:
         save(folder, state_dict=on_host(state, is_first), is_main_process=is_first)
 
 
-def save_trained(parameters: Parameters, modified: Collection[str], folder: str, is_first: bool) -> None:
-    """Write `trained_state` to `trained.safetensors` in `folder`, in the process that `is_first`.
-
-    All processes that hold shards must call this.
-    """
-    tensors = on_host(trained_state(parameters, modified), is_first)
+def save_tensors(tensors: Mapping[str, Tensor], path: Path, is_first: bool) -> None:
+    """Write `tensors` to a safetensors file in the process that `is_first`. All that hold shards must call this."""
+    whole = on_host(tensors, is_first)
     if is_first:
-        safetensors.torch.save_file(tensors, Path(folder, TRAINED), {"format": "pt"})
+        safetensors.torch.save_file(whole, path, {"format": "pt"})
 
 
 def trained_state(parameters: Parameters, modified: Collection[str]) -> dict[str, Tensor]:
     """Return the model's state dict without tied duplicates, and without frozen parameters not named in `modified`.
 
-    A script recreates those unmodified parameters itself. Buffers are kept.
+    A script recreates those unmodified parameters itself. Buffers are kept, and so are trained parameters outside of
+    the module.
     """
     frozen = (tensor for name, tensor in parameters.frozen.items() if name not in modified)
     left_out = {id(tensor) for tensor in frozen if isinstance(tensor, nn.Parameter)}
     state = parameters.tensors if parameters.module is None else parameters.module.state_dict(keep_vars=True)
-    return {name: tensor for name, tensor in without_ties(state).items() if id(tensor) not in left_out}
+    kept = {name: tensor for name, tensor in without_ties(state).items() if id(tensor) not in left_out}
+    return trained_outside(parameters, state) | kept
+
+
+def trained_outside(parameters: Parameters, state: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Return the trained parameters that the state dict `state` lacks, such as those of a loss, by name."""
+    state_ids = set(map(id, state.values()))
+    return {name: tensor for name, tensor in parameters.tensors.items() if id(tensor) not in state_ids}
 
 
 def without_ties(state: Mapping[str, Any]) -> dict[str, Tensor]:

@@ -1,7 +1,7 @@
 """Distinguishes a script's own save methods from those of its libraries.
 
 gradkv may call a library's method, because that only writes files. A script's override may also merge an adapter, cast
-the model or upload it. So gradkv never calls an override, and `script_saves` records its files if the script does.
+the model or upload it. So gradkv never calls an override.
 """
 
 from __future__ import annotations
