@@ -28,13 +28,14 @@ from kvstore.values.trainable import is_trainable
 
 
 class KeySettings(NamedTuple):
-    """The `DistKey` fields that all keys of a worker share. `is_extrapolated` returns `extrapolated` for a key."""
+    """The `DistKey` fields that all keys of a worker share. The two functions say how a binding has marked a key."""
 
     rank: int
     sync: bool
     average: bool
     lossless: LosslessContext | None
     is_extrapolated: Callable[[Key], bool]
+    is_float16_mean: Callable[[Key], bool] = lambda key: False
 
 
 class KeyCreator:
@@ -147,6 +148,7 @@ class KeyCreator:
         trainable = is_trainable(trainable, key, template, self._keys.get(key), common.sync)
         on_one_server = self._settings.needs_one_server(key, template, config.chunk_elements, trainable)
         average = common.average and not is_piggyback_key(key)  # A mean of integers would be rounded.
+        average |= common.is_float16_mean(key) and template.dtype.name == "float16"
 
         new_key = (RowKey if template.row_sparse else DistKey)(
             key=key,
