@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from pathlib import Path
 
 import numpy as np
@@ -10,7 +11,7 @@ import numpy as np
 from kvstore.checkpoint.final import FOLDER, TRAINED, VERSION, Manifest, trained_tensors, write_tensors
 from kvstore.checkpoint.format import TYPES, USER_STATE
 from kvstore.checkpoint.model_layout import ModelLayout, read_layout, run_number
-from kvstore.checkpoint.periodic import PeriodicCheckpoint, latest_whole
+from kvstore.checkpoint.periodic import latest_whole
 from kvstore.errors import CheckpointError
 from kvstore.local_steps.timing.balance import SPEEDS
 from kvstore.shared_types import BROADCAST
@@ -37,8 +38,12 @@ def write_last_checkpoint(directory: Path, output: Path) -> Manifest:
         for key, value in trained_tensors(checkpoint).items()
         if value.size and key != SPEEDS and not key.startswith(BROADCAST)
     }
-    buffers = _saved_by_worker(periodic, "Tensors")
-    changed = _saved_by_worker(periodic, "FrozenState") | trained
+
+    # The first worker's file has the frozen parameters that training has changed, and the buffers.
+    ranks = periodic.ranks()
+    entries = periodic.read_worker(min(ranks)).registered if ranks else {}
+    changed = _named_tensors(data for name, data in entries.items() if "frozen parameters" in name) | trained
+    buffers = _named_tensors(data for name, data in entries.items() if "frozen parameters" not in name)
     tensors = buffers | changed
 
     # The layout may be that of a later training run of the script.
@@ -70,22 +75,19 @@ def write_last_checkpoint(directory: Path, output: Path) -> Manifest:
     return manifest
 
 
-def _saved_by_worker(periodic: PeriodicCheckpoint, kind: str) -> dict[str, NDArray]:
-    """Return the named tensors in the first worker's registered state, from objects that were saved as `kind`.
+def _named_tensors(entries: Iterable[NDArray]) -> dict[str, NDArray]:
+    """Return the tensors of those registered `entries` whose state lists pairs of name and tensor.
 
-    The result is empty if no worker's file is in the checkpoint's directory. `kvstore.bindings.torch.checkpoint`
-    specifies the format: a safetensors file, whose metadata has the rest of the state as JSON.
+    `kvstore.bindings.torch.checkpoint.serialize` specifies an entry: a safetensors file, whose metadata has the rest of
+    the state as JSON.
     """
-    ranks = periodic.ranks()
-    entries = periodic.read_worker(min(ranks)).registered if ranks else {}
-
     tensors: dict[str, NDArray] = {}
-    for data in entries.values():
+    for data in entries:
         try:
             body_start = 8 + int.from_bytes(data[:8].tobytes(), "little")
             header = json.loads(data[8:body_start].tobytes())
             plain = json.loads(header["__metadata__"]["plain"])
-            for pair in plain["state"]["tensors"] if plain["name"] == kind else ():
+            for pair in plain["state"]["tensors"]:
                 name, reference = pair["tuple"]
                 entry = header[reference["tensor"]]
                 values = np.asarray(data[body_start:][slice(*entry["data_offsets"])])

@@ -8,9 +8,10 @@ from kvstore.checkpoint.final import latest_model
 from kvstore.server.cli import cli
 
 
-def export(folder, output=None, code=0, strict=False):
+def export(folder, output=None, code=0, strict=False, last_checkpoint=False):
     """Return the command's output as one line. By default it writes to `folder / "model"`."""
-    result = CliRunner().invoke(cli, ["export", *["--strict"] * strict, str(folder), str(output or folder / "model")])
+    options = ["--strict"] * strict + ["--last-checkpoint"] * last_checkpoint
+    result = CliRunner().invoke(cli, ["export", *options, str(folder), str(output or folder / "model")])
     assert result.exit_code == code, result.output
     return " ".join(result.output.split())
 

@@ -4,8 +4,8 @@ A worker describes each file of the model as a sequence of pieces. The servers a
 the other pieces are sent. The export then needs no knowledge of the model's library.
 
 A job stores its model twice. The *floor* has the weights of the last round and the configuration, and is stored as soon
-as that round is merged. The *final files* are those that the library saves, with those of `register_export`. They replace
-the floor only once all of them have arrived.
+as that round is merged. The *final files* are those that the library saves, with those of `register_export`. They
+replace the floor only once all of them have arrived.
 
 | file | content |
 |---|---|

@@ -97,7 +97,7 @@ def export_sharded_models():
 
     def compare(model, load, name, source="what the job saved when it finished"):
         state = fsdp.whole(model)
-        assert source in export(machine.folder / "checkpoints", own / name)
+        assert source in export(machine.folder / "checkpoints", own / name, code=int("last round" in source))
         torch.testing.assert_close(dict(load(own / name).state_dict()), state, rtol=0, atol=0)
         machine.assert_same_on_all(fsdp.flat(state), name)
 
@@ -134,14 +134,14 @@ def export_sharded_models():
         trainer.train()
     compare(trainer.model, load_adapter, "failed trainer", "the weights of the last round")
 
-    # A script's own save, in a replica of several processes, is sent when the worker leaves.
+    # PEFT omits the trained output layer, and the script's own save is not exported.
     model = get_peft_model(fsdp.language_model(), LoraConfig(r=2))
+    model.get_output_embeddings().requires_grad_()
     trainer = fsdp.trainer_for(LocalStepsCallback(**fsdp.LOCAL), model=model, name="overriding")
-    trainer.save_model = lambda folder: machine.position or Path(folder, "own").write_text("not final")
+    trainer.save_model = lambda folder: machine.position or Path(folder, "own").write_text("not exported")
     trainer.train()
     compare(trainer.model, load_adapter, "overriding trainer")
     trainer.save_model(own)
-    (own / "own").write_text("of the script")  # as when a script saves its tokenizer once more
 
 
 if __name__ == "__main__":

@@ -286,7 +286,7 @@ def test_the_end_of_a_job(run, tmp_path, caplog, script, step, fault, cell):
     job, error = run(script, tmp_path, step, fault)
 
     # What the export gives.
-    output = export(saved, tmp_path / "first", code=int(cell.export == NOTHING))
+    output = export(saved, tmp_path / "first", code=int(cell.export != FINAL_FILES))
     assert cell.export in output
     if cell.export == LAST_ROUND:
         assert_loads(tmp_path / "first", last_round)
@@ -300,7 +300,7 @@ def test_the_end_of_a_job(run, tmp_path, caplog, script, step, fault, cell):
     # What the user is told.
     closing_line = describe_final(saved, job)
     assert ("run its `launch` command again" in output) == (cell.export == NOTHING) == (closing_line == "")
-    assert ("WARNING" in output) == (LAST_ROUND in closing_line) == (cell.export == LAST_ROUND)
+    assert ("NOT the verified" in output) == (LAST_ROUND in closing_line) == (cell.export == LAST_ROUND)
     if not cell.raises:
         assert error is None and (tmp_path / "final model").is_dir()
         assert all("the injected fault" in told for told in (caplog.text, output, closing_line))
@@ -325,7 +325,7 @@ def test_a_process_that_is_killed_in_its_last_evaluation(run, tmp_path, preloade
         output = launcher.finish(128 + signal.SIGKILL)
 
     assert f"The first machine has the weights of the last round, which `gradkv export {saved} NEW_DIR`" in output
-    assert LAST_ROUND in export(saved)
+    assert LAST_ROUND in export(saved, code=1)
     assert_loads(saved / "model", last_round_of(trainer_script, run, tmp_path))
 
 
@@ -344,7 +344,7 @@ def test_a_machine_that_is_lost_while_it_sends_frozen_layers_leaves_the_trained_
     local.step()
     local.finish()
 
-    assert fault.has_struck and "load_state_dict" in export(tmp_path)
+    assert fault.has_struck and "load_state_dict" in export(tmp_path, code=1)
     loaded = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "base", config=tmp_path / "model/config.json")
     loaded.load_state_dict(load_file(tmp_path / "model/trained.safetensors"), strict=False)
     torch.testing.assert_close(loaded.state_dict(), model.state_dict(), rtol=0, atol=0)

@@ -9,10 +9,13 @@ import torch
 
 transformers, peft = pytest.importorskip("transformers"), pytest.importorskip("peft")
 
+from safetensors.torch import load_file  # noqa: E402
+
 from kvstore.bindings.huggingface import LocalStepsCallback  # noqa: E402
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
-from tests.bindings.frameworks.huggingface.exported_models import CASES, chat_tokenizer, text  # noqa: E402
+from tests.bindings.frameworks.huggingface.exported_models import CASES, adapter, chat_tokenizer, resnet, text  # noqa: E402
 from tests.exported import export, files_in, uploaded_bytes  # noqa: E402
+from tests.kvstore.conftest import wait_for_snapshot  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning:peft")]
 
@@ -52,14 +55,21 @@ def test_the_export_has_the_files_and_outputs_of_save_pretrained(make_job, tmp_p
 
     def export_floor(prefix, **options):
         shutil.rmtree(tmp_path / "floor", ignore_errors=True)
-        assert "the weights of the last round" in export(tmp_path, tmp_path / "floor")
+        assert "the weights of the last round" in export(tmp_path, tmp_path / "floor", code=1)
         return temporary_directory(prefix=prefix, **options)
 
     with monkeypatch.context() as patch:
         patch.setattr(tempfile, "TemporaryDirectory", export_floor)
         case = train(make_job, tmp_path, kind)
     case.model.save_pretrained(tmp_path / "own")
-    assert "no tokenizer" in export(tmp_path, strict=True)
+    needs = {
+        "vit": "processor",
+        "BatchNorm": "processor",
+        "LoRA, BatchNorm": "processor",
+        "llava": "processor or tokenizer",
+    }
+    assert f"It has no {needs.get(kind, 'tokenizer')}:" in export(tmp_path)
+    export(tmp_path, tmp_path / "strict", code=1, strict=True)
     assert files_in(tmp_path / "model") == files_in(tmp_path / "own")
     exported, own, floor = (logits(case.load(tmp_path / name), case) for name in ("model", "own", "floor"))
     assert torch.equal(exported, own) and torch.equal(floor, own)
@@ -75,6 +85,117 @@ def test_trained_tensors_are_not_sent_again(make_job, tmp_path, kind, frozen):
     [weights] = [files.pop(name) for name in list(files) if name.endswith("model.safetensors")]
     header = 8 + int.from_bytes(weights[:8], "little")
     assert uploaded_bytes(tmp_path) == sum(map(len, files.values())) + header + frozen
+
+
+def train_alone(make_job, folder, case, steps=3, **settings):
+    """Take `steps` steps in rounds of two, and return the `LocalSteps` without finishing."""
+    [store] = make_job(1, checkpoint_dir=str(folder), **settings).stores
+    optimizer = torch.optim.AdamW(case.model.train().parameters(), lr=0.01)
+    local = LocalSteps(case.model, 2, store, optimizer=optimizer, ddp=())
+    local.register_state(optimizer)
+    for step in range(steps):
+        case.model(**case.batch(step)).loss.backward()
+        optimizer.step()
+        local.step()
+        wait_for_snapshot(store)
+    return local
+
+
+def fail(folder):
+    raise OSError("the disk is full")
+
+
+@pytest.mark.parametrize("kind", ["LoRA", "LoRA, add_adapter", "LoRA, named", "PROMPT_TUNING"])
+@pytest.mark.parametrize("is_floor", [False, True])
+@pytest.mark.costly
+def test_an_adapter_loads_with_the_trained_layers_of_its_base(make_job, tmp_path, kind, is_floor):
+    case = CASES[kind](tmp_path / "base")
+    case.model.get_output_embeddings().requires_grad_()
+    local = train_alone(make_job, tmp_path, case)
+    if is_floor:
+        local.register_export(fail)
+    local.finish()
+
+    export(tmp_path, code=int(is_floor))
+    assert not (tmp_path / "model/trained.safetensors").exists()
+    assert torch.equal(logits(case.load(tmp_path / "model"), case), logits(case.model, case))
+
+
+@pytest.mark.costly
+def test_an_adapter_loads_with_the_running_statistics_of_its_base(make_job, tmp_path):
+    case = adapter(tmp_path / "base", base=resnet, task_type=None, target_modules=["convolution"])
+    train_alone(make_job, tmp_path, case).finish()
+    export(tmp_path)
+    assert torch.equal(logits(case.load(tmp_path / "model"), case), logits(case.model, case))
+
+
+@pytest.mark.costly
+def test_a_tensor_that_the_library_does_not_save_is_exported_beside_its_files(make_job, tmp_path):
+    case = CASES["gpt_neox"](tmp_path / "base")
+    name = "gpt_neox.final_layer_norm.weight"
+    case.model._keys_to_ignore_on_save = [name]
+    train_alone(make_job, tmp_path, case).finish()
+
+    assert name in export(tmp_path)
+    expected = {name: case.model.state_dict()[name]}
+    torch.testing.assert_close(load_file(tmp_path / "model/trained.safetensors"), expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("is_floor", [False, True])
+@pytest.mark.costly
+def test_a_model_that_compiles_its_generation_loads(make_job, tmp_path, is_floor):
+    case = CASES["gpt_neox"](tmp_path / "base")
+    case.model.generation_config.update(use_cache=True, cache_implementation="static")
+    case.model.generation_config.compile_config = transformers.CompileConfig()
+    local = train_alone(make_job, tmp_path, case)
+    if is_floor:
+        local.register_export(fail)
+    local.finish()
+
+    export(tmp_path, code=int(is_floor))
+    assert case.load(tmp_path / "model").generation_config.cache_implementation == "static"
+
+
+@pytest.mark.costly
+def test_a_configuration_that_does_not_load_is_no_final_model(make_job, tmp_path):
+    case = CASES["LoRA"](tmp_path / "base")
+    local = train_alone(make_job, tmp_path, case)
+    case.model.peft_config["default"].task_type = "NO_TASK"
+    local.finish()
+    assert "NO_TASK" in export(tmp_path, code=1)
+
+
+@pytest.mark.parametrize("merges", [False, True])
+@pytest.mark.costly
+def test_registered_files_are_added_to_the_librarys(make_job, tmp_path, merges):
+    case = CASES["LoRA"](tmp_path / "base")
+    local = train_alone(make_job, tmp_path, case, steps=2)
+    expected = logits(case.model, case)
+
+    def save(folder):
+        (case.model.merge_and_unload() if merges else case.model).save_pretrained(folder)
+        chat_tokenizer().save_pretrained(folder)
+
+    local.register_export(save)
+    local.finish()
+
+    export(tmp_path, strict=True)
+    assert torch.equal(logits(case.load(tmp_path / "model"), case), expected)
+    assert (tmp_path / "model/tokenizer.json").exists() != merges
+    assert (tmp_path / "model/registered/model.safetensors").exists() == merges
+
+
+@pytest.mark.parametrize("kind", ["LoRA", "LoRA, add_adapter", "DoRA", "tied bfloat16", "experts", "BatchNorm"])
+@pytest.mark.costly
+def test_the_last_checkpoint_loads_with_the_library(make_job, tmp_path, kind):
+    case = CASES[kind](tmp_path / "base")
+    local = train_alone(make_job, tmp_path, case, steps=4, checkpoint_every="1")
+    local.step()  # The checkpoint of a round is written in the next step.
+    wait_for_snapshot(local.kvstore)
+
+    assert "the weights of step 4 " in export(tmp_path, last_checkpoint=True)
+    assert not (tmp_path / "model/trained.safetensors").exists()
+    assert torch.equal(logits(case.load(tmp_path / "model"), case), logits(case.model, case))
 
 
 def trainers_of(job, folder, kind, **options):
@@ -114,7 +235,11 @@ def test_a_trainer_exports_its_best_model_and_tokenizer(make_job, tmp_path, kind
 
 @pytest.mark.parametrize("settings", [{"min_workers": 1}, {}])
 @pytest.mark.parametrize(
-    "step", ["peft.get_peft_model_state_dict", "kvstore.bindings.huggingface.final_files.save_without_upload"]
+    "step",
+    [
+        "kvstore.bindings.torch.local_steps.checkpoint.floor.adapter_contents",
+        "kvstore.bindings.huggingface.final_files.save_without_upload",
+    ],
 )
 @pytest.mark.costly
 def test_train_returns_if_the_job_is_lost_during_the_export(make_job, tmp_path, monkeypatch, caplog, settings, step):

@@ -56,8 +56,8 @@ def test_sharded_models_are_exported(tmp_path, preloaded):
     options = ["-n", "2", "--checkpoint-dir", str(tmp_path / "checkpoints")]
     launch(options, [*preloaded, LAUNCHED_JOB, tmp_path, "export"], "fsdp2,fsdp2")
     assert len(list(tmp_path.glob("*/trainer/chat_template.jinja"))) == 4
-    export(tmp_path / "checkpoints", tmp_path / "last", strict=True)
-    assert files_in(tmp_path / "last") == {"own": b"of the script"}
+    export(tmp_path / "checkpoints", tmp_path / "last")
+    assert files_in(tmp_path / "last") == files_in(tmp_path / "0.0/overriding trainer")
 
 
 @pytest.mark.parametrize(

@@ -1,10 +1,7 @@
-"""A script's own save methods run as often as without gradkv, and the export has the files that they write."""
+"""A script's own save methods run as often as without gradkv, and the export has the library's files."""
 
-import copy
 import functools
 import gc
-import pickle
-import shutil
 import weakref
 from pathlib import Path
 
@@ -68,18 +65,12 @@ def test_a_save_that_merges_the_adapter_writes_it_whole(make_job, tmp_path, sett
     trainers = [trainer_of(tmp_path / str(store.rank), store, Merging) for store in job.stores]
     job.parallel(lambda store: trainers[store.rank].train())
 
-    # Until the script saves, the export has the library's files.
-    export(tmp_path, tmp_path / "before", strict=True)
-    assert {"adapter_config.json", "tokenizer.json"} < files_in(tmp_path / "before").keys()
-
     job.stores[1].close()
-    (tmp_path / "own").mkdir()
-    (tmp_path / "own/earlier").touch()
     trainers[0].save_model(tmp_path / "own")
     job.close()
 
-    assert "with its own method" in export(tmp_path, strict=True)
-    assert files_in(tmp_path / "model") | {"earlier": b""} == files_in(tmp_path / "own")
+    assert "the library's save" in export(tmp_path, strict=True)
+    assert files_in(tmp_path / "own/adapter").items() < files_in(tmp_path / "model").items()
     assert len(load_file(tmp_path / "own/adapter/adapter_model.safetensors")) == 4
 
 
@@ -111,96 +102,44 @@ def test_an_override_runs_as_often_as_without_gradkv(make_job, tmp_path, owner, 
 
     export(tmp_path, strict=True)
     (tmp_path / "0/own/training_args.bin").unlink()
+    (tmp_path / "0/own/own").unlink()
     assert files_in(tmp_path / "model") == files_in(tmp_path / "0/own")
     best = Path(trainers[1].state.best_model_checkpoint, "adapter_model.safetensors")
     assert best.read_bytes() == files_in(tmp_path / "model")["adapter_model.safetensors"]
 
 
-@pytest.mark.parametrize(("options", "step"), [({}, 4), (BEST, 2)])
-def test_the_checkpoint_of_the_final_model_gives_the_files_of_an_override(make_job, tmp_path, options, step):
-    [store] = make_job(1, checkpoint_dir=str(tmp_path)).stores
-    trainer = trainer_of(tmp_path, store, save_strategy="steps", save_steps=2, **options)
-    count_calls(trainer, "save_model", [])
-    trainer.train()
-
-    export(tmp_path, strict=True)
-    exported = files_in(tmp_path / "model")
-    assert "own" in exported and "optimizer.pt" not in exported
-    assert exported.items() < files_in(tmp_path / f"out/checkpoint-{step}").items()
-
-
-def test_the_library_saves_if_the_script_has_moved_its_checkpoint_away(make_job, tmp_path):
-    class Archive(transformers.TrainerCallback):
-        def on_save(self, args, state, control, **others):
-            (tmp_path / "out/checkpoint-4").rename(tmp_path / "archive")
-
-    [store] = make_job(1, checkpoint_dir=str(tmp_path)).stores
-    trainer = trainer_of(tmp_path, store, save_strategy="steps", save_steps=4)
-    trainer.add_callback(Archive())
-    count_calls(trainer, "save_model", [])
-    trainer.train()
-    assert "the library's save" in export(tmp_path, strict=True)
-    assert (tmp_path / "model/tokenizer.json").exists()
-
-
-class SavesItself(transformers.GPTNeoXForCausalLM):
-    def save_pretrained(self, folder):
-        Path(folder).write_text(str(id(self)))
-
-
-@pytest.mark.parametrize("duplicate", [copy.deepcopy, lambda model: pickle.loads(pickle.dumps(model))])  # noqa: S301
-def test_a_copy_of_a_model_with_an_override_has_the_plain_method(make_job, tmp_path, duplicate):
-    [store] = make_job(1, checkpoint_dir=str(tmp_path)).stores
-    model = SavesItself(CASES["gpt_neox"](tmp_path / "base").model.config)
-    local = LocalSteps(model, 2, store, optimizer=torch.optim.SGD(model.parameters()), ddp=())
-    local.finish()
-    twin = duplicate(model)
-    twin.save_pretrained(tmp_path / "own")
-    assert (tmp_path / "own").read_text() == str(id(twin))
-    assert b"kvstore" not in pickle.dumps(model)
-
-
-def test_a_model_that_saves_itself_gets_the_trainers_tokenizer(make_job, tmp_path):
+def test_an_override_that_saves_a_trained_layer_itself_leaves_none_out(make_job, tmp_path):
     [store] = make_job(1, checkpoint_dir=str(tmp_path)).stores
     trainer = trainer_of(tmp_path, store)
-    count_calls(trainer.model, "save_pretrained", [])
+    trainer.model.get_output_embeddings().requires_grad_()
+    count_calls(trainer, "_save", [])
     trainer.train()
-    trainer.model.save_pretrained(tmp_path / "own")
-    trainer.processing_class.save_pretrained(tmp_path / "own")
-    export(tmp_path, strict=True)
-    assert files_in(tmp_path / "model") == files_in(tmp_path / "own")
+
+    assert "lm_head.weight" in export(tmp_path, strict=True)
+    loaded = CASES["LoRA"](tmp_path / "base").load(tmp_path / "model")
+    torch.testing.assert_close(loaded.state_dict(), trainer.model.state_dict(), rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("registers", [False, True])
-def test_an_own_loop_exports_the_files_of_the_models_override_unless_it_has_registered_others(
-    make_job, tmp_path, registers
-):
+def test_a_later_save_of_other_weights_does_not_replace_the_final_model(make_job, tmp_path):
     [store] = make_job(1, checkpoint_dir=str(tmp_path)).stores
-    model, calls = CASES["gpt_neox"](tmp_path / "base").model, []
-    count_calls(model, "save_pretrained", calls)
-    local = LocalSteps(model, 2, store, optimizer=torch.optim.SGD(model.parameters()), ddp=())
-    if registers:
-        local.register_export(lambda folder: Path(folder, "registered").touch())
-    local.step()
-    local.finish()
-    assert calls == []
+    trainer = trainer_of(tmp_path, store, model="gpt_neox", save_strategy="steps", save_steps=2)
+    count_calls(trainer, "save_model", [])
+    trainer.train()
+    trainer.model = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "out/checkpoint-2")
+    trainer.save_model(tmp_path / "early")
+    store.close()
 
-    model.save_pretrained(tmp_path / "own")
-    shutil.copytree(tmp_path / "own", tmp_path / "kept")
-    local.step()
-    model.save_pretrained(tmp_path / "own", max_shard_size=1000)  # of a model that is not final
     export(tmp_path, strict=True)
-    assert files_in(tmp_path / "model") == ({"registered": b""} if registers else files_in(tmp_path / "kept"))
+    assert files_in(tmp_path / "model").items() < files_in(tmp_path / "out/checkpoint-4").items()
 
 
 @pytest.mark.parametrize("registers", [False, True])
-def test_a_script_that_saves_only_its_trained_part_sends_no_frozen_layers(make_job, tmp_path, monkeypatch, registers):
+def test_frozen_layers_are_exported_whatever_the_script_saves(make_job, tmp_path, registers):
     def save_head(folder):
         Path(folder, "head").write_text("weights")
 
-    monkeypatch.setattr("kvstore.checkpoint.final.write_pack", lambda *args: packs.append(args))
-    [store], packs = make_job(1, checkpoint_dir=str(tmp_path)).stores, []
-    model = CASES["gpt_neox"](tmp_path / "base", vocab_size=10_000).model
+    [store] = make_job(1, checkpoint_dir=str(tmp_path)).stores
+    model = CASES["gpt_neox"](tmp_path / "base").model
     model.get_input_embeddings().requires_grad_(False)
     local = LocalSteps(model, 2, store, optimizer=torch.optim.SGD(model.parameters()), ddp=())
     if registers:
@@ -209,19 +148,38 @@ def test_a_script_that_saves_only_its_trained_part_sends_no_frozen_layers(make_j
         model.save_pretrained = save_head
     local.step()
     local.finish()
-    if not registers:
-        model.save_pretrained(tmp_path / "base")
 
+    export(tmp_path)
+    assert files_in(tmp_path / "model") == files_in(tmp_path / "base") | ({"head": b"weights"} if registers else {})
+
+
+class WithScale(torch.nn.Module):
+    def __init__(self, backbone):
+        super().__init__()
+        self.backbone = backbone
+        self.scale = torch.nn.Parameter(torch.ones(()))
+
+    def forward(self, input_ids, labels):
+        return {"loss": self.scale * self.backbone(input_ids, labels=labels).loss}
+
+
+def test_a_trainer_exports_the_whole_state_dict_of_a_plain_module(make_job, tmp_path):
+    [store] = make_job(1, checkpoint_dir=str(tmp_path)).stores
+    trainer = trainer_of(
+        tmp_path, store, lambda model, args, *data: transformers.Trainer(WithScale(model), args, *data[:3])
+    )
+    trainer.train()
     export(tmp_path, strict=True)
-    assert (files_in(tmp_path / "model"), packs) == ({"head": b"weights"}, [])
+    exported = load_file(tmp_path / "model/model.safetensors")
+    torch.testing.assert_close(exported, dict(trainer.model.state_dict()), rtol=0, atol=0)
 
 
-def test_a_script_that_repairs_its_generation_config_after_training_has_an_export(make_job, tmp_path):
+def test_a_script_that_repairs_its_generation_config_after_training_has_the_last_round(make_job, tmp_path):
     [store] = make_job(1, checkpoint_dir=str(tmp_path)).stores
     trainer = trainer_of(tmp_path, store, model="gpt_neox")
     trainer.model.generation_config.temperature = 0.6  # without sampling, the library refuses to save it
     trainer.train()
-    assert "temperature" in export(tmp_path)
+    assert "temperature" in export(tmp_path, code=1)
     loaded = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "model")
     torch.testing.assert_close(loaded.state_dict(), trainer.model.state_dict(), rtol=0, atol=0)
 

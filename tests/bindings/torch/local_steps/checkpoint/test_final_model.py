@@ -1,5 +1,6 @@
 """`finish` sends the model to the first machine, and no failure of that reaches the script."""
 
+import copy
 import re
 import tempfile
 from pathlib import Path
@@ -7,14 +8,15 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from torch import nn
 
 from kvstore.bindings.torch import LocalSteps
 from kvstore.checkpoint.mounts import Mount
 from kvstore.errors import ParameterError
 from kvstore.runtime.resources import FreeMemory
-from tests.exported import export, files_in, packs_in, uploaded_bytes
+from tests.exported import export, files_in, packs_in
+from tests.kvstore.conftest import wait_for_snapshot
 from tests.launched import ROOT, Commands
 
 pytestmark = pytest.mark.slow
@@ -42,6 +44,12 @@ def assert_exported(folder, model):
     torch.testing.assert_close(load_file(folder / "model/trained.safetensors"), dict(state), rtol=0, atol=0)
 
 
+def registered_files(folder):
+    files = files_in(folder / "model")
+    del files["trained.safetensors"]
+    return files
+
+
 @pytest.fixture
 def job(make_job, tmp_path):
     return make_job(2, 2, min_workers=1, checkpoint_dir=str(tmp_path))
@@ -65,7 +73,7 @@ def test_one_worker_sends_the_registered_files_once(job, tmp_path):
 
     job.parallel(lambda store: trained(store, save)[1].finish())
     export(tmp_path)
-    assert files_in(tmp_path / "model") == {"inner/large": large, "empty": b""}
+    assert registered_files(tmp_path) == {"inner/large": large, "empty": b""}
     assert [folder.exists() for folder in folders] == [False]
 
 
@@ -89,8 +97,8 @@ def test_a_later_model_replaces_the_blocks_that_have_changed(make_job, tmp_path)
         local.finish()
 
     export(tmp_path, strict=True)
-    assert files_in(tmp_path / "model") == {"same": same, "other": newer}
-    assert uploaded_bytes(tmp_path) == 800_000 and pack.samefile(tmp_path / "link")
+    assert registered_files(tmp_path) == {"same": same, "other": newer}
+    assert sum(path.stat().st_size for path in packs_in(tmp_path)) == 800_000 and pack.samefile(tmp_path / "link")
     with pytest.raises(ParameterError, match="a function that writes the model"):
         local.register_export("out")
 
@@ -100,9 +108,9 @@ def test_a_large_model_is_stored_in_few_files(make_job, tmp_path, monkeypatch):
     large = random_bytes(20 * 2**20 + 5, seed=0)
     trained(make_job(1, checkpoint_dir=str(tmp_path)).stores[0], writing(large=large))
     export(tmp_path, strict=True)
-    assert files_in(tmp_path / "model") == {"large": large}
+    assert registered_files(tmp_path) == {"large": large}
     assert sorted(path.stat().st_size for path in packs_in(tmp_path)) == [4 * 2**20, 8 * 2**20, 8 * 2**20]
-    assert len(list((tmp_path / "gradkv-final").iterdir())) == 5
+    assert len(list((tmp_path / "gradkv-final").iterdir())) == 6
 
 
 @pytest.mark.parametrize(("kind", "warns"), [("tmpfs", True), ("ext4", False)])
@@ -131,21 +139,22 @@ def test_the_next_worker_sends_if_the_first_cannot(job, tmp_path, is_lost):
 @pytest.mark.parametrize(("save", "cause"), [(full_disk, "the disk is full"), (len, "no file was written")])
 def test_without_a_saved_model_the_export_has_the_last_round(job, tmp_path, caplog, save, cause):
     _, (model, _) = job.parallel(lambda store: trained(store, save))
-    output = export(tmp_path)
-    assert "the weights of the last round" in output and "NOT the model that your script saves" in output
+    output = export(tmp_path, code=1)
+    assert "the weights of the last round" in output and "NOT the verified final model" in output
     assert cause in output and cause in caplog.text
     assert_exported(tmp_path, model)
-    assert cause in export(tmp_path, tmp_path / "strict", code=1, strict=True)
 
 
 @pytest.mark.parametrize("dtype", [torch.complex64, torch.float8_e4m3fn, torch.bfloat16, torch.bool])
-def test_the_last_round_has_buffers_of_any_dtype(make_job, tmp_path, dtype):
+@pytest.mark.parametrize("is_floor", [False, True])
+def test_the_export_has_buffers_of_any_dtype(make_job, tmp_path, dtype, is_floor):
     model = nn.Linear(2, 2)
     model.register_buffer("table", torch.tensor([[0.0, 1.0], [2.0, 3.0]]).to(dtype).T)
     local = LocalSteps(model, 3, make_job(1, checkpoint_dir=str(tmp_path)).stores[0], optimizer=())
-    local.register_export(full_disk)
+    if is_floor:
+        local.register_export(full_disk)
     local.finish()
-    export(tmp_path)
+    export(tmp_path, code=int(is_floor))
     table = load_file(tmp_path / "model/trained.safetensors")["table"]
     assert (table.dtype, table.tolist()) == (dtype, model.table.tolist())
 
@@ -156,7 +165,7 @@ def test_an_earlier_model_does_not_pass_for_one_that_the_first_machine_could_not
         patch.setattr("kvstore.checkpoint.format.new_draft", full_disk)
         local.step()
         local.finish()
-    assert "NOT the model that your script saves" in export(tmp_path, code=1)
+    assert "NOT the verified final model" in export(tmp_path, code=1)
 
 
 def test_a_first_machine_that_cannot_write_does_not_stop_the_script(job, tmp_path, caplog):
@@ -177,8 +186,55 @@ def test_weights_that_change_after_finish_are_reported(make_job, tmp_path, chang
     change(model)
     local.close()
     store.close()
-    assert ("has changed the weights" in export(tmp_path)) == bool(code)
-    export(tmp_path, tmp_path / "strict", code=code, strict=True)
+    assert ("has changed the weights" in export(tmp_path, code=code)) == bool(code)
+
+
+@pytest.mark.parametrize("is_new_job", [False, True])
+def test_one_more_step_outdates_the_final_model(make_job, tmp_path, is_new_job):
+    model, local = trained(make_job(1, checkpoint_dir=str(tmp_path)).stores[0])
+    if is_new_job:
+        local = LocalSteps(nn.Linear(1, 1), 3, make_job(1, checkpoint_dir=str(tmp_path)).stores[0], optimizer=())
+    export(tmp_path, strict=True)
+    assert_exported(tmp_path, model)
+
+    local.step()
+    assert "has since continued training" in export(tmp_path, tmp_path / "outdated", code=1)
+    local.finish()
+    export(tmp_path, tmp_path / "finished")
+
+
+def test_registered_weights_do_not_replace_the_final_ones(make_job, tmp_path):
+    def save(folder):
+        save_file({"2.bias": torch.zeros(1)}, Path(folder, "trained.safetensors"))
+
+    model, _ = trained(make_job(1, checkpoint_dir=str(tmp_path)).stores[0], save)
+    assert "in the subfolder registered" in export(tmp_path)
+    assert_exported(tmp_path, model)
+    assert list(registered_files(tmp_path)) == ["registered/trained.safetensors"]
+
+
+def test_the_last_checkpoint_has_the_weights_and_buffers_of_its_step(make_job, tmp_path):
+    [store] = make_job(1, 2, checkpoint_dir=str(tmp_path), checkpoint_every="1").stores
+    model = nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.BatchNorm1d(4), nn.Linear(4, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    local = LocalSteps(model, 3, store, optimizer=optimizer, ddp=())
+    local.register_state(optimizer)
+    for step in range(1, 9):
+        model(torch.eye(4) + step).square().mean().backward()
+        optimizer.step()
+        model[0].bias.add_(1)
+        local.step()
+        wait_for_snapshot(store)
+        if step == 6:
+            at_checkpoint = copy.deepcopy(model)
+
+    assert "--last-checkpoint" in export(tmp_path, code=1)
+    assert "the weights of step 6 " in export(tmp_path, last_checkpoint=True, strict=True)
+    assert_exported(tmp_path, at_checkpoint)
+
+    for path in tmp_path.glob("*.worker-0"):
+        path.unlink()
+    assert "'1.running_mean'" in export(tmp_path, tmp_path / "without", code=1, last_checkpoint=True)
 
 
 def test_another_finish_sends_the_changed_weights(job, tmp_path):
