@@ -9,6 +9,7 @@
 | `run` of the search backends | wrapped on the classes, with local steps | no event precedes a search |
 | `train`, `_report_to_hp_search`, a trial's `should_prune` | wrapped in a search | pruning leaves the loop at once |
 | `objective`, `control.should_training_stop` | set in a search | each worker has its own |
+| a study's `_stop_flag`, a trial's `fixed_params` | read and set in a search | they depend on the worker's storage |
 | `_len_across_ranks` of Axolotl's sampler | raised, if it exists | it depends on the machine's number of GPUs |
 | `_run_epoch` | looked for | a loop without it reads `max_steps` again in each epoch |
 | `_run_epoch`, `_load_rng_state` | wrapped | no hook sets the position in the data |
@@ -18,7 +19,7 @@
 | `_globalstep_last_logged`, `_initial_global_step` | moved, if they exist | losses are averaged over the steps since |
 | `log` | wrapped | `on_log` runs after the loggers |
 | `on_log` of `ProgressCallback` and `PrinterCallback` | wrapped | they print every value that the loggers get |
-| `_track_num_input_tokens` | wrapped, if it exists; else a warning | it gathers from all machines in every step |
+| `_track_num_input_tokens` | wrapped, if it exists | it gathers from all machines in every step |
 | `training_step`, and the accelerator's collectives, such as `gather` | wrapped | they take no process group |
 | TRL's `_metrics`, `_total_train_tokens` | replaced, if they exist | TRL logs them as values of the whole job |
 | `optimizer_dict` of a layer-wise optimizer | read, if it exists | nothing else lists the real optimizers |
@@ -170,6 +171,26 @@ def after_report_to_search(patches: Patches, trainer: Any, callback: Callable[[]
 def set_objective(trainer: Any, objective: Any) -> None:
     """Set `trainer.objective`, the result of the current trial, in this process."""
     trainer.objective = objective
+
+
+def is_study_stopped(study: Any) -> bool:
+    """Return whether `stop` was called on an Optuna study, so that its search ends after the current trial."""
+    return bool(study._stop_flag)
+
+
+def set_study_stopped(study: Any, is_stopped: bool) -> None:
+    """End an Optuna study's search after the current trial, or withdraw an earlier `stop`."""
+    study._stop_flag = is_stopped
+
+
+def enqueued_parameters(trial: Any) -> dict[str, Any]:
+    """Return the parameters that `enqueue_trial` has fixed for an Optuna trial that is about to begin."""
+    return dict(trial.system_attrs.get("fixed_params", {}))
+
+
+def enqueue_parameters(trial: Any, parameters: Mapping[str, Any]) -> None:
+    """Fix parameters of an Optuna trial from within a sampler's `before_trial`, as `enqueue_trial` would have."""
+    trial.system_attrs["fixed_params"] = parameters
 
 
 def stop_training(trainer: Any) -> None:

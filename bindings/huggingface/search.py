@@ -1,8 +1,8 @@
 """`Trainer.hyperparameter_search` in a job of local steps, where each trial is one training run of all workers.
 
 Each worker's Trainer runs a search of its own. With Optuna, one rule keeps these searches equal: **all workers take the
-first worker's answer**, for each parameter that is drawn, for pruning, for the objective and for the timeout. So every
-worker has a whole study, with the same best trial.
+first worker's answer**, for each parameter that is drawn, for pruning, for the objective and for the end of the search.
+So every worker has a whole study, with the same best trial. Only the first worker's is in the script's storage.
 
 Ray Tune and W&B choose their trials outside of the Trainer's process, so nothing can make those equal.
 """
@@ -15,7 +15,7 @@ import json
 import math
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import numpy as np
@@ -23,7 +23,7 @@ import numpy as np
 from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.huggingface import internals
 from kvstore.config import read_config
-from kvstore.errors import ConfigError
+from kvstore.errors import ConfigError, KVStoreError, NonFiniteError
 from kvstore.local_steps.resume.run_order import has_trained
 from kvstore.store import KVStore
 
@@ -40,21 +40,40 @@ def refuse_ray_tune() -> None:
         raise ConfigError(f"with Ray Tune, each worker of the job would choose its own trials. {_OTHER_WAYS}")
 
 
-def check_trials_of_sweep(patches: Patches, trainer: Any, store: KVStore | None) -> None:
-    """Patch the Trainer so that a W&B trial raises ConfigError before training, unless all workers have the same.
+def run_sweep(run: Callable[[], Any], trainer: Any, store: KVStore | None) -> Any:
+    """Run a W&B sweep as `run()`, and return its result. A trial trains only if all workers of `store` have the same.
 
     A grid sweep, for example, can give all workers the same trial.
+
+    W&B catches the exceptions of trials. So the first error of gradkv also fails all later trials, and is raised again
+    when the sweep returns. A trial that diverges fails alone.
+
+    Raises:
+        ConfigError: The workers' trials differ. Any other error of gradkv within a trial is raised too.
     """
+    errors: list[KVStoreError] = []
 
     def train(method: Callable[..., Any], *args: Any, trial: Mapping[str, Any], **kwargs: Any) -> Any:
-        """Run the trial and return its result. Raise ConfigError first if the workers' trial parameters differ."""
-        parameters = {name: value for name, value in trial.items() if not name.startswith("_")}
-        trials = {} if store is None else store.group.all_gather(parameters, "the next trial")
-        if any(other != trials[min(trials)] for other in trials.values()):
-            raise ConfigError(f"W&B has given the workers different trials, by rank {trials}. {_OTHER_WAYS}")
-        return method(*args, trial=trial, **kwargs)
+        """Compare the workers' trial parameters, run the trial, and return its result. Keep an error of gradkv."""
+        if errors:
+            raise errors[0].fresh()
+        try:
+            parameters = {name: value for name, value in trial.items() if not name.startswith("_")}
+            trials = {} if store is None else store.group.all_gather(parameters, "the next trial")
+            if any(other != trials[min(trials)] for other in trials.values()):
+                raise ConfigError(f"W&B has given the workers different trials, by rank {trials}. {_OTHER_WAYS}")
+            return method(*args, trial=trial, **kwargs)
+        except KVStoreError as error:
+            if not isinstance(error, NonFiniteError):
+                errors.append(error)
+            raise
 
-    internals.around_trial(patches, trainer, train)
+    with Patches() as patches:
+        internals.around_trial(patches, trainer, train)
+        best = run()
+    if errors:
+        raise errors[0]
+    return best
 
 
 class OptunaSearch:
@@ -67,7 +86,7 @@ class OptunaSearch:
         """Patch the Trainer, and edit `options`, the search's keyword arguments for Optuna.
 
         `store` is None unless this process has a study and other workers may have theirs. With a store, the sampler is
-        wrapped, and this object takes over the timeout.
+        wrapped, this object takes over the timeout, and all workers but the first keep their study in memory.
 
         Raises:
             ConfigError: This worker cannot have the same trials as the job.
@@ -77,6 +96,11 @@ class OptunaSearch:
         self._optuna = importlib.import_module("optuna")  # The script itself need not import it.
         self._deadline = math.inf
         self._is_pruned = False
+        catch = options.get("catch", ())
+        self._caught = (self._optuna.TrialPruned, *(catch if isinstance(catch, Iterable) else [catch]))
+        """The exceptions of a trial after which Optuna continues the search."""
+        self._is_aborted = False
+        """Whether another exception has ended a trial. The other workers may then still be training."""
 
         internals.around_trial(patches, trainer, self._run_trial)
         internals.after_report_to_search(patches, trainer, self._stop_if_pruned)
@@ -85,7 +109,10 @@ class OptunaSearch:
 
         _check_search(store, options)
         sampler = options.get("sampler") or self._optuna.samplers.TPESampler()
-        options["sampler"] = _SharedSampler(sampler, self._from_first_worker)
+        options["sampler"] = _SharedSampler(sampler, self._from_first_worker, self._agree_on_stop)
+        # The workers may reach the same storage, in which each would record every trial.
+        if store.rank > 0:
+            options.pop("storage", None)
         # Optuna would read each machine's own clock, and one might begin a trial without the others.
         if (timeout := options.pop("timeout", None)) is not None:
             self._deadline = time.monotonic() + timeout
@@ -122,15 +149,23 @@ class OptunaSearch:
         return json.loads(texts[texts.root])
 
     def _run_trial(self, train: Callable[..., Any], *args: Any, trial: Any, **kwargs: Any) -> Any:
-        """Train one trial, and then adopt the first worker's objective and its decisions on pruning and the timeout.
+        """Train one trial, and then adopt the first worker's objective and its decision on pruning.
 
-        Raises `optuna.TrialPruned` if the first worker has pruned the trial.
+        A trial whose weights diverge gets the objective NaN, for which Optuna marks it as failed. Raises
+        `optuna.TrialPruned` if the first worker has pruned the trial.
         """
         trainer = self._trainer
         self._is_pruned = False
-        with Patches() as patches:
-            internals.around_pruning(patches, trial, self._defer_pruning)
-            output = train(*args, trial=trial, **kwargs)
+        try:
+            with Patches() as patches:
+                internals.around_pruning(patches, trial, self._defer_pruning)
+                output = train(*args, trial=trial, **kwargs)
+        except NonFiniteError:  # All processes of the job raise it.
+            output = None
+            internals.set_objective(trainer, math.nan)
+        except BaseException as error:
+            self._is_aborted = not isinstance(error, self._caught)
+            raise
 
         # The Trainer would evaluate next. Each machine gets another result, at least by rounding.
         if trainer.objective is None:
@@ -140,19 +175,21 @@ class OptunaSearch:
         if not hasattr(trial, "study"):
             return output
 
-        own_result = [
-            np.asarray(trainer.objective, float).tolist(),
-            self._is_pruned,
-            time.monotonic() >= self._deadline,
-        ]
-        objective, is_pruned, is_overdue = self._from_first_worker(own_result, "the result of the trial")
+        own_result = [np.asarray(trainer.objective, float).tolist(), self._is_pruned]
+        objective, is_pruned = self._from_first_worker(own_result, "the result of the trial")
         internals.set_objective(trainer, objective)
-
-        if is_overdue:
-            trial.study.stop()
         if is_pruned:
             raise self._optuna.TrialPruned
         return output
+
+    def _agree_on_stop(self, study: Any) -> None:
+        """After a trial, stop the search if and only if the first worker does: by its sampler, script or clock.
+
+        This is a collective, unless an exception is ending the search on this worker.
+        """
+        if not self._is_aborted:
+            stops = internals.is_study_stopped(study) or time.monotonic() >= self._deadline
+            internals.set_study_stopped(study, self._from_first_worker(stops, "the end of the search"))
 
     def _defer_pruning(self, should_prune: Callable[[], bool]) -> bool:
         """Record the pruner's verdict on the first worker, and return False, so that the Trainer stays in its loop.
@@ -205,10 +242,16 @@ class _SharedSampler:
     different histories in a storage, and only some of their samplers draw several parameters together.
     """
 
-    def __init__(self, sampler: Any, first_workers: Callable[[Any, str], Any]) -> None:
-        """Wrap `sampler`. `first_workers(value, topic)` is the collective that returns the first worker's value."""
+    def __init__(
+        self, sampler: Any, first_workers: Callable[[Any, str], Any], agree_on_stop: Callable[[Any], None]
+    ) -> None:
+        """Wrap `sampler`. The other arguments are collectives.
+
+        `first_workers(value, topic)` returns the first worker's value, and `agree_on_stop(study)` follows each trial.
+        """
         self._sampler = sampler
         self._first_workers = first_workers
+        self._agree_on_stop = agree_on_stop
         self._joint_space: Mapping[str, Any] = {}
         self._joint_values: Mapping[str, Any] = {}
 
@@ -219,6 +262,20 @@ class _SharedSampler:
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle or copy as the plain sampler, so that a saved study does not contain this wrapper."""
         return copy.copy, (self._sampler,)
+
+    def before_trial(self, study: Any, trial: Any) -> None:
+        """Give the trial the parameters that were enqueued in the first worker's storage. This is a collective.
+
+        Optuna does not ask the sampler for those.
+        """
+        self._sampler.before_trial(study, trial)
+        if enqueued := self._first_workers(internals.enqueued_parameters(trial), "the enqueued parameters"):
+            internals.enqueue_parameters(trial, enqueued)
+
+    def after_trial(self, study: Any, trial: Any, state: Any, values: Any) -> None:
+        """Let the wrapped sampler stop the search, as at the end of a grid, and then follow the first worker's."""
+        self._sampler.after_trial(study, trial, state, values)
+        self._agree_on_stop(study)
 
     def infer_relative_search_space(self, study: Any, trial: Any) -> dict[str, Any]:
         """Return an empty space, so that Optuna asks for every parameter through `sample_independent`."""

@@ -1,7 +1,9 @@
 """`Trainer.hyperparameter_search` gives all workers the same trials, or is refused before the first one."""
 
+import contextlib
 import copy
 import gc
+import math
 import re
 import sys
 import threading
@@ -37,7 +39,7 @@ class Model(torch.nn.Linear):
 class Searcher(transformers.TrainerCallback):
     """One worker's script. It records the learning rate, the model's choice and the last step of each training."""
 
-    def __init__(self, folder, store, evaluates=True, share_data=True, before_step=lambda searcher, step: None):
+    def __init__(self, folder, store, evaluates=True, share_data=True, sync_every=2, before_step=lambda *_: None):
         gc.freeze()  # each run collects, which is slow among the objects of a freshly imported transformers
         self.trained = []
         self.before_step = before_step
@@ -46,9 +48,9 @@ class Searcher(transformers.TrainerCallback):
             str(folder / str(store.rank)), max_steps=STEPS, use_cpu=True, disable_tqdm=True, **options
         )
         # The workers evaluate on different data, so each has an objective of its own.
-        held_out = DATA[80 * store.rank :][:2]
+        held_out = DATA[60 * store.rank :][:2]
         self.trainer = transformers.Trainer(None, args, None, DATA, held_out, model_init=self.model, callbacks=[self])
-        LocalStepsCallback(sync_every=2, kvstore=store, share_data=share_data).attach(self.trainer)
+        LocalStepsCallback(sync_every, kvstore=store, share_data=share_data).attach(self.trainer)
 
     def model(self, trial):
         model = Model(1, 1)
@@ -66,8 +68,10 @@ class Searcher(transformers.TrainerCallback):
     def on_train_end(self, args, state, control, **others):
         self.trained.append((args.learning_rate, self.start, state.global_step))
 
-    def search(self, n_trials=3, backend="optuna", **options):
+    def search(self, n_trials=3, backend="optuna", rates=None, **options):
         def space(trial):
+            if rates is not None:
+                return {"learning_rate": trial.suggest_categorical("learning_rate", rates)}
             return {"learning_rate": trial.suggest_float("learning_rate", 1e-3, 1e-1, log=True)}
 
         return self.trainer.hyperparameter_search(space, n_trials=n_trials, backend=backend, **options)
@@ -106,6 +110,65 @@ def test_all_workers_return_the_best_trial_of_the_first_ones_storage(make_job, t
     options = {"n_trials": 1, "study_name": "kept", "load_if_exists": True}
     best = job.parallel(lambda store: searchers[store.rank].search(storage=storages[store.rank], **options))
     assert best == [transformers.trainer_utils.BestRun("0", -1.0, {"learning_rate": 0.03})] * 2
+
+
+RATES = [0.01, 0.02, 0.04]
+
+
+def grid(rates=RATES):
+    return optuna.samplers.GridSampler({"learning_rate": rates, "start": [1.0], "name": ["a"]}, seed=0)
+
+
+@pytest.mark.parametrize("earlier", [0, 2], ids=["shared", "continued"])
+@pytest.mark.costly
+def test_a_grid_in_a_storage_trains_each_open_point_once(make_job, tmp_path, earlier):
+    def objective(trial):
+        trial.suggest_float("start", 0.5, 1.0), trial.suggest_categorical("name", ["a", "bb"])
+        return 100 + trial.suggest_categorical("learning_rate", RATES)
+
+    storages = [f"sqlite:///{tmp_path}/{rank if earlier else 0}.db" for rank in range(2)]
+    study = optuna.create_study(storage=storages[0], study_name="kept", sampler=grid())
+    study.optimize(objective, n_trials=earlier)
+    open_rates = sorted(set(RATES) - {trial.params["learning_rate"] for trial in study.trials})
+
+    job = make_job(2)
+    searchers = [Searcher(tmp_path, store) for store in job.stores]
+    options = {"n_trials": 9, "rates": RATES, "study_name": "kept", "load_if_exists": True}
+    job.parallel(lambda store: searchers[store.rank].search(storage=storages[store.rank], sampler=grid(), **options))
+    assert [sorted(rate for rate, _, _ in searcher.trained) for searcher in searchers] == [open_rates] * 2
+    assert sorted(trial.params["learning_rate"] for trial in study.trials) == RATES
+
+
+@pytest.mark.costly
+def test_a_trial_that_was_enqueued_in_the_storage_runs_on_all_workers(make_job, tmp_path):
+    storage = optuna.storages.InMemoryStorage()
+    optuna.create_study(storage=storage, study_name="kept").enqueue_trial({"learning_rate": 0.03})
+
+    job = make_job(2)
+    first, other = searchers = [Searcher(tmp_path, store) for store in job.stores]
+    options = {"n_trials": 2, "storage": storage, "study_name": "kept", "load_if_exists": True}
+    job.parallel(lambda store: searchers[store.rank].search(**options))
+    assert first.trained == other.trained and [rate == 0.03 for rate, _, _ in first.trained] == [True, False]
+
+
+def diverge(searcher):
+    searcher.trainer.model.weight.register_hook(lambda gradient: gradient * math.nan)
+
+
+@pytest.mark.parametrize("first_step", [0, 7, 10])
+@pytest.mark.parametrize(("workers", "sync_every"), [(1, 2), (2, 2), (2, "auto"), (3, "auto")])
+@pytest.mark.costly
+def test_a_trial_that_diverges_fails_and_the_search_continues(make_job, tmp_path, workers, sync_every, first_step):
+    def before_step(searcher, step):
+        if step >= first_step and len(searcher.study.trials) != 2:
+            diverge(searcher)
+
+    job = make_job(workers, timings={"step": [1, 3, 2][:workers], "exchange": 1})
+    searchers = [Searcher(tmp_path, store, sync_every=sync_every, before_step=before_step) for store in job.stores]
+    best = job.parallel(lambda store: searchers[store.rank].search(pruner=optuna.pruners.NopPruner()))
+    assert [states(searcher) for searcher in searchers] == [["FAIL", "COMPLETE", "FAIL"]] * workers
+    assert [run.run_id for run in best] == ["1"] * workers
+    assert [store.participation.raised_at for store in job.stores] == [None] * workers
 
 
 @pytest.mark.costly
@@ -218,21 +281,25 @@ def test_ray_tune_is_refused_only_on_several_workers(make_job, tmp_path, monkeyp
         searcher.search(backend="ray")
 
 
-@pytest.mark.parametrize("rates", [(0.1, 0.1), (0.1, 0.2)], ids=["equal", "different"])
+@pytest.mark.parametrize("rates", [(0.1, 0.1), (0.1, 0.2), (1e30, 1e30)], ids=["equal", "different", "diverging"])
 def test_a_sweep_of_wandb_trains_only_equal_trials(make_job, tmp_path, monkeypatch, rates):
     def agent(trainer, n_trials, direction, rate):
         trainer.hp_search_backend = None  # or the Trainer would import wandb
-        trainer.train(resume_from_checkpoint=None, trial={"learning_rate": rate, "_wandb": id(trainer)})
+        for _ in range(2):
+            with contextlib.suppress(Exception):  # as W&B's agent does
+                trainer.train(resume_from_checkpoint=None, trial={"learning_rate": rate, "_wandb": id(trainer)})
 
     monkeypatch.setattr(backends.WandbBackend, "ensure_available", lambda self: None)
     monkeypatch.setattr(backends, "run_hp_search_wandb", agent)
     monkeypatch.setattr("transformers.integrations.hp_params", dict)
     job = make_job(2)
     searchers = [Searcher(tmp_path, store) for store in job.stores]
+    for searcher in searchers if rates[0] > 1 else ():
+        searcher.before_step = lambda searcher, step: diverge(searcher)
     errors = job.errors(lambda store: searchers[store.rank].search(backend="wandb", rate=rates[store.rank]))
     for error, searcher in zip(errors, searchers, strict=True):
         if rates[0] == rates[1]:
-            assert error is None and len(searcher.trained) == 1
+            assert error is None and len(searcher.trained) == (0 if rates[0] > 1 else 2)
         else:
             assert "W&B has given the workers different trials" in str(error) and not searcher.trained
 
