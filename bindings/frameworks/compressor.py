@@ -2,13 +2,12 @@
 
 In a checkpoint directory, rank R saves the hook of the Nth compressed model as `codec_hook.N.R.safetensors`: the
 serialized {'version': 1, 'hook': the hook's `state_dict`, 'shards': the processes of a replica under FSDP2, else 1 or
-absent}. Releases up to 0.2.0 wrote `codec_hook.N.R.pt`. Under `gradkv launch`, R is the process's `rank_in_job`, and
-each machine has the files of its own ranks.
+absent, 'shares_data': True if the job divides the data, else absent}. Releases up to 0.2.0 wrote `codec_hook.N.R.pt`.
+Under `gradkv launch`, R is the process's `rank_in_job`, and each machine has the files of its own ranks.
 """
 
 from __future__ import annotations
 
-import logging
 import weakref
 from collections.abc import Iterable
 from pathlib import Path
@@ -17,8 +16,8 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 
-from kvstore.bindings.frameworks.hook_files import HookFiles, read_hook_file
-from kvstore.bindings.frameworks.life_cycle import LifeCycle, TrainingRunSpec
+from kvstore.bindings.frameworks.hook_files import SHARES_DATA, HookFiles, read_hook_file
+from kvstore.bindings.frameworks.life_cycle import LifeCycle, TrainingRunSpec, warn_of_single_process
 from kvstore.bindings.frameworks.wrappers import sharding_of
 from kvstore.bindings.torch.checkpoint.gather import gather_states
 from kvstore.bindings.torch.communication.store import Compression
@@ -31,24 +30,22 @@ from kvstore.bindings.torch.ddp.reduce.reducer import Reducer
 from kvstore.bindings.torch.description.model import describe_configuration
 from kvstore.bindings.torch.description.optimizer import Hyperparameters
 from kvstore.bindings.torch.internals import comm_hook_name, parameter_groups, uncompiled
-from kvstore.bindings.torch.model.parameters import has_elements
 from kvstore.compression.policy import AUTO
 from kvstore.compression.registry import codec_fields
 from kvstore.errors import ConfigError, MismatchError, NotSupportedError
 from kvstore.group.description import Subject, compare_in
 from kvstore.group.mismatch import accepts_mismatch
 from kvstore.launchers.process_group import rank_and_size
-
-log = logging.getLogger("kvstore")
-
-_FEW_BUFFER_BYTES = 2**20
-"""The size in bytes up to which DDP's broadcast of buffers gets no warning."""
+from kvstore.terminal import inform
 
 
 class Compressor(LifeCycle):
     """The life cycle of gradient compression for one model: it attaches the hook, and saves and restores its state.
 
     Each new DDP wrapper or FSDP2 model gets a hook that starts from scratch, unless a checkpoint is restored.
+
+    Attributes:
+        shares_data: Whether the job divides the data among its machines, which checkpoints record.
     """
 
     def __init__(self, compression_params: Compression = AUTO, exempt: Patterns = (), number: int = 0) -> None:
@@ -64,6 +61,7 @@ class Compressor(LifeCycle):
         self._compression_params = codec_fields(compression_params)
         self._exempt = list(exempt) if isinstance(exempt, Iterable) and not isinstance(exempt, str) else exempt
         self._number = number
+        self.shares_data = False
 
         self._model: weakref.ref[nn.Module] | None = None
         """The model or wrapper to which the hook is attached, or None before `attach`."""
@@ -116,7 +114,7 @@ class Compressor(LifeCycle):
         is_alone = not dist.is_initialized() or dist.get_world_size() == 1
         self._spans_groups = job_to_average_over() is not None
         if is_alone and not self._spans_groups:
-            log.warning("training runs in a single process, so no gradients are exchanged or compressed: %s", remedy)
+            warn_of_single_process(remedy)
             return False
 
         model = uncompiled(model)
@@ -187,39 +185,37 @@ class Compressor(LifeCycle):
     def expect_run(self, first_step: int, last_step: float, accumulation_steps: int, shares_data: bool) -> None:
         """Check that all machines of a `gradkv launch` job are about to take the same steps. Every process calls it.
 
-        It does nothing outside such a job. Without `shares_data`, it warns if machines of different sizes may train on
-        the same samples.
+        It keeps `shares_data` for checkpoints, and checks nothing outside such a job.
 
         Raises:
             CheckpointError: The machines differ in `first_step`.
             MismatchError: The machines differ in `last_step` or `accumulation_steps`.
         """
         job = find_job() if self._spans_groups else None
+        self.shares_data = shares_data and job is not None
         if job is None:
             return
 
         everyone = JobChannel(job, job.new_leader_channel())
         check_same_step(everyone, first_step)
-        # Equal gradients reveal equal batches, but machines of different sizes read the same samples in other steps.
-        may_overlap = not shares_data and len({len(ranks) for ranks in job.layout.machines}) > 1
         runs = everyone.all_gather(f"{last_step} steps of {accumulation_steps} batch(es)", "the length of the run", str)
         if len(set(runs.values())) > 1:
             plans = "; ".join(f"rank {rank}: {run}" for rank, run in runs.items())
             remedy = "" if shares_data else f". {SHARD_THE_DATA}"
             raise MismatchError(f"all machines must take the same steps, but these are planned: {plans}{remedy}")
-        if may_overlap and job.is_leader:
-            log.warning("the machines train on the same samples, unless the script shards them. %s", SHARD_THE_DATA)
+
+    def was_saved_unshared(self, checkpoint: Path | list[dict[str, Any]] | None) -> bool:
+        """Return whether `checkpoint`, a directory of `save` or a result of `save_dict`, has undivided data.
+
+        Its step count would not fit a divided dataset. The result is False if it has no state of compression.
+        """
+        if isinstance(checkpoint, Path):
+            return HookFiles(checkpoint, self._number).are_unshared()
+        return checkpoint is not None and not any(SHARES_DATA in state for state in checkpoint)
 
     def stats(self) -> dict[str, Any]:
         """Return the hook's counters of communication."""
         return self._hook.stats()
-
-    def has_error_feedback(self) -> bool:
-        """Return whether the "memory" in the hook's `state_dict`, such as residuals, is not empty.
-
-        No other rank's state can replace it.
-        """
-        return bool(self._hook.state_dict()["memory"])
 
     @property
     def process_name(self) -> str:
@@ -228,19 +224,20 @@ class Compressor(LifeCycle):
 
     def save(self, directory: Path) -> None:
         """Write this rank's hook state to a file in `directory`. It involves no other rank."""
-        HookFiles(directory, self._number).write(self._place.rank, self._hook.state_dict(), self._shards)
+        files = HookFiles(directory, self._number)
+        files.write(self._place.rank, self._hook.state_dict(), self._shards, self.shares_data)
 
     def restore(self, directory: Path, steps: int, strict: bool) -> None:
         """Load this rank's hook state from `directory`. `steps` and `strict` are not used.
 
-        A rank without a file of its own loads the lowest rank's. Error feedback is dropped, with a warning, if another
-        rank or a job of another size saved it. Without files, or with another number of shards, compression starts from
-        scratch.
+        A rank without a file of its own loads the lowest rank's. Error feedback is dropped if another rank or a job of
+        another size saved it. Without files, or with another number of shards, compression starts from scratch. Each of
+        these is reported, and costs only the rounding errors that the last steps have not sent yet.
         """
         rank = self._place.rank
         files_by_rank = HookFiles(directory, self._number).by_rank()
         if not files_by_rank:
-            log.warning("%s has no state of gradient compression, which starts from scratch", directory)
+            inform("%s has no state of gradient compression, which starts from scratch", directory)
             return
 
         saved_by = rank if rank in files_by_rank else min(files_by_rank)
@@ -248,13 +245,13 @@ class Compressor(LifeCycle):
         state, shards = read_hook_file(path)
         if shards != self._shards:
             text = "%s has the model in %d shards, not %d, so gradient compression starts from scratch"
-            log.warning(text, directory, shards, self._shards)
+            inform(text, directory, shards, self._shards)
             return
 
         # The hook's "memory" is its error feedback, which is valid only for the same rank in a job of the same size.
         saver = saved_by, state["world_size"] * shards
         if state["memory"] and saver != self._place:
-            log.warning("rank %d resumes without its error feedback: %s was saved by rank %d of %d", rank, path, *saver)
+            inform("rank %d resumes without its error feedback: %s was saved by rank %d of %d", rank, path, *saver)
             state["memory"] = {}
         self._hook.load_state_dict(state)
 
@@ -263,12 +260,12 @@ class Compressor(LifeCycle):
 
         One state suffices without error feedback. Unless `collective`, only this rank's state is returned.
         """
-        own_state = self._hook.state_dict()
+        own_state = self._hook.state_dict() | ({SHARES_DATA: True} if self.shares_data else {})
         rank, size = rank_and_size() or (0, 1)
 
         # The hook's "memory" is its error feedback.
         if own_state["memory"] and not collective and rank == 0 and size > 1:
-            log.warning("the ranks do not save this checkpoint at the same step, so it lacks their error feedback")
+            inform("the ranks do not save this checkpoint at the same step, so it lacks their error feedback")
 
         states = gather_states(own_state, self._device) if collective else [own_state]
         return states if any(state["memory"] for state in states) else states[:1]
@@ -277,10 +274,11 @@ class Compressor(LifeCycle):
         """Load this rank's hook state from a result of `save_dict`. None changes nothing.
 
         If the list does not fit this job's ranks, the first state is loaded without its error feedback. The state of
-        another codec is ignored. Both losses get a warning.
+        another codec is ignored. Both losses are reported.
         """
         if state is None:
             return
+        state = [{name: value for name, value in saved.items() if name != SHARES_DATA} for saved in state]
 
         # Use this rank's own state if there is one. Under `gradkv launch`, the list covers only one process group, so
         # its length is not compared.
@@ -301,7 +299,7 @@ class Compressor(LifeCycle):
                 problem = f"lacks the state of rank {self._place.rank} of {self._place.world_size}"
 
         if self._spans_groups or self._place.rank == 0:
-            log.warning("the checkpoint %s, so training resumes without its error feedback", problem)
+            inform("the checkpoint %s, so training resumes without its error feedback", problem)
 
     def _hook_ddp(self, ddp: nn.parallel.DistributedDataParallel) -> CodecHook:
         """Create a `codec_hook`, register it on `ddp`, and return it. Raise ConfigError if DDP has another hook."""
@@ -316,28 +314,4 @@ class Compressor(LifeCycle):
         named = ddp if module is ddp.module else module
         hook = codec_hook(self._compression_params, ddp.process_group, model=named, exempt=self._exempt)
         ddp.register_comm_hook(None, hook)
-
-        # Under `gradkv launch`, DDP's broadcasts stay within a machine, and need no warning.
-        if not self._spans_groups and dist.get_rank() == 0:
-            _warn_of_large_buffers(ddp)
         return hook
-
-
-def _warn_of_large_buffers(ddp: nn.parallel.DistributedDataParallel) -> None:
-    """Warn if DDP broadcasts more bytes of buffers in each step than the compressed gradients take.
-
-    The gradients are assumed to take two bits per element, and buffers of up to `_FEW_BUFFER_BYTES` get no warning. The
-    broadcast is not turned off, because only the user knows whether the buffers are constant.
-    """
-    buffer_bytes = sum(buffer.nbytes for buffer in ddp.modules_buffers if has_elements(buffer))
-
-    # This assumes two bits per element, which is four elements per byte.
-    gradient_bytes = sum(p.numel() for p in ddp.parameters() if p.requires_grad) // 4
-    if ddp.broadcast_buffers and buffer_bytes > max(gradient_bytes, _FEW_BUFFER_BYTES):
-        log.warning(
-            "DDP broadcasts %.1f MB of buffers uncompressed in every step, against about %.1f MB of compressed "
-            "gradients. If they are constant, and equal on all ranks, pass broadcast_buffers=False to DDPStrategy or "
-            "DistributedDataParallelKwargs, or ddp_broadcast_buffers=False to TrainingArguments",
-            buffer_bytes / 1e6,
-            gradient_bytes / 1e6,
-        )

@@ -15,7 +15,9 @@ import torch
 from kvstore.bindings.torch.checkpoint.random_state import global_state, set_global_state
 from kvstore.bindings.torch.checkpoint.serialize import check_version, deserialize, serialize
 from kvstore.bindings.torch.local_steps.framework_handle import FrameworkHandle
+from kvstore.config import ALLOW_MISMATCH
 from kvstore.errors import CheckpointError
+from kvstore.group.mismatch import accepts_mismatch
 from kvstore.values.dtypes import NDArray
 
 log = logging.getLogger("kvstore")
@@ -24,7 +26,7 @@ VERSION = 1
 """The format version of the checkpoint's entry.
 
 The entry is {'version': 1, 'parts': by name, 'random': by process}. Each part and each random state is a result of
-`serialize`.
+`serialize`. If some state could not be saved, 'problems' lists the reasons. Without that key, the entry is whole.
 """
 _NAME = "of the framework"
 _SOURCE = "the framework's state in the checkpoint"
@@ -34,6 +36,9 @@ class FrameworkState:
     """The entry of periodic checkpoints that holds a framework's own state and each process's random generators.
 
     All processes of a replica make the same calls. As in the frameworks, the first process's parts serve all.
+
+    State that cannot be serialized is refused before the first step of a job with checkpoints. If that shows only
+    later, training continues, since its result does not depend on checkpoints. Such a checkpoint cannot be resumed.
     """
 
     def __init__(self, handle: FrameworkHandle, parts: Callable[[], Mapping[str, Any]]) -> None:
@@ -46,13 +51,14 @@ class FrameworkState:
         self._parts = parts
         self._random: Mapping[str, Any] | None = None
         """This process's saved random generators, until `begin_step` restores them."""
-        self._unsaved: set[str] = set()
-        """The parts whose failure to be saved has already been logged."""
+        self._needs_check = handle.in_leader(lambda store: store.checkpoints.steps.enabled)
+        """Whether the next `begin_step` has to check that the parts can be saved."""
+        self._has_warned = False
 
     def register(self) -> dict[str, Any]:
         """Add the entry to periodic checkpoints, and return this replica's saved parts, or {} if it does not resume.
 
-        The saved random generators are kept for `begin_step`.
+        The saved random generators are kept for `begin_step`. Raises CheckpointError if the saved entry is not whole.
         """
         data = self._entry.register(_SOURCE)
         if data is None:
@@ -68,7 +74,12 @@ class FrameworkState:
         """Restore any saved random generators, and with `follows_round` collect the checkpoint's state again.
 
         By now the framework has logged, evaluated and saved for the last step, which belongs to that step's checkpoint.
+        The first call raises CheckpointError if the job has checkpoints, and a part cannot be serialized.
         """
+        if self._needs_check:
+            self._needs_check = False
+            self._replica.run_on_all_ranks(self._check_parts)
+
         # Restore them only now, since the script's start and the loader draw random numbers too.
         if self._random is not None:
             set_global_state(self._random)
@@ -76,44 +87,68 @@ class FrameworkState:
         if follows_round:
             self._entry.collect_again()
 
+    def _check_parts(self) -> None:
+        """Raise CheckpointError in the replica's first process if a part cannot be serialized. All of them call it."""
+        try:
+            parts = self._parts()
+        except Exception:  # A script's hook may need what only a step or an evaluation computes.
+            return
+
+        if self._replica.position == 0 and (problems := _serialize_parts(parts)[1]):
+            raise CheckpointError(f"this job writes checkpoints, but they would lack {problems[0]}")
+
     def _collect(self) -> NDArray | None:
         """Return the serialized entry in the replica's first process, and None in the others. All of them call it.
 
-        A part that cannot be collected or serialized is left out, with one warning.
+        A part that cannot be collected or serialized is left out, and recorded as a problem. The first is logged.
         """
         random_states = self._replica.all_gather_bytes(serialize(global_state()))
 
         parts: Mapping[str, Any] = {}
+        problems = []
         try:
             parts = self._parts()  # All processes run it, since the script's hooks may communicate.
-        except Exception as error:  # The weights are worth saving without it.
-            self._warn_once("state", error)
+        except Exception as error:
+            problems.append(f"the framework's state, because collecting it has raised {error!r}")
         if self._replica.position > 0:
             return None
 
-        # Each part is serialized separately, so that one that fails does not lose the others.
-        serialized = {}
-        for name, part in parts.items():
-            try:
-                serialized[name] = torch.from_numpy(serialize([part]))
-            except CheckpointError as error:
-                self._warn_once(repr(name), error)
-        return serialize({"version": VERSION, "parts": serialized, "random": random_states})
+        serialized, unserializable = _serialize_parts(parts)
+        problems += unserializable
+        entry = {"version": VERSION, "parts": serialized, "random": random_states}
+        if problems:
+            entry["problems"] = problems
+            if not self._has_warned:
+                self._has_warned = True
+                log.warning("the job cannot resume from its checkpoints while they lack %s", problems[0])
+        return serialize(entry)
 
-    def _warn_once(self, what: str, error: Exception) -> None:
-        """Log that periodic checkpoints lack the part `what` because of `error`, once for each `what`."""
-        if what not in self._unsaved:
-            self._unsaved.add(what)
-            log.warning("periodic checkpoints lack the framework's %s: %s", what, error)
+
+def _serialize_parts(parts: Mapping[str, Any]) -> tuple[dict[str, torch.Tensor], list[str]]:
+    """Return the serialized parts by name, and a description of each part that cannot be serialized."""
+    serialized = {}
+    problems = []
+    for name, part in parts.items():
+        try:
+            serialized[name] = torch.from_numpy(serialize([part]))
+        except CheckpointError as error:
+            problems.append(f"the framework's {name!r}, because {error}")
+    return serialized, problems
 
 
 def read(data: NDArray | bytes, position: int) -> tuple[dict[str, Any], Mapping[str, Any] | None]:
     """Deserialize an entry, and return its parts and the random generators of the process at `position`.
 
-    The generators are None if the saved replica had no such process. Raises CheckpointError.
+    The generators are None if the saved replica had no such process. Raises CheckpointError, also if the entry is not
+    whole and the user has not accepted that.
     """
     saved = deserialize(data, _SOURCE)
     check_version(saved, VERSION, _SOURCE)
+    if saved.get("problems") and not accepts_mismatch():
+        raise CheckpointError(
+            f"the checkpoint lacks {saved['problems'][0]}. Choose an empty --checkpoint-dir to start again, or set "
+            f"{ALLOW_MISMATCH}=1 to resume without that state"
+        )
     parts = {name: deserialize(part.numpy(), _SOURCE)[0] for name, part in saved["parts"].items()}
 
     # The machine may have more processes now.

@@ -20,6 +20,8 @@ from kvstore.errors import CheckpointError
 from kvstore.migrations.torch_files import load_pickled
 
 FILE_VERSION = 1
+SHARES_DATA = "shares_data"
+"""The entry that marks the saved state of a job that divides its data. Other jobs' states lack it."""
 
 
 class _Label(NamedTuple):
@@ -40,19 +42,23 @@ class HookFiles:
         self._directory = directory
         self._prefix = f"codec_hook.{number}"
 
-    def write(self, rank: int, state: Mapping[str, Any], shards: int) -> None:
+    def write(self, rank: int, state: Mapping[str, Any], shards: int, shares_data: bool = False) -> None:
         """Save the hook's `state` as this rank's file, and delete previous versions that are no longer needed.
 
         The directory is created if necessary, and an existing file becomes a previous version. `shards` is the number
-        of processes over which FSDP2 shards a replica. Raises CheckpointError.
+        of processes over which FSDP2 shards a replica, and `shares_data` says that the job divides the data.
+        Raises CheckpointError.
         """
         file = self._file(rank)
         step = max((parameter["round"] for parameter in state["parameters"].values()), default=0)
+        saved = {"version": FILE_VERSION, "hook": state, "shards": shards, "step": step}
+        if shares_data:
+            saved[SHARES_DATA] = True
 
         # Write under a temporary name first, so that an interruption leaves the old file intact.
         try:
             self._directory.mkdir(parents=True, exist_ok=True)
-            save_states({"version": FILE_VERSION, "hook": state, "shards": shards, "step": step}, staged(file))
+            save_states(saved, staged(file))
             supersede(staged(file), file)
         except OSError as error:
             raise CheckpointError(f"{file} cannot be written: {error}", path=str(file)) from error
@@ -84,6 +90,11 @@ class HookFiles:
         if (latest := _latest_complete_label(labelled)) is not None:
             files |= {rank: by_label[latest] for rank, by_label in labelled.items() if latest in by_label}
         return files
+
+    def are_unshared(self) -> bool:
+        """Return whether the directory has files, and they are those of a training that did not divide its data."""
+        files = self.by_rank()
+        return bool(files) and not _header_of(files[min(files)]).get(SHARES_DATA)
 
     def _file(self, rank: int) -> Path:
         """Return the path `codec_hook.NUMBER.RANK.safetensors` in the directory, whether or not that file exists."""
@@ -140,7 +151,16 @@ def _latest_complete_label(labelled: Mapping[int, Mapping[_Label | None, Path]])
 
 
 def _label_of(path: Path) -> _Label | None:
-    """Return the step and the number of ranks that a hook file records, or None if it is unreadable.
+    """Return the step and the number of ranks that a hook file records, or None if it is unreadable."""
+    saved = _header_of(path)
+    try:
+        return _Label(saved.get("step"), int(saved["hook"]["world_size"] * saved.get("shards", 1)))
+    except (ValueError, LookupError, TypeError):
+        return None
+
+
+def _header_of(path: Path) -> dict[str, Any]:
+    """Return a hook file's entries without their tensors, or {} if it is unreadable.
 
     Only the header is read, since error feedback has the model's size.
     """
@@ -148,8 +168,6 @@ def _label_of(path: Path) -> _Label | None:
     try:
         with path.open("rb") as file:
             header = file.read(min(int.from_bytes(file.read(8), "little"), MAX_HEADER))
-        metadata = json.loads(header)["__metadata__"]
-        saved = json.loads(metadata["plain"])["state"]
-        return _Label(saved.get("step"), int(saved["hook"]["world_size"] * saved.get("shards", 1)))
-    except (OSError, ValueError, LookupError, TypeError, AttributeError):
-        return None
+        return dict(json.loads(json.loads(header)["__metadata__"]["plain"])["state"])
+    except (OSError, ValueError, LookupError, TypeError):
+        return {}

@@ -5,14 +5,12 @@ Nothing is deleted or renamed here.
 
 from __future__ import annotations
 
-import logging
 import zipfile
 from pathlib import Path
 
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.errors import CheckpointError
-
-log = logging.getLogger("kvstore")
+from kvstore.terminal import inform
 
 _ZIP_START = b"PK"
 
@@ -72,7 +70,7 @@ def first_checkpoint_loads(cycle: LocalTraining, flaw: str | None, script_counts
     elif script_counts:
         reason = f"The job is at step {local.steps}, but the script may count its steps from that name"
     else:
-        log.warning("the first worker's checkpoint is not used, so the job continues at its step %d", local.steps)
+        inform("the first worker's checkpoint is not used, so the job continues at its step %d", local.steps)
         return False
     raise _IncompleteError(
         f"on the first machine, {first_flaw}. {reason}: move that checkpoint out of its folder, and start the job "

@@ -13,6 +13,7 @@ A binding is an adapter: it translates the framework's events into these calls.
 
 from __future__ import annotations
 
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -22,6 +23,8 @@ from typing import Any
 
 import torch
 from torch import nn
+
+log = logging.getLogger("kvstore")
 
 
 @dataclass(frozen=True)
@@ -80,7 +83,7 @@ class LifeCycle(ABC):
 
     @abstractmethod
     def restore(self, directory: Path, steps: int, strict: bool) -> None:
-        """Load the files of `save`, after the framework has loaded its own. Warn of any that are missing.
+        """Load the files of `save`, after the framework has loaded its own. Report any that are missing.
 
         Args:
             directory: The directory of the framework's checkpoint.
@@ -93,7 +96,7 @@ class LifeCycle(ABC):
     def save_dict(self, collective: bool) -> Any:
         """Return the state of all ranks on rank 0, for a checkpoint that is one file.
 
-        Unless `collective`, other ranks may not be calling. Their state is then left out, with a warning.
+        Unless `collective`, other ranks may not be calling. Their state is then left out, with a message.
         """
 
     @abstractmethod
@@ -103,3 +106,8 @@ class LifeCycle(ABC):
     @abstractmethod
     def stats(self) -> dict[str, Any]:
         """Return this rank's cumulative counters, as `IntervalMetrics` reads them. Not a collective."""
+
+
+def warn_of_single_process(remedy: str) -> None:
+    """Log a warning that a life cycle does nothing in a single process, ending with the advice `remedy`."""
+    log.warning("training runs in a single process, so nothing is exchanged: %s", remedy)

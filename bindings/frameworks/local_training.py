@@ -5,7 +5,7 @@ replicas come and go. `LocalTraining` bridges this gap for all frameworks. A bin
 
 1. `start`, which joins the job.
 2. `register`, so that periodic checkpoints have the optimizers, and the schedulers follow the job's step.
-3. `share_data`, if the user has asked for it.
+3. `share_data`, if the user has asked for it or `data_default` decides so.
 4. `include_framework_state`.
 5. `resumes_from_framework`, and `restore` if that returns True.
 
@@ -19,7 +19,6 @@ import logging
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -28,8 +27,9 @@ import torch
 import torch.distributed as dist
 
 from kvstore import joined
+from kvstore.bindings.frameworks.data_default import explain_default
 from kvstore.bindings.frameworks.framework_state import FrameworkState
-from kvstore.bindings.frameworks.life_cycle import LifeCycle, TrainingRunSpec
+from kvstore.bindings.frameworks.life_cycle import LifeCycle, TrainingRunSpec, warn_of_single_process
 from kvstore.bindings.frameworks.randomness import OwnRandomness
 from kvstore.bindings.frameworks.wrappers import ddp_around, inner_optimizers, unwrapped
 from kvstore.bindings.torch.checkpoint.gather import gather_states
@@ -72,13 +72,6 @@ class _ResumedCheckpoint(NamedTuple):
     scheduler_positions: list[int]
 
 
-@dataclass
-class Divergence:
-    """A mutable flag for whether the replicas have trained since they last had one model."""
-
-    is_unfinished: bool = False
-
-
 class LocalTraining(LifeCycle):
     """The life cycle of local steps: it creates, steps, saves and finishes a `LocalSteps` for a framework.
 
@@ -88,7 +81,7 @@ class LocalTraining(LifeCycle):
         local: The `LocalSteps` of the current or last run.
         loader: That run's result of `share_data`, if any.
         notes: The `note` that each replica passed to the last `finish`.
-        divergence: Holds `unfinished` for code that must not keep the model alive.
+        unfinished: Whether the replicas have trained since the last `finish`, so that their models may differ.
         has_caught_up: Whether this replica joined the rounds in the last step, or was late for one.
     """
 
@@ -119,7 +112,7 @@ class LocalTraining(LifeCycle):
         self._interface = interface
         self.loader: SharedLoader | None = None
         self._randomness: OwnRandomness | None = None
-        self.divergence = Divergence()
+        self.unfinished = False
         self.has_caught_up = False
         self.notes: dict[int, Any] = {}
         self._follows_round = False
@@ -137,15 +130,6 @@ class LocalTraining(LifeCycle):
     def handle(self) -> FrameworkHandle:
         """The internal `FrameworkHandle` of `local`."""
         return handle_of(self.local)
-
-    @property
-    def unfinished(self) -> bool:
-        """Whether the replicas have trained since the last `finish`, so that their models may differ."""
-        return self.divergence.is_unfinished
-
-    @unfinished.setter
-    def unfinished(self, value: bool) -> None:
-        self.divergence.is_unfinished = value
 
     @property
     def has_store(self) -> bool:
@@ -228,7 +212,8 @@ class LocalTraining(LifeCycle):
         With several replicas, each also gets its own random numbers from now on.
         """
         try:
-            self.loader = self.local.share_data(loader, **arguments)
+            with explain_default(self._interface in Interface.CALLBACKS and self.settings.share_data is None):
+                self.loader = self.local.share_data(loader, **arguments)
         except ParameterError as error:
             if not is_configured_by_launcher() or setting("share_data", False) in str(error):
                 raise
@@ -261,7 +246,7 @@ class LocalTraining(LifeCycle):
         """Return whether the job resumes from the framework's checkpoint, so that all processes have to `restore`.
 
         Machines have their own disks, so each may have found another checkpoint, or none. The first replica decides. A
-        checkpoint that is not used gets a warning. Every process calls it.
+        checkpoint that is not used is reported. Every process calls it.
 
         Args:
             checkpoint: The name of the checkpoint that this process has found, or None.
@@ -270,7 +255,7 @@ class LocalTraining(LifeCycle):
         """
         if self.continues_job and not (script_counts and self._is_ahead_of_job(checkpoint)):
             if checkpoint is not None:
-                log.warning("the job continues at its step %d, so %s is not used", self.local.steps, checkpoint)
+                inform("the job continues at its step %d, so %s is not used", self.local.steps, checkpoint)
             return False
 
         # One process group runs one framework. Otherwise, the first replica's finding holds for all.
@@ -281,7 +266,7 @@ class LocalTraining(LifeCycle):
 
         if checkpoint is not None:
             text = "the job's first worker resumes from no checkpoint, so %s is not used: the job is at step %d"
-            log.warning(text, checkpoint, self.local.steps)
+            inform(text, checkpoint, self.local.steps)
         return False
 
     def _is_ahead_of_job(self, checkpoint: str | None) -> bool:
@@ -413,6 +398,15 @@ class LocalTraining(LifeCycle):
         self.unfinished = False
         self._finished_at = local.steps
 
+    def abandon(self) -> None:
+        """Close the current run without a last round, as after it has diverged. Every process calls it.
+
+        The job then no longer counts this replica as interrupted, so the script may begin another run, or exit.
+        """
+        while self._open:
+            self._open.pop().close()
+        self.unfinished = False
+
     def stats(self) -> dict[str, Any]:
         """Return the cumulative communication counters of the current `LocalSteps`."""
         return self.local.stats()
@@ -528,8 +522,3 @@ class LocalTraining(LifeCycle):
         self.local.restart(steps, epoch=epoch if steps and self.loader is not None else None)
         place = "" if self.loader is None else f", epoch {self.loader.epoch:.3g}"
         inform("local steps begin with worker 0's model from %s, at step %d%s", source, steps, place)
-
-
-def warn_of_single_process(remedy: str) -> None:
-    """Log a warning that local steps do nothing in a single process, ending with the advice `remedy`."""
-    log.warning("training runs in a single process, so nothing is exchanged and no outer step is taken: %s", remedy)

@@ -29,6 +29,7 @@ from kvstore.bindings.huggingface.internals import TrainerRun, TrainingLoop, cal
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.checkpoint.versions import discard, previous_versions, supersede
 from kvstore.errors import ConfigError
+from kvstore.terminal import inform
 
 try:
     from transformers import TrainerCallback
@@ -91,15 +92,15 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
     def on_save(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Add the callback's state to the checkpoint if it is missing, as when a Trainer saves in its own way.
 
-        It does nothing without a run, or with `save_only_model`. It warns if the Trainer's own checkpoint is not in the
-        expected directory.
+        It does nothing without a run, or with `save_only_model`. It reports if the Trainer's own checkpoint is not in
+        the expected directory.
         """
         if self._run is None or args.save_only_model:
             return
 
         directory = self._run.checkpoint_dir
         if args.should_save and not (directory / "trainer_state.json").exists():
-            log.warning("the Trainer's checkpoint is not in %s, so it lacks the state of gradkv's callback", directory)
+            inform("the Trainer's checkpoint is not in %s, so it lacks the state of gradkv's callback", directory)
         if self._saved != directory:
             self._before_save()
 

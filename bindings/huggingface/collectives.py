@@ -1,9 +1,8 @@
-"""Avoids or reports the Trainer's collectives between rounds. Each costs a round trip between machines."""
+"""Avoids the Trainer's collectives between rounds. Each costs a round trip between machines."""
 
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Callable
 from functools import partial
 from statistics import fmean
@@ -16,9 +15,6 @@ from kvstore.bindings.huggingface.internals import TrainerRun, TrlMetrics, overr
 from kvstore.bindings.huggingface.known_trainers import is_known
 from kvstore.bindings.huggingface.within_replica import COLLECTIVES, WithinReplica
 from kvstore.bindings.torch.local_steps.replica.group import Replica
-from kvstore.local_steps.settings import Interval
-
-log = logging.getLogger("kvstore")
 
 
 class StepCollectives:
@@ -28,7 +24,7 @@ class StepCollectives:
     |---|---|
     | the methods of a known trainer; see `known_trainers.py` | the replica |
     | any other code, with `gather_within_replica` | the replica |
-    | any other code | all processes, with one warning |
+    | any other code | all processes |
 
     Attributes:
         narrowed: Whether a collective has covered only the replica since this was last reset.
@@ -39,9 +35,7 @@ class StepCollectives:
         self.narrowed = False
         self._trainer = trainer = run.trainer
         self._within_replica = WithinReplica(replica)
-        self._gather_within_replica = gather_within_replica
         self._in_step = False
-        self._warned = False
 
         self._narrowed_trainer: Any = None
         if is_known(type(trainer)) and "training_step" not in vars(trainer):
@@ -51,7 +45,7 @@ class StepCollectives:
             self._narrowed_trainer = with_collectives(trainer, collectives)
 
         run.around_training_step(self._training_step)
-        for name in COLLECTIVES:
+        for name in COLLECTIVES if gather_within_replica else ():
             run.around_collective(name, partial(self._collective, name))
 
     def _training_step(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -69,16 +63,10 @@ class StepCollectives:
             self._in_step = False
 
     def _collective(self, name: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Run the accelerator's collective `name`, whose own implementation is `method`.
-
-        Within a training step, `gather_within_replica` narrows it to the replica. Without that setting, it gets one
-        warning.
-        """
+        """Run the accelerator's collective `name` within the replica during a training step, and else by `method`."""
         # A step may run an evaluation, whose collectives must cover all processes.
         if self._in_step and self._trainer.model.training:
-            if self._gather_within_replica:
-                return self._narrowed_collective(name, *args, **kwargs)
-            self._warn_once(name)
+            return self._narrowed_collective(name, *args, **kwargs)
         return method(*args, **kwargs)
 
     def _narrowed_collective(self, name: str, *args: Any, **kwargs: Any) -> Any:
@@ -86,35 +74,16 @@ class StepCollectives:
         self.narrowed = True
         return getattr(self._within_replica, name)(*args, **kwargs)
 
-    def _warn_once(self, name: str) -> None:
-        """Warn once, in the first process, that a training step calls the collective `name` over all machines."""
-        if self._warned or self._trainer.args.process_index != 0:
-            return
-        self._warned = True
-        log.warning(
-            "a training step of %s calls accelerator.%s, which waits for all machines. If no code in the step needs "
-            "the values of all ranks, for example to index them by its rank, pass gather_within_replica=True to "
-            "LocalStepsCallback",
-            type(self._trainer).__name__,
-            name,
-        )
-
 
 class DeferredCollectives:
     """Patches a Trainer that spans several replicas to avoid collectives in every step, until the run closes.
 
     It turns off `average_tokens_across_devices`, narrows the collectives of a step, and defers the token counts and
-    TRL's metrics until `flush`. It warns of the collectives that it cannot avoid.
+    TRL's metrics until `flush`.
     """
 
-    def __init__(
-        self, run: TrainerRun, loader: Any, sync_every: Interval, replica: Replica, gather_within_replica: bool
-    ) -> None:
-        """Patch the run's Trainer, and warn of a loader or logging interval that makes all machines wait.
-
-        This turns off `average_tokens_across_devices`, installs `StepCollectives`, and diverts the count of input
-        tokens to this object, or warns if it cannot.
-        """
+    def __init__(self, run: TrainerRun, loader: Any, replica: Replica, gather_within_replica: bool) -> None:
+        """Patch the run's Trainer, and warn of a loader whose batches rank 0 would broadcast to all machines."""
         self._trainer = run.trainer
         args = run.trainer.args
         self._tokens = 0
@@ -129,16 +98,8 @@ class DeferredCollectives:
         # The Trainer would gather the count of input tokens in every step. Count them here instead, if possible.
         if args.include_num_input_tokens_seen not in ("no", False):
             self._counts_tokens = run.divert_token_count(self._add_tokens)
-            if not self._counts_tokens:
-                log.warning("include_num_input_tokens_seen makes all machines wait for each other in every step")
 
         warn_of_dispatching([loader], 'TrainingArguments(accelerator_config={"dispatch_batches": False})')
-        if sync_every != "auto" and args.logging_strategy == "steps" and run.trainer.state.logging_steps < sync_every:
-            log.warning(
-                "each log makes all machines wait for each other: raise logging_steps from %d to sync_every, %d",
-                run.trainer.state.logging_steps,
-                sync_every,
-            )
 
     def flush(self) -> None:
         """Run the deferred collectives: sum the token counts, and merge TRL's metrics.

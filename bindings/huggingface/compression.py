@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
 from weakref import WeakSet
 
@@ -14,6 +15,7 @@ from kvstore.bindings.accelerate.compression import prepare_shard, stand_in_for_
 from kvstore.bindings.accelerate.internals import unprepared_loader
 from kvstore.bindings.accelerate.mesh import choose_mesh
 from kvstore.bindings.frameworks.compressor import Compressor
+from kvstore.bindings.frameworks.data_default import check_default_dataset, explain_default
 from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
 from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.huggingface.base import CommunicationCallback
@@ -27,7 +29,7 @@ from kvstore.bindings.huggingface.internals import (
 from kvstore.bindings.huggingface.local_steps import LocalStepsCallback
 from kvstore.bindings.torch.communication.store import Compression
 from kvstore.bindings.torch.ddp.buckets import Patterns
-from kvstore.bindings.torch.ddp.job.job import JobChannel, find_job
+from kvstore.bindings.torch.ddp.job.job import JobChannel, find_job, job_to_average_over
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
 
@@ -47,7 +49,9 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         exempt: One shell pattern or several, such as `"lm_head.*"`. Parameters whose names match are sent uncompressed.
             Default: ().
         share_data: Under `gradkv launch`, shard the training data over the processes of all machines. The Trainer
-            shards it only within each machine. It changes nothing without `gradkv launch`. Default: False.
+            shards it only within each machine. Pass False if the script gives each machine its own data. It changes
+            nothing without `gradkv launch`. Default: None, which means True unless the Trainer resumes a training
+            that did not shard its data.
 
     Raises:
         ParameterError: A parameter of the codec is invalid, the codec needs servers, or (from `train`) a pattern
@@ -74,19 +78,29 @@ class CompressionCallback(CommunicationCallback[Compressor]):
     """
 
     def __init__(
-        self, compression_params: Compression = AUTO, *, exempt: Patterns = (), share_data: bool = False
+        self, compression_params: Compression = AUTO, *, exempt: Patterns = (), share_data: bool | None = None
     ) -> None:
         """Validate the codec and keep the settings. The hook is registered only when training begins."""
         super().__init__(Compressor(compression_params, exempt))
         self._share_data = share_data
 
     def _prepare(self, trainer: Any) -> None:
-        """Also choose FSDP2's mesh, and with `share_data` have the Trainer's loader sharded over the job."""
+        """Also choose FSDP2's mesh, and unless `share_data` is False have the Trainer's loader sharded over the job."""
         super()._prepare(trainer)
         choose_mesh(trainer.accelerator)
-        if self._share_data and trainer not in _SHARDING_TRAINERS:
+        if self._share_data is not False and trainer not in _SHARDING_TRAINERS:
             _SHARDING_TRAINERS.add(trainer)
             around_train_loader(Patches(), trainer, partial(_loader_of_job, trainer))
+
+    def _shards_data(self) -> bool:
+        """Return whether the data is sharded over a job of `gradkv launch`. Every process calls it."""
+        if self._share_data is not None:
+            return self._share_data and find_job() is not None
+
+        checkpoint = self._loop and self._loop.arguments.get("resume_from_checkpoint")
+        return job_to_average_over() is not None and not (
+            checkpoint and self._cycle.was_saved_unshared(Path(checkpoint))
+        )
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Check the setup, register the compressing hook, and load its state if the Trainer resumes.
@@ -117,7 +131,7 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         if self._cycle.start(training):
             stand_in_for_ddp(run, trainer.accelerator, trainer.model_wrapped, self._cycle)
             self._cycle.expect_run(
-                state.global_step, state.max_steps, args.gradient_accumulation_steps, self._share_data
+                state.global_step, state.max_steps, args.gradient_accumulation_steps, self._shards_data()
             )
             if run.resumed_from is not None:
                 self._cycle.restore(run.resumed_from, state.global_step, strict=True)
@@ -169,15 +183,18 @@ def _count_tokens_of_job(run: TrainerRun, everyone: JobChannel) -> None:
 
 
 def _loader_of_job(trainer: Any, get_train_dataloader: Callable[[], Any]) -> Any:
-    """Return the Trainer's loader, sharded over the job if it has a `CompressionCallback` that asks for that.
+    """Return the Trainer's loader, sharded over the job if it has a `CompressionCallback` that shards the data.
 
-    That needs `share_data` and a job of `gradkv launch`. Otherwise the result of `get_train_dataloader` is returned
-    unchanged.
+    Otherwise the result of `get_train_dataloader` is returned unchanged.
     """
-    is_wanted = any(callback._share_data for callback in callbacks_of(trainer, CompressionCallback))
-    job = find_job() if is_wanted else None
-    if job is None:
+    callback = next((each for each in callbacks_of(trainer, CompressionCallback) if each._shards_data()), None)
+    if callback is None or (job := find_job()) is None:
         return get_train_dataloader()
+
     loader = unprepared_loader(trainer.accelerator, get_train_dataloader)
     seed = trainer.args.seed if trainer.args.data_seed is None else trainer.args.data_seed
-    return prepare_shard(job, trainer.accelerator, loader, seed)
+    is_default = callback._share_data is None
+    with explain_default(is_default):
+        if is_default:
+            check_default_dataset(getattr(loader, "dataset", None))
+        return prepare_shard(job, trainer.accelerator, loader, seed)

@@ -8,8 +8,10 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
+from kvstore.bindings.frameworks.data_default import shares_by_default
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.huggingface import internals, search
@@ -29,6 +31,23 @@ def install() -> None:
     """Patch `Trainer.train` and the hyperparameter searches of transformers, once in each process."""
     internals.before_any_training(_choose_checkpoint)
     internals.around_any_search(_search)
+
+
+def shares_data_by_default(loop: internals.TrainingLoop, cycle: LocalTraining) -> bool:
+    """Return whether the job divides the data of a Trainer with `share_data=None`. All of its processes call it.
+
+    It does not if the Trainer spans the job, and so shards the data itself. Otherwise this joins the job to decide.
+    """
+    trainer = loop.trainer
+    # A lone process that gradkv has not launched may be a task of Slurm, unless the script has passed its own store.
+    is_launched = worker_name() is not None or isinstance(cycle.settings.kvstore, str)
+    if not (is_launched and _is_one_worker(trainer)):
+        return False
+
+    store = _join(trainer, cycle)
+    checkpoint = loop.arguments.get("resume_from_checkpoint")
+    shares = store is not None and shares_by_default(store, Path(checkpoint) if checkpoint else None)
+    return internals.holds_in_any_process(trainer, shares)
 
 
 def _choose_checkpoint(trainer: Any, requested: Any) -> Any:
@@ -80,7 +99,10 @@ def _search(run: Callable[..., Any], backend: str, trainer: Any, options: dict[s
             if backend == "optuna":
                 shared_search = search.OptunaSearch(patches, trainer, store, options)
                 return shared_search.first_workers_best(run(**options))
-            search.check_trials_of_sweep(patches, trainer, store)
+            return search.run_sweep(functools.partial(run, **options), trainer, store)
+
+        elif backend == "wandb" and internals.callbacks_of(trainer, CommunicationCallback):
+            return search.run_sweep(functools.partial(run, **options), trainer, store=None)
 
         return run(**options)
 

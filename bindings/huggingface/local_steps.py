@@ -13,6 +13,7 @@ import torch
 
 from kvstore.bindings.accelerate import checks
 from kvstore.bindings.accelerate.mesh import choose_mesh
+from kvstore.bindings.frameworks.data_default import explain_default
 from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
@@ -20,7 +21,7 @@ from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.frameworks.replica_state import ReplicaState
 from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
 from kvstore.bindings.huggingface import entry_points
-from kvstore.bindings.huggingface.argument_checks import check_common_steps, warn_of_evaluation, warn_of_shared_gpus
+from kvstore.bindings.huggingface.argument_checks import check_common_steps
 from kvstore.bindings.huggingface.base import CommunicationCallback
 from kvstore.bindings.huggingface.collectives import DeferredCollectives
 from kvstore.bindings.huggingface.final_files import follow_trainer
@@ -32,6 +33,7 @@ from kvstore.bindings.huggingface.internals import (
     begin_with_bars_last,
     optimizers_of,
 )
+from kvstore.bindings.huggingface.moving_copies import refuse_moving_copies
 from kvstore.bindings.huggingface.own_data import continue_data_at
 from kvstore.bindings.huggingface.prompts import compares_completions
 from kvstore.bindings.huggingface.publishing import configured_output_dir
@@ -43,7 +45,7 @@ from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.model.parameters import named_tensors
-from kvstore.errors import ClosedError, OperationTimeoutError, PeerLeftError, PeerLostError
+from kvstore.errors import ClosedError, NonFiniteError, OperationTimeoutError, PeerLeftError, PeerLostError
 from kvstore.group.description import LAST_STEP
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 from kvstore.local_steps.settings import FixedSettings, Interface, Interval, settings_among
@@ -74,10 +76,11 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             can overlap with training. Default: None, which means 100.
         share_data: True divides the training data among the processes that are present, and ends the job and its
             schedule when they have seen it `num_train_epochs` times, or at `max_steps`. Give every Trainer the whole
-            dataset. With False, the Trainer shards the data over its own process group only. Default: False.
+            dataset. With False, the Trainer shards the data over its own process group only. Default: None, which
+            means True if the job has several workers with a Trainer each, as under `gradkv launch`.
         divide_accumulation: True lets the machines divide `gradient_accumulation_steps` among them, and `max_steps`
-            then measures one machine's data. It needs `share_data`. Default: None, which means True with `share_data`,
-            `sync_every="auto"` and `num_train_epochs`.
+            then measures one machine's data. It needs `share_data=True`. Default: None, which means True with shared
+            data, `sync_every="auto"` and `num_train_epochs`.
         gather_within_replica: True limits all of the accelerator's collectives within a training step to the replica.
             That is wrong for code that needs the values of all ranks, for example to index them by its rank. Default:
             False, which limits only the methods of TRL's SFT, DPO, KTO and reward trainers.
@@ -92,7 +95,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             are checked only in `train`.
         NotSupportedError: (from `train`) DeepSpeed, FSDP1 or model parallelism is enabled. Or this version of
             transformers lacks something that the callback needs.
-        ConfigError: (from `train`) FSDP2 has no replicas, or a subclass's `train` does not run the Trainer's loop.
+        ConfigError: (from `train`) FSDP2 has no replicas, or a subclass's `train` does not run the Trainer's loop. Or
+            the replicas would each move a copy of the weights of their own, as with TRL's `sync_ref_model`.
         MismatchError: (from `train`) The settings or the model differ from those of the other workers, or of the job's
             checkpoint.
 
@@ -114,7 +118,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         self,
         sync_every: Interval | None = None,
         *,
-        share_data: bool = False,
+        share_data: bool | None = None,
         divide_accumulation: bool | None = None,
         gather_within_replica: bool = False,
         **settings: Any,
@@ -162,22 +166,30 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
     def _training(self, loop: TrainingLoop) -> Iterator[None]:
         """Enclose a training loop: install this run's first patches, and report an exception to the job.
 
-        It wraps `on_train_begin`. With `share_data`, it also creates the `SharedData`, which wraps `on_step_end` and is
+        It wraps `on_train_begin`. With shared data, it also creates the `SharedData`, which wraps `on_step_end` and is
         closed at the end. It patches nothing in a single process.
         """
         trainer = loop.trainer
         with super()._training(loop), Patches() as patches:
             if self._cycle.has_store:
-                if self._share_data:
-                    self._data = patches.enter_context(contextlib.closing(SharedData(trainer, patches, self._divides)))
+                is_default = self._share_data is None
+                if self._share_data or (is_default and entry_points.shares_data_by_default(loop, self._cycle)):
+                    with explain_default(is_default):
+                        data = SharedData(trainer, patches, self._divides, is_default)
+                    self._data = patches.enter_context(contextlib.closing(data))
                     around_event(patches, trainer, "on_step_end", self._data.end_step)
                 around_event(patches, trainer, "on_train_begin", partial(self._begin_training, trainer))
 
             try:
                 yield
-            except BaseException:
-                # The process may outlive the exception, as a notebook's kernel does.
-                if self._started:
+            except BaseException as error:
+                if self._started and isinstance(error, NonFiniteError) and loop.arguments.get("trial") is not None:
+                    # A trial has diverged on all workers, and the search continues with the next.
+                    self._cycle.abandon()
+                    self._close()
+                    TRAINING_UNFINISHED.clear()
+                elif self._started:
+                    # The process may outlive the exception, as a notebook's kernel does.
                     self._cycle.handle.note_exception()
                 raise
             finally:
@@ -216,7 +228,6 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         """
         # Forget the previous run.
         self._close()
-        is_first_run = not self._started
         self._started = False
         self._collectives = None
         self._before_finish = None
@@ -242,8 +253,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         self._run = run
         if args.world_size > 1:
             TRAINING_UNFINISHED.set()  # The Trainer has no event for an exception.
-        elif is_first_run:
-            warn_of_shared_gpus(args, local)
+        if local.num_replicas > 1:
+            refuse_moving_copies(run.trainer)
 
         # Either one Trainer spans all replicas, or each replica has a Trainer of its own.
         if local.group_spans_replicas:
@@ -275,15 +286,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
         if local.group_spans_replicas:
             loader = others.get("train_dataloader")
-            self._collectives = DeferredCollectives(
-                run,
-                loader,
-                self._cycle.settings.sync_every,
-                self._cycle.handle.replica_group,
-                self._gather_within_replica,
-            )
-
-        warn_of_evaluation(args, state, self._cycle.settings.sync_every)
+            replica = self._cycle.handle.replica_group
+            self._collectives = DeferredCollectives(run, loader, replica, self._gather_within_replica)
 
     def _register_buffers(self, args: Any, model: Any) -> None:
         """Include the model's buffers in periodic checkpoints, as `sync_frozen=True` would.
@@ -295,7 +299,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
         # The entries of a checkpoint are numbered. Released versions wrote no entry for the buffers of a single-process
         # Trainer, and their checkpoints must still load.
-        if self._share_data or args.world_size > 1:
+        if self._data is not None or args.world_size > 1:
             self._cycle.register([unwrapped(model)])
 
     def _resume(self, run: TrainerRun, state: Any, optimizer: Any, scheduler: Any) -> None:

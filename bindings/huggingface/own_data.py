@@ -5,28 +5,25 @@ The Trainer skips the trained batches only for a checkpoint of its own, and coun
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from kvstore.bindings.huggingface.internals import TrainerRun, begin_epoch, run_epoch_from
-
-log = logging.getLogger("kvstore")
+from kvstore.errors import NotSupportedError
 
 
 def continue_data_at(run: TrainerRun, step: int) -> None:
     """Make the Trainer skip the data of the first `step` steps, as `resume_from_checkpoint` would.
 
-    Call it before the first epoch. If this version of transformers does not allow it, a warning is logged, unless
+    Call it before the first epoch. Raises NotSupportedError if this version of transformers does not allow it, unless
     `ignore_data_skip` is set.
     """
     if not run.around_epoch(_ResumedEpochRunner(run.trainer, step).run) and not run.trainer.args.ignore_data_skip:
-        log.warning(
-            "the job continues at step %d, but this Trainer reads its data from step %d, so it repeats some samples "
-            "and misses others: upgrade transformers to 5.3 or later, or use resume_from_checkpoint on all machines",
-            step,
-            run.trainer.state.global_step,
+        raise NotSupportedError(
+            f"the job continues at step {step}, but this Trainer can only read its data from step "
+            f"{run.trainer.state.global_step}, so it would repeat some samples and miss others: upgrade transformers "
+            "to 5.3 or later, or set ignore_data_skip=True to read the data from its beginning"
         )
 
 

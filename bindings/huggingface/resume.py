@@ -8,7 +8,6 @@ must be able to run it again, whatever is on its disk. Nothing is deleted or ren
 from __future__ import annotations
 
 import json
-import logging
 import zipfile
 from collections.abc import Callable
 from pathlib import Path
@@ -18,8 +17,7 @@ from kvstore.bindings.huggingface.internals import loads_standard_weights
 from kvstore.bindings.huggingface.publishing import own_worker
 from kvstore.bindings.torch.local_steps.checkpoint.file_names import OUTER, PATTERN, file_of, replicas_in
 from kvstore.checkpoint.versions import versions
-
-log = logging.getLogger("kvstore")
+from kvstore.terminal import inform
 
 _STATE = "trainer_state.json"
 """The file that the Trainer writes last in a checkpoint."""
@@ -56,7 +54,7 @@ def checkpoint_to_resume(trainer: Any, requested: Any, job_has_state: Callable[[
             return None
         if not job_has_state():
             return requested
-        log.warning("this machine lacks %s, so it takes the job's state", directory or "a checkpoint of the Trainer")
+        inform("this machine lacks %s, so it takes the job's state", directory or "a checkpoint of the Trainer")
         return None
 
     flaw = _find_flaw(trainer, directory)
@@ -67,7 +65,7 @@ def checkpoint_to_resume(trainer: Any, requested: Any, job_has_state: Callable[[
     is_latest = bool(checkpoints) and directory.samefile(checkpoints[0])
     for earlier in checkpoints[1:] if is_latest else ():
         if _find_flaw(trainer, earlier) is None:
-            log.warning("%s is incomplete (%s), so the Trainer loads %s", directory, flaw, earlier)
+            inform("%s is incomplete (%s), so the Trainer loads %s", directory, flaw, earlier)
             return str(earlier)
 
     # No usable checkpoint is left. `own_worker()` is nonzero on all workers but the first.
@@ -76,9 +74,10 @@ def checkpoint_to_resume(trainer: Any, requested: Any, job_has_state: Callable[[
     elif is_latest and not _is_intact(directory / _STATE):  # The machine was lost during its first save.
         outcome = "training starts from step 0: neither this machine nor the job has an earlier checkpoint"
     else:
-        log.warning("%s is incomplete (%s), and the job has no checkpoint: name another one", directory, flaw)
+        # The Trainer fails to load it, with the exception that the script may expect.
+        inform("%s is incomplete (%s), and the job has no checkpoint: name another one", directory, flaw)
         return requested
-    log.warning("%s is incomplete (%s), so %s", directory, flaw, outcome)
+    inform("%s is incomplete (%s), so %s", directory, flaw, outcome)
     return None
 
 

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from kvstore.bindings.huggingface.internals import callbacks_of, restore_callback, restore_trainer_state
+from kvstore.bindings.huggingface.moving_copies import moving_references
 from kvstore.bindings.huggingface.publishing import own_worker
 from kvstore.terminal import inform
 
@@ -40,7 +41,7 @@ def own_counters(trainer: Any, of_others: Mapping[str, float]) -> dict[str, floa
 
 
 def save_state(trainer: Any, of_others: Mapping[str, float] | None = None) -> dict[str, Any]:
-    """Return the Trainer's state, its stateful callbacks' attributes and its scaler's state, by part name.
+    """Return the Trainer's state, its stateful callbacks' attributes, its scaler and moving references, by name.
 
     Nothing is written to disk. The part "state" is msgpack bytes, without the fields in `_OF_THIS_RUN`.
 
@@ -55,11 +56,13 @@ def save_state(trainer: Any, of_others: Mapping[str, float] | None = None) -> di
         parts[name] = callback.state().get("attributes", {})
     if trainer.accelerator.scaler is not None:
         parts["scaler"] = trainer.accelerator.scaler.state_dict()
+    for name, reference in moving_references(trainer).items():
+        parts[name] = reference.state_dict()
     return parts
 
 
 def load_state(trainer: Any, parts: Mapping[str, Any]) -> None:
-    """Restore the Trainer's state, stateful callbacks and scaler from a result of `save_state`.
+    """Restore the Trainer's state, stateful callbacks, scaler and moving references from a result of `save_state`.
 
     Missing parts are skipped. A best checkpoint that is not on this machine is forgotten, with a message.
 
@@ -73,6 +76,9 @@ def load_state(trainer: Any, parts: Mapping[str, Any]) -> None:
         restore_callback(callback, parts.get(name, {}))
     if trainer.accelerator.scaler is not None and parts.get("scaler"):
         trainer.accelerator.scaler.load_state_dict(parts["scaler"])
+    for name, reference in moving_references(trainer).items():
+        if name in parts:
+            reference.load_state_dict(parts[name])
 
 
 def _forget_missing_best(state: Any) -> None:

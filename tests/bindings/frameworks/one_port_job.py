@@ -59,7 +59,7 @@ def check_trainer():
 
     from kvstore.bindings.huggingface import CompressionCallback
 
-    def trained(codec, resume=None, share_data=True, **options):
+    def trained(codec, resume=None, share_data=None, **options):
         arguments = TrainingArguments(
             report.folder / "out", use_cpu=True, per_device_train_batch_size=2, gradient_accumulation_steps=2,
             num_train_epochs=2, optim="sgd", learning_rate=0.1, max_grad_norm=0.5, save_steps=3, seed=7, report_to=[],
@@ -78,9 +78,9 @@ def check_trainer():
         trained(TOPK, None if machine else saved)
     with pytest.raises(kvstore.MismatchError, match=r"rank 1: 6 steps .* rank 2: 12 steps .* share_data=True"):
         trained(EXACT, share_data=False)
-    assert "same samples" not in report.take_warnings()
-    report.same_everywhere("unshared", flat(trained("auto", share_data=False, max_steps=2)))
-    assert ("the machines train on the same samples" in report.take_warnings()) == is_leader
+    unshared = flat(trained(TOPK, share_data=False, max_steps=5))
+    report.same_everywhere("unshared", unshared)
+    assert torch.equal(flat(trained(TOPK, saved, max_steps=5)), unshared)  # the default follows the checkpoint
 
     check_weights_of_tokens(Trainer, TrainingArguments)
     if find_spec("trl"):

@@ -11,6 +11,7 @@ from kvstore.errors import CheckpointError, ConfigError, NotSupportedError, Para
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.frameworks.compressor import Compressor  # noqa: E402
+from kvstore.bindings.frameworks.hook_files import HookFiles, read_hook_file  # noqa: E402
 from kvstore.bindings.torch import codec_hook  # noqa: E402
 from kvstore.bindings.torch.checkpoint.serialize import save_states  # noqa: E402
 
@@ -60,6 +61,15 @@ def run_on_each_rank():
     torch.distributed.destroy_process_group()
 
 
+def test_only_the_files_of_a_job_with_shared_data_say_so(tmp_path):
+    stored = Path(__file__).parent / "stored"
+    assert Compressor().was_saved_unshared(stored) and not Compressor().was_saved_unshared(tmp_path)
+
+    state, shards = read_hook_file(stored / "codec_hook.0.0.safetensors")
+    HookFiles(tmp_path, 0).write(0, state, shards, shares_data=True)
+    assert not Compressor().was_saved_unshared(tmp_path)
+
+
 def test_each_wrapper_gets_one_hook_whose_state_resumes(preloaded, tmp_path):
     from tests.launched import run_ranks
 
@@ -68,7 +78,7 @@ def test_each_wrapper_gets_one_hook_whose_state_resumes(preloaded, tmp_path):
 
 def test_one_process_is_told_that_nothing_is_exchanged(caplog):
     assert not Compressor().attach(torch.nn.Linear(1, 1), "use more devices")
-    assert "no gradients are exchanged or compressed: use more devices" in caplog.text
+    assert "nothing is exchanged: use more devices" in caplog.text
 
 
 def test_a_wrong_codec_is_refused_at_once():

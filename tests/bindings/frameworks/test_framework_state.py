@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
+from kvstore.errors import CheckpointError
 from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -120,7 +121,7 @@ def under_accelerate(net, store, folder):
     return {path.name: torch.load(path, weights_only=False) for path in files}
 
 
-def under_lightning(net, store, folder):
+def under_lightning(net, store, folder, state=3):
     import lightning.pytorch as pl
 
     from kvstore.bindings.lightning import LocalStepsCallback
@@ -132,9 +133,9 @@ def under_lightning(net, store, folder):
         def val_dataloader(self):
             return [0]
 
-    class Unsavable(pl.Callback):
+    class Stateful(pl.Callback):
         def state_dict(self):
-            return {"range": range(3)}
+            return {"value": state}
 
     class Module(pl.LightningModule):
         def __init__(self):
@@ -162,7 +163,7 @@ def under_lightning(net, store, folder):
     callback._cycle.settings = dataclasses.replace(callback._cycle.settings, kvstore=store)
     callback._trains_alone = lambda trainer: False
     best = pl.callbacks.ModelCheckpoint(folder, monitor="score")
-    others = [best, pl.callbacks.EarlyStopping("score", 50, patience=100), pl.callbacks.WeightAveraging(), Unsavable()]
+    others = [best, pl.callbacks.EarlyStopping("score", 50, patience=100), pl.callbacks.WeightAveraging(), Stateful()]
     last = pl.callbacks.ModelCheckpoint(folder, "last", every_n_train_steps=STEPS)
     trainer = pl.Trainer(
         accelerator="cpu", max_steps=STEPS, val_check_interval=2, callbacks=[callback, *others, last], logger=False,
@@ -202,5 +203,15 @@ def test_all_state_equals_that_of_an_undisturbed_run(make_job, tmp_path, train, 
         run(lifetime=11, checkpoint_dir=str(saved), checkpoint_every=1)
     found, batches = run(resume=resume_text(latest_whole(saved)))
     assert found == expected and batches == STEPS - 8
-    assert caplog.text.count("periodic checkpoints lack") == (train is under_lightning)
-    assert "differs" not in caplog.text
+    assert "cannot resume" not in caplog.text and "differs" not in caplog.text
+
+
+def test_state_that_cannot_be_saved_is_refused_only_in_a_job_with_checkpoints(make_job, tmp_path):
+    (store,) = make_job(checkpoint_dir=str(tmp_path), checkpoint_every=1).stores
+    net = Net(store, None)
+    with pytest.raises(CheckpointError, match=r"would lack the framework's 'callback .*Stateful', .* a range at"):
+        under_lightning(net, store, tmp_path / "refused", state=range(3))
+    assert net.batches == 0
+
+    (store,) = make_job().stores
+    assert under_lightning(Net(store, None), store, tmp_path / "trained", state=range(3))["global_step"] == STEPS

@@ -223,16 +223,6 @@ def check_a_broadcast_of_the_whole_model_is_reported_and_not_repeated():
     assert differing(later) == []
 
 
-def check_large_buffers_are_reported():
-    for broadcasts in (True, False):
-        handler = DistributedDataParallelKwargs(broadcast_buffers=broadcasts)
-        accelerator, model = Accelerator(cpu=True, kwargs_handlers=[handler]), Adapted(0)
-        model.register_buffer("mask", torch.ones(2000, 1000, dtype=torch.bool))
-        with warnings_logged() as messages:
-            compress_gradients(accelerator, accelerator.prepare(model))
-        assert ("2.0 MB of buffers" in "".join(messages)) == (broadcasts and accelerator.is_main_process)
-
-
 def check_mistakes_are_reported():
     plain = Training(None)
     with pytest.raises(NotSupportedError, match=r"pass the model that accelerator\.prepare returned"):

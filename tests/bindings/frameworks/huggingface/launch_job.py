@@ -16,7 +16,10 @@ kv = kvstore.create("dist_sync")
 def trained(resume=None, codec=None, **options):
     """The final weights, which each worker also saves for the test to compare."""
     trainer = trainer_for(
-        local_steps(compression_params=codec), name=f"out{kv.rank}", data=DATA[kv.rank :: 2], **options
+        local_steps(share_data=False, compression_params=codec),
+        name=f"out{kv.rank}",
+        data=DATA[kv.rank :: 2],
+        **options,
     )
     trainer.train(resume and f"out{kv.rank}/checkpoint-{resume}")
     assert_same_on_both(weights(trainer.model))
@@ -38,7 +41,7 @@ def check_resuming_between_rounds_is_exact():
 def check_a_machine_without_the_checkpoint_resumes_with_the_first():
     trained(save_steps=4)
     events = Events()
-    trainer = trainer_for(local_steps(), events, name=f"out{kv.rank}", data=DATA[kv.rank :: 2])
+    trainer = trainer_for(local_steps(share_data=False), events, name=f"out{kv.rank}", data=DATA[kv.rank :: 2])
     trainer.train("out0/checkpoint-4" if kv.rank == 0 else None)
     assert events.rates == pytest.approx({step: 0.01 * (1 - step / 10) for step in range(4, 10)})
     assert_same_on_both(weights(trainer.model))
@@ -73,12 +76,12 @@ def check_accelerate_needs_the_checkpoint_of_its_command_only_on_the_first_machi
     assert_same_on_both(weights(resumed.model))
 
 
-def check_accelerate_warns_of_an_unprepared_schedule_and_suggests_the_division():
-    for is_prepared in (False, True):
-        with warnings_logged() as warnings:
-            AccelerateScript(prepare_schedule=is_prepared).train()
-        assert sum("does not set this learning-rate schedule" in text for text in warnings) == (not is_prepared)
-        assert kv.rank or sum("divide_accumulation=True), these 2 machines" in text for text in warnings) == 1
+def check_accelerate_refuses_an_unprepared_schedule_and_suggests_the_division():
+    with warnings_logged() as warnings:
+        AccelerateScript().train()
+    assert kv.rank or sum("divide_accumulation=True), these 2 machines" in text for text in warnings) == 1
+    with pytest.raises(kvstore.ConfigError, match="does not set this learning-rate schedule"):
+        AccelerateScript(prepare_schedule=False).train()
 
 
 def check_workers_may_save_at_different_steps():
@@ -97,7 +100,7 @@ def check_all_end_with_the_best_model_of_rank_0():
 
 
 def own_trainer(*callbacks, **options):
-    callback = local_steps(compression_params=None)
+    callback = local_steps(share_data=False, compression_params=None)
     return trainer_for(callback, *callbacks, name=f"out{kv.rank}", data=DATA[kv.rank :: 2], **options)
 
 

@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from kvstore.errors import ConfigError, NotSupportedError, ParameterError
+from kvstore.errors import CheckpointError, ConfigError, NotSupportedError, ParameterError
 from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -204,11 +204,14 @@ def test_a_stateful_loader_resumes_from_a_periodic_checkpoint(in_job, tmp_path, 
     assert loaded == [{"position": 3}]
 
 
-def test_a_periodic_checkpoint_is_written_although_an_object_cannot_be_saved(in_job, tmp_path, caplog):
+def test_a_checkpoint_that_lacks_an_objects_state_is_resumed_only_on_request(in_job, tmp_path, caplog, monkeypatch):
     script = in_job(checkpoint_dir=str(tmp_path), checkpoint_every=1)
     script.accelerator.register_for_checkpointing(SimpleNamespace(state_dict=lambda: 1 / 0, load_state_dict=None))
     reach_periodic_checkpoint(script)
-    assert caplog.text.count("periodic checkpoints lack the framework's state: division by zero") == 1
+    assert caplog.text.count("the job cannot resume from its checkpoints while they lack the framework's state") == 1
+    with pytest.raises(CheckpointError, match=r"has raised ZeroDivisionError.* KVSTORE_ALLOW_MISMATCH=1"):
+        in_job(resume=resume_text(latest_whole(tmp_path)))
+    monkeypatch.setenv("KVSTORE_ALLOW_MISMATCH", "1")
     assert in_job(resume=resume_text(latest_whole(tmp_path))).local.steps == 4
 
 

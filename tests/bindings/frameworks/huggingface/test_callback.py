@@ -15,7 +15,6 @@ from unittest import mock
 import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError, ParameterError, PeerLostError
 from tests.kvstore.conftest import wait_for_snapshot
 
@@ -199,19 +198,6 @@ def test_the_callback_follows_the_model_and_a_second_training(callback, make_job
     assert job.parallel(train) == [([11.0] * 3, 4.0)] * 2
 
 
-def test_workers_that_share_all_gpus_are_warned(callback, make_job, caplog, monkeypatch, tmp_path):
-    monkeypatch.setattr(DistStore, "local_rank", property(lambda kv: kv.rank))
-
-    def make(kv):
-        pretend = on_event("on_train_begin", lambda state, model: setattr(trainers[kv.rank].args, "_n_gpu", 4))
-        return climber(Climbing(), tmp_path, [pretend, callback(kvstore=kv)], max_steps=1)
-
-    job = make_job(workers=2)
-    trainers = [make(kv) for kv in job.stores]
-    job.parallel(lambda kv: trainers[kv.rank].train())
-    assert caplog.text.count("each use all 4 GPUs: launch them with --gpus-per-worker 1") == 1
-
-
 class Net(torch.nn.Linear):
     def forward(self, x):
         return {"loss": super().forward(x).square().mean()}
@@ -351,10 +337,10 @@ def test_the_log_of_an_epoch_counts_the_tokens_since_the_last_round(counting_tok
     assert counting_tokens.state.log_history[0]["num_input_tokens_seen"] == 64 * 4
 
 
-def test_a_token_count_that_cannot_be_deferred_gets_a_warning(counting_tokens, monkeypatch, caplog):
+def test_a_token_count_that_cannot_be_deferred_stays_right(counting_tokens, monkeypatch):
     monkeypatch.setattr("kvstore.bindings.huggingface.internals.TrainerRun.divert_token_count", lambda *_: False)
     counting_tokens.train()
-    assert "include_num_input_tokens_seen makes all machines wait for each other in every step" in caplog.text
+    assert counting_tokens.state.log_history[0]["num_input_tokens_seen"] == 64 * 4
 
 
 def test_collectives_within_a_replica_take_objects_and_scalars_as_accelerate_does():

@@ -7,7 +7,7 @@ from importlib.util import find_spec
 import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from kvstore.errors import JoinError
+from kvstore.errors import JoinError, NotSupportedError
 from tests.bindings.frameworks.huggingface.test_callback import torch
 from tests.kvstore.conftest import wait_for_snapshot
 
@@ -85,11 +85,22 @@ def uninterrupted(trainer, first_step):
 @pytest.mark.parametrize("step", [2, 4, 6, 10])
 @pytest.mark.parametrize("options", [{}, {"data": Stream(), "max_steps": 12}], ids=["dataset", "stream"])
 @pytest.mark.costly
-def test_a_resume_reads_the_rest_of_the_data(step, options, site, resumed_job, has_old_loop, caplog):
+def test_a_resume_reads_the_rest_of_the_data(step, options, site, resumed_job, has_old_loop):
     trainer = site(resumed_job(step, **options).stores[0], **options)
-    trainer.train()
-    assert ("repeats some samples and misses others" in caplog.text) == has_old_loop
-    assert has_old_loop or trainer.read == uninterrupted(site(**options), step)
+    if has_old_loop:
+        with pytest.raises(NotSupportedError, match="would repeat some samples and miss others"):
+            trainer.train()
+    else:
+        trainer.train()
+        assert trainer.read == uninterrupted(site(**options), step)
+
+
+def test_a_trainer_that_cannot_skip_its_data_resumes_only_with_ignore_data_skip(site, resumed_job, monkeypatch):
+    monkeypatch.setattr("kvstore.bindings.huggingface.internals.TrainerRun.around_epoch", lambda *_: False)
+    (store,) = resumed_job(6).stores
+    with pytest.raises(NotSupportedError, match=r"continues at step 6, .* only read its data from step 0"):
+        site(store).train()
+    assert site(store, ignore_data_skip=True).train().global_step == 12
 
 
 @pytest.fixture

@@ -459,7 +459,7 @@ def check_slow_settings_are_reported():
 
     with warnings_logged() as messages:
         trained(local_steps(), model=Small(), data=Stream(), max_steps=2, logging_steps=1)
-    assert all(text in "".join(messages) for text in ('"dispatch_batches": False', "raise logging_steps from 1"))
+    assert '"dispatch_batches": False' in "".join(messages)
 
 
 if __name__ == "__main__":

@@ -37,7 +37,6 @@ from kvstore.errors import ConfigError
 RANK = int(os.environ["RANK"])
 REPLICA = [0, 1] if RANK < 2 else [2]
 NOTICE = "replicas wait for each other between rounds"
-GLOBAL_GATHER = "pass gather_within_replica=True"
 WORDS = ["end", *"abcdefghijklmno"]
 ROWS = [
     {"prompt": " ".join(WORDS[1 : 2 + row % 7]), "chosen": " m n o", "rejected": " o" * (1 + row % 3)}
@@ -85,11 +84,11 @@ def train(trainer):
     with warnings_logged() as messages, initial_broadcast as broadcast:
         trainer.train()
     assert not broadcast.called and same_on_all_ranks(weights(trainer.model))
-    return [notice for message in messages for notice in (GLOBAL_GATHER, NOTICE) if notice in message]
+    return [NOTICE for message in messages if NOTICE in message]
 
 
 def assert_gathers_from_all_and_says_so(trainer):
-    assert train(trainer) == ([GLOBAL_GATHER, NOTICE] if RANK == 0 else [])
+    assert train(trainer) == ([NOTICE] if RANK == 0 else [])
 
 
 def assert_both_callbacks_train(name, metric):
