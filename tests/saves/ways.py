@@ -227,7 +227,7 @@ class Hook(Way):
         return self.state()
 
     def state(self) -> Any:
-        assert dist.get_rank() % 2 or self.compressor.has_error_feedback()  # one process per machine compresses
+        assert dist.get_rank() % 2 or self.compressor._hook.state_dict()["memory"]  # one per machine compresses
         return serialize(self.compressor._hook.state_dict()).tobytes()
 
     def save(self) -> None:

@@ -49,7 +49,7 @@ def test_a_hook_file_that_cannot_be_read_or_written_is_named(compressor, tmp_pat
 
 def test_a_checkpoint_from_before_compression_was_added_loads(compressor, caplog):
     compressor.restore_dict(None)
-    assert not compressor.has_error_feedback() and not caplog.messages
+    assert not compressor.save_dict(collective=False)[0]["memory"] and not caplog.messages
 
 
 def test_the_checkpoint_of_another_machine_loads_without_its_error_feedback(compressor, monkeypatch, caplog):
