@@ -64,7 +64,7 @@ class GossipCall:
     """The one blocking call that the user is waiting for. Its handle gets the resulting flat arrays, by key.
 
     Attributes:
-        values: The arrays given to `init`, or a copy of the trained model, into which the exchange writes.
+        values: The arrays given to `init`, or a copy of the trained model, into which an exchange writes.
         entries: The shapes and dtypes of the arrays given to `init`.
         loss: The loss that the user passed, if any.
         changes: The changes that were written into `values`.

@@ -7,7 +7,8 @@
         kv.pushpull(params, out=params)         # one round: one part in c is averaged with one peer's
     params = kv.final_model()                   # the mean of all workers' models
 
-An exchange that fails leaves the model as it was, and training goes on.
+The caller's arrays are the model. Unless a call has `out`, it writes into them and returns them, so a script may use or
+ignore what it returns. An exchange that fails leaves the model as it was, and training goes on.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 
 import numpy as np
@@ -70,6 +72,8 @@ UNSUPPORTED_METHOD_ADVICE = {
     "borrow_pulled_copy": TRAIN,
     "take_pulled_differences": TRAIN,
     "mark_averaged": TRAIN,
+    "mark_float16_means": TRAIN,
+    "feedback_of": TRAIN,
     "sync_initial_values": TRAIN,
     "differing_dtypes": TRAIN,
     "set_value": "every worker has its own model: modify it locally, and pushpull propagates the change",
@@ -87,7 +91,7 @@ UNSUPPORTED_METHOD_ADVICE = {
 NOWHERE: NDArray = np.empty(0, np.int64)
 """An empty array of positions, since `np.concatenate` needs at least one array."""
 Outs: TypeAlias = Sequence[tuple[Key, list[Any]]]
-"""Each key with its output arrays. An empty list asks for a new array."""
+"""Each key with its output arrays. An empty list asks for the default output."""
 
 
 class GossipStore(BaseStore):
@@ -96,6 +100,9 @@ class GossipStore(BaseStore):
     Create it with `kvstore.create('dist_gossip')`, which lists the settings and returns once all initial workers have
     joined the job. It takes the same keys and arrays as `KVStore`. Each value is a single array, and all floating-point
     keys are averaged. Methods that need servers, such as `push`, raise `NotSupportedError`.
+
+    The arrays that you pass are this worker's model. Without `out`, a call updates them in place and returns them. Only
+    an array that cannot be written, such as one of JAX, is replaced by a new one in the result.
 
     Example:
         # gradkv launch -n 2 --gossip -- python example.py
@@ -119,6 +126,9 @@ class GossipStore(BaseStore):
             raise ConfigError("KVSTORE_TRACE requires a job with servers, and gossip jobs write no trace: unset it")
         self._config = config
         self._templates: dict[Key, Template] = {}  # The shape, dtype and array library of each key.
+        self._arrays: dict[Key, Any] = {}  # The caller's arrays that hold the model, if they can be written.
+        self._latest: dict[Key, NDArray] = {}  # The flat values that the last call gave to the caller.
+        self._initial_checksums: dict[Key, int] = {}
         self._calls = 0  # The number of `pushpull` calls so far.
         self._lock = threading.RLock()
         self._process = os.getpid()
@@ -202,14 +212,15 @@ class GossipStore(BaseStore):
     def init(self, key: Keys, value: Array = None) -> Any:
         """Create the model's keys. Create all of them before the first `pushpull`.
 
-        The initial workers start from rank 0's values. A worker that joins later gets a peer's current values.
+        The initial workers start from rank 0's values. A worker that joins later gets a peer's current values. They are
+        written into the given arrays.
 
         Args:
             key: A new key, a list of them, or a mapping from new keys to arrays.
             value: One array per key. Default: None, for a mapping as `key`.
 
         Returns:
-            The values to start from, as a new array, a list for a list of keys, or a dict for a mapping.
+            The arrays with the values to start from: one array, a list for a list of keys, or a dict for a mapping.
 
         Raises:
             KeyExistsError: A key is already initialized, or training has begun.
@@ -224,12 +235,12 @@ class GossipStore(BaseStore):
         Args:
             key: A new key, a list of them, or a mapping from new keys to arrays.
             value: One array per key. Default: None, for a mapping as `key`.
-            out: For each key, a writable array or a list of them. It may be `value` itself. Default: None, which
-                allocates new arrays.
+            out: For each key, a writable array or a list of them. It may be `value` itself. Default: None, for
+                the arrays of `value`.
             priority: Ignored. Default: 0.
 
         Returns:
-            `out` if it is given. Otherwise a new array, a list for a list of keys, or a dict for a mapping.
+            `out` if it is given. Otherwise one array, a list for a list of keys, or a dict for a mapping.
 
         Raises:
             KeyExistsError: A key is already initialized, or training has begun.
@@ -249,13 +260,12 @@ class GossipStore(BaseStore):
         Args:
             key: All keys of the model, in every call, as a key, a list, or a mapping from keys to the parameters.
             value: The parameters after local training, one array per key. Default: None, for a mapping as `key`.
-            out: The arrays that receive the averaged parameters, usually those of `value`. Default: None, which
-                allocates new arrays.
+            out: The arrays that receive the averaged parameters. Default: None, for those of `value`.
             priority: Ignored. Default: 0.
             loss: The loss of this model, which is also logged. It is required for `final='best'`. Default: None.
 
         Returns:
-            `out` if it is given. Otherwise a new array, a list for a list of keys, or a dict for a mapping.
+            `out` if it is given. Otherwise one array, a list for a list of keys, or a dict for a mapping.
 
         Raises:
             KeyNotInitializedError: A key is not part of the model.
@@ -293,7 +303,7 @@ class GossipStore(BaseStore):
             if self._calls % self.settings.local_steps == 0:
                 call_name = f"round {self.round + 1}"
                 values = self._thread.run(call_name, GossipWorker.train, values=values, loss=loss, changes=changes)
-            return self._write_results(key=key, values=values, outs=outs, out=out, trained=dict(pairs), changes=changes)
+            return self._update_model(key, dict(pairs), values, outs, out, changes)
 
     def pushpull_async(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Handle:
         """Run `pushpull` and return a completed handle. It blocks, because the next local step needs the result.
@@ -301,7 +311,7 @@ class GossipStore(BaseStore):
         Args:
             key: All keys of the model, as a key, a list, or a mapping from keys to the parameters.
             value: The parameters after local training, one array per key. Default: None, for a mapping as `key`.
-            out: The arrays that receive the averaged parameters. Default: None, which allocates new arrays.
+            out: The arrays that receive the averaged parameters. Default: None, for those of `value`.
             priority: Ignored. Default: 0.
 
         Returns:
@@ -312,13 +322,13 @@ class GossipStore(BaseStore):
     def final_model(self, key: Keys | None = None, out: Array = None, *, loss: float | None = None) -> Any:
         """Return the job's final model, which is identical on all workers. The setting `final` selects the method.
 
-        Every worker that is still training must call this method or `close`. Each worker contributes the model of its
-        last `pushpull`, without any later local steps. Training may continue afterwards.
+        Every worker that is still training must call this method or `close`. Each worker contributes the arrays that
+        its last `pushpull` wrote, as they are now. Training may continue afterwards.
 
         Args:
             key: The key or keys to return, or a mapping from keys to output arrays. Default: None, for all keys.
-            out: For each key, a writable array or a list of them that receive the value. Default: None, which allocates
-                new arrays.
+            out: For each key, a writable array or a list of them that receive the value. Default: None, for the arrays
+                that hold this worker's model.
             loss: The loss of this worker's model, required for `final='best'`. Default: None.
 
         Returns:
@@ -326,6 +336,7 @@ class GossipStore(BaseStore):
 
         Raises:
             KeyNotInitializedError: `init` has not been called, or a key is not part of the model.
+            ArrayError: The final model equals the initial one, because the arrays in `pushpull` were never trained.
             PeerLostError: The other workers received the final model earlier, and none of them still holds it.
             OperationTimeoutError: The final model did not arrive in time.
         """
@@ -341,8 +352,15 @@ class GossipStore(BaseStore):
             known(self._templates, (name for name, _ in outs), "final_model", self.rank)
             check_outs(outs, self._templates)
 
-            values = self._thread.run("the final model", GossipWorker.final_model, loss=loss)
-            return self._write_results(wanted, values, outs, out)
+            arrays = self._latest | self._arrays
+            own = {name: host_view(array, name).reshape(-1).copy() for name, array in arrays.items()}
+
+            # Only the first round makes sure that all workers have started, so that the final model includes them.
+            if self.round == 0:
+                own = self._thread.run("round 1", GossipWorker.train, values=own, loss=loss)
+            values = self._thread.run("the final model", GossipWorker.final_model, values=own, loss=loss)
+            self._check_trained(values)
+            return self._write_results(wanted, values, _with_defaults(outs, self._arrays), out)
 
     # --- the job --------------------------------------------------------------------------------------------------
 
@@ -376,6 +394,7 @@ class GossipStore(BaseStore):
         The handler that would close the thread at exit is cancelled.
         """
         self._closed = True
+        self._arrays = {}
         self._at_exit.cancel()
         self._thread.close(leave=not failed)
 
@@ -407,7 +426,7 @@ class GossipStore(BaseStore):
         )
 
     def _create(self, what: str, key: Keys, value: Array, out: Array) -> Any:
-        """Add keys to the model, and return their starting values in `out` or in new arrays.
+        """Add keys to the model, and return their starting values in `out` or in the given arrays.
 
         An existing key, or any key after the first round, raises `KeyExistsError`. A model above `MAX_MODEL_BYTES`
         raises `ArrayError`.
@@ -443,7 +462,47 @@ class GossipStore(BaseStore):
             names = ", ".join([*map(repr, list(entries)[:3]), *(["..."] if len(entries) > 3 else [])])
             start_values = self._thread.run(f"{what} of {names}", GossipWorker.init, entries=entries, values=values)
             self._templates.update(templates)
-            return self._write_results(key, start_values, outs, out)
+            self._initial_checksums |= {name: _checksum(start_values[name]) for name in templates}
+            return self._update_model(key, dict(pairs), start_values, outs, out)
+
+    def _update_model(
+        self,
+        key: Keys,
+        given: Mapping[Key, Any],
+        values: Values,
+        outs: Outs,
+        out: Array,
+        changes: Sequence[Change] | None = None,
+    ) -> Any:
+        """Write `values` into `outs` or else the `given` arrays, and remember those arrays as the model.
+
+        `changes`, if known, are the differences between `given` and `values`. The result is that of `_write_results`.
+        """
+        writable = {name: array for name, array in given.items() if self._is_writable(array, name)}
+        outs = _with_defaults(outs, writable)
+        for name, targets in outs:
+            self._latest[name] = values[name]
+            if targets:
+                self._arrays[name] = targets[0]
+            else:
+                self._arrays.pop(name, None)
+        return self._write_results(key, values, outs, out, None if changes is None else given, changes or ())
+
+    def _is_writable(self, array: Any, name: Key) -> bool:
+        """Return whether `array` can receive the values of the key `name` in place."""
+        try:
+            check_outs([(name, [array])], self._templates)
+        except ArrayError:
+            return False
+        return True
+
+    def _check_trained(self, final: Values) -> None:
+        """Raise ArrayError if the `final` model equals the initial one after several calls of `pushpull`."""
+        if self._calls > 1 and all(_checksum(final[name]) == known for name, known in self._initial_checksums.items()):
+            raise ArrayError(
+                f"the final model equals the initial one: the arrays in {self._calls} calls of pushpull never changed. "
+                "Pass the arrays that training updates, such as model.state_dict(), and not copies of them"
+            )
 
     def _write_results(
         self,
@@ -454,10 +513,10 @@ class GossipStore(BaseStore):
         trained: Values | None = None,
         changes: Sequence[Change] = (),
     ) -> Any:
-        """Write values into `outs`, and return `out`, or new arrays in the form of `key`.
+        """Write values into `outs`, and return `out`, or arrays in the form of `key`.
 
-        `trained` are the caller's input arrays, which differ from `values` only by `changes`. Where one of them is also
-        an output, only the changed elements are written.
+        A key without outputs gets a new array. `trained` are the caller's input arrays, which differ from `values` only
+        by `changes`. Where one of them is also an output, only the changed elements are written.
         """
         for name, targets in outs:
             # The first item of a change holds its positions.
@@ -502,6 +561,17 @@ class GossipStore(BaseStore):
         with self._lock:
             self._check_open()
             yield
+
+
+def _with_defaults(outs: Outs, defaults: Mapping[Key, Any]) -> Outs:
+    """Return `outs`, in which a key without output arrays has its array from `defaults`, if there is one."""
+    return [(name, targets or ([defaults[name]] if name in defaults else [])) for name, targets in outs]
+
+
+def _checksum(flat: NDArray) -> int:
+    """Return a checksum of `flat` as float32, which hides the rounding of a mean of equal float64 values."""
+    with np.errstate(over="ignore"):
+        return zlib.crc32(flat.astype(np.float32, copy=False).tobytes())
 
 
 def _size(template: Template) -> int:

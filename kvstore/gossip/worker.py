@@ -180,10 +180,11 @@ class GossipWorker(MemberStateMachine):
         """Begin the user's `final_model`: stop this worker's exchanges, and take part in forming the final model.
 
         This fixes the schema if necessary, and returns the messages, including the `Finish` for the coordinator. The
-        call is resolved later, by `Agreed`.
+        call is resolved later, by `Agreed`. The call's values, if it has any, replace those of the last round.
         """
         self._close_schema()
         actions = self.rounds.close(f"worker {self.rank} has finished training")
+        self.model.values = call.values or self.model.values
         return actions + self.final.begin(call, next(self._sequences), now)
 
     def barrier(self, call: GossipCall, now: float) -> list[Action]:

@@ -111,7 +111,7 @@ def test_gossip():
     job = GossipJob(2, {"c": 1}, {})
 
     def train(store, watch):
-        store.init("w", watch(ones()))
+        store.init("w", watch(ones(0.0)))
         for _ in range(3):
             store.pushpull("w", watch(ones()), out=watch(ones()))
             store.pushpull_async("w", watch(ones()), out=watch(ones())).wait()
@@ -119,7 +119,7 @@ def test_gossip():
                 store.pushpull_async("w", watch(np.ones(3))).wait()
         store.final_model("w", out=watch(ones()))
 
-    with contextlib.closing(job), flat_memory() as watch:
+    with contextlib.closing(job), flat_memory(most_alive=2) as watch:  # each worker's last `out` is its model
         job.parallel(lambda store: train(store, watch))
 
 

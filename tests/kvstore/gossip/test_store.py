@@ -98,10 +98,8 @@ def test_models_begin_as_rank_0s_are_averaged_and_end_identical(make_job: Callab
 
     def train(store: GossipStore) -> list[Any]:
         first = store.init({"w": np.full((2, 3), store.rank + 1.0, np.float32), "steps": np.array(store.rank)})
-        first["w"] += store.rank
-        mixed = store.pushpull(first)
-        final = store.final_model("w")
-        return [store.rank, first["w"] - store.rank, first["steps"], mixed["w"], final, store.round]
+        mixed = store.pushpull(first | {"w": first["w"] + store.rank})["w"].copy()
+        return [store.rank, first["w"], first["steps"], mixed, store.final_model("w"), store.round]
 
     for rank, first, steps, mixed, final, round in job.parallel(train):
         assert rank in (0, 1)
@@ -146,6 +144,72 @@ def test_a_torch_model_is_mixed_in_place(make_job: Callable[..., Job]) -> None:
     (first, final, weight), (second, *_) = job.parallel(train)
     assert torch.equal(first, second)
     assert torch.equal(final, weight)
+
+
+@pytest.mark.parametrize("library", ["numpy", "state_dict", "named_parameters"])
+@pytest.mark.parametrize("uses_results", [True, False])
+@pytest.mark.parametrize("has_out", [True, False])
+@pytest.mark.parametrize("as_list", [True, False])
+def test_a_model_that_trains_in_place_ends_as_the_mean(make_job, library, uses_results, has_out, as_list):
+    torch = None if library == "numpy" else pytest.importorskip("torch")
+
+    def train(store):
+        if torch is None:
+            params = {"weight": (weight := np.zeros((1, 2), np.float32))}
+        else:
+            model = torch.nn.Linear(2, 1, bias=False)
+            params, weight = dict(getattr(model, library)()), model.weight.detach().numpy()
+        weight[:] = 100 * store.rank
+        params = list(params.values()) if as_list else params
+        keys = (["weight"],) if as_list else ()
+
+        result = store.init(*keys, params)
+        for _ in range(3):
+            params = result if uses_results else params
+            weight += store.rank + 1
+            result = store.pushpull(*keys, params, out=params if has_out else None)
+        weight += store.rank + 1
+        return store.final_model()["weight"].tolist(), weight.tolist()
+
+    assert make_job(2).parallel(train) == [([[6, 6]], [[6, 6]])] * 2
+
+
+@pytest.mark.parametrize("is_writable", [True, False])
+@pytest.mark.parametrize("local_steps", [1, 3, 10])
+def test_a_model_that_is_rebound_ends_as_the_mean(make_job, is_writable, local_steps):
+    def train(store):
+        weight = store.init("w", np.full(2, 100.0 * store.rank))
+        for _ in range(4):
+            weight = weight + store.rank + 1
+            weight.flags.writeable = is_writable
+            weight = store.pushpull("w", weight)
+        return store.final_model("w").tolist()
+
+    assert make_job(2, local_steps=local_steps).parallel(train) == [[6, 6]] * 2
+
+
+def test_copies_that_are_never_trained_fail_on_all_workers(make_job):
+    def train(store):
+        weight = np.linspace(0, 1, 50)
+        params = store.init({"w": weight.copy()})
+        for _ in range(3):
+            weight += 1
+            store.pushpull(params, out=params)
+        with pytest.raises(ArrayError, match=r"final model equals the initial one.*not copies"):
+            store.final_model()
+
+    make_job(3).parallel(train)
+
+
+def test_a_worker_that_does_not_train_gets_the_final_model(make_job):
+    def train(store):
+        weight = store.init("w", np.zeros(2))
+        for _ in range(2):
+            weight += store.rank
+            store.pushpull("w", weight)
+        return store.final_model("w").tolist()
+
+    assert make_job(2, local_steps=10).parallel(train) == [[1, 1]] * 2
 
 
 def test_local_steps_and_the_end_of_the_job(make_job: Callable[..., Job]) -> None:
