@@ -6,12 +6,11 @@ always sent in chunks, so such a setting is refused for pulls.
 
 A built-in codec's default bucket size is the exception, because a job must not be refused for a size that the user did
 not choose. That size divides the default chunks. With another `chunk_elements`, the last bucket of each chunk is
-shorter, and a warning is logged.
+shorter.
 """
 
 from __future__ import annotations
 
-import logging
 from functools import cache
 
 from kvstore.compression.codec import BLOCK, Codec, chunk_length, parameter_error
@@ -19,14 +18,12 @@ from kvstore.compression.plugins import is_built_in
 from kvstore.compression.registry import codec_named
 from kvstore.shared_types import Key
 
-log = logging.getLogger("kvstore")
-
 
 def is_encoded_whole(codec: Codec, elements: int, length: int) -> bool:
     """Return whether `codec` encodes a key as one payload instead of chunk by chunk.
 
     That is so if the codec's unit is the key, or if the chunks would cut its buckets. A built-in codec's default
-    buckets may be cut, with a warning. `elements` is the size of the key, and `length` the size of its chunks.
+    buckets may be cut. `elements` is the size of the key, and `length` the size of its chunks.
     """
     if codec.unit == "key":
         return True
@@ -39,27 +36,14 @@ def is_encoded_whole(codec: Codec, elements: int, length: int) -> bool:
 
 @cache
 def _allows_cut_buckets(codec: Codec) -> bool:
-    """Return whether chunks may cut this codec's buckets, and if so, log a warning once per codec.
-
-    Only a built-in codec with its default bucket size allows that.
-    """
-    if not is_built_in(codec.params) or codec.bucket_elements != codec_named(codec.params.type).bucket_elements:
-        return False
-
-    log.warning(
-        "compression: chunk_elements is not a multiple of %d, the default %s of %s, so each chunk ends with a shorter "
-        "one. Set KVSTORE_CHUNK_ELEMENTS to a multiple of it",
-        codec.bucket_elements,
-        _parameter(codec),
-        codec.params.type,
-    )
-    return True
+    """Return whether chunks may cut this codec's buckets, which only a built-in codec's default size allows."""
+    return is_built_in(codec.params) and codec.bucket_elements == codec_named(codec.params.type).bucket_elements
 
 
 def check_pulls(codec: Codec, key: Key, elements: int, chunk_elements: int) -> None:
     """Raise ParameterError if the chunks in which a key is pulled would cut the buckets of the pull codec.
 
-    A built-in codec with its default bucket size only gets a warning, and a codec whose unit is the key is not checked.
+    A built-in codec with its default bucket size is accepted, and so is a codec whose unit is the key.
     """
     length = chunk_length(elements, chunk_elements)
     if codec.unit == "chunk" and is_encoded_whole(codec, elements, length):

@@ -16,6 +16,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from functools import cache
+from inspect import isroutine
+from itertools import takewhile
 from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 
 import msgspec
@@ -249,6 +251,13 @@ class Payload(msgspec.Struct, frozen=True, eq=False, gc=False):
         return int(self.data.nbytes) if hasattr(self.data, "nbytes") else len(self.data)
 
 
+def _may_change_decoder(cls: type) -> bool:
+    """Return whether a class defines a method that a decoder may call, which is any but those of the encoder."""
+    encoder_methods = ("__init__", "encode", "encode_feedback", "max_bytes", "key_bytes", "compresses")
+    methods = (name for name, member in vars(cls).items() if isroutine(member) or isinstance(member, property))
+    return any(name not in encoder_methods and not name.startswith("__annotate") for name in methods)
+
+
 class Codec(ABC):
     """The base class of all codecs: `encode` creates a payload, `open` parses one, and `add` decodes it into a sum.
 
@@ -270,6 +279,7 @@ class Codec(ABC):
 
         class Sign(Codec):
             params_type = SignParams
+            decodes_on_workers = True
 
             def max_bytes(self, n, dtype):
                 return n
@@ -331,10 +341,12 @@ class Codec(ABC):
     pull_condition: ClassVar[str] = ""
     """If only some parameters suit pulls, the words that name them in messages, such as 'from 2 bits'."""
 
-    decodes_on_workers: ClassVar[bool] = True
-    """Whether a worker may get other workers' payloads instead of their sum, and decode them in a background thread.
+    decodes_on_workers: ClassVar[bool] = False
+    """Whether the decoder may run in the training script's process, also in a background thread.
 
-    Set it to False if decoding has side effects, or may give other bits in another process.
+    Set it to True if decoding has no side effects, such as seeding a global random generator, and gives the same bits
+    in every process. Otherwise only servers decode, and settings that need a worker to decode are refused. A subclass
+    inherits it only if it defines no methods but those of the encoder. It is True for all built-in codecs.
     """
 
     suits_two_stages: bool | Literal["with_feedback"] = False
@@ -351,12 +363,20 @@ class Codec(ABC):
     """
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Reset `suits_two_stages` and `fixed_payload_size` to False in a subclass that does not set them itself."""
-        # A subclass may add to its parent's payloads or make them sparse, so it has to make these promises itself.
+        """Withdraw the promises that a subclass does not make itself, and that its own code may break."""
         super().__init_subclass__(**kwargs)
+
+        # A subclass may add to its parent's payloads or make them sparse.
         for name in ("suits_two_stages", "fixed_payload_size"):
             if name not in vars(cls):
                 setattr(cls, name, False)
+
+        # The classes before the nearest declaration, including mixins, are those that it does not cover.
+        uncovered = takewhile(lambda base: "decodes_on_workers" not in vars(base), cls.__mro__)
+        if cls.__module__.startswith(f"{__package__}.codecs."):
+            cls.decodes_on_workers = True
+        elif any(map(_may_change_decoder, uncovered)):
+            cls.decodes_on_workers = False
 
     def __init__(self, params: Params | None = None) -> None:
         """Keep `params`, or the defaults of `params_type` if it is None. Its class is not checked."""

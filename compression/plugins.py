@@ -8,7 +8,6 @@ it. Built-in codecs skip both steps, because the conformance tests ensure that t
 from __future__ import annotations
 
 import json
-import logging
 import re
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -23,8 +22,6 @@ from kvstore.compression.plugin_bytes import ByteArray
 from kvstore.compression.plugin_meta import from_text, to_text
 from kvstore.errors import ConfigError
 
-log = logging.getLogger("kvstore")
-
 _ARRAY = "gradkv.array"
 """The entry of `meta` with the dtype and shape of data that is not a flat uint8 array, such as 'float16 [2, 3]'."""
 _ARRAY_FORM = re.compile(r"([<>]?\w{1,20}) (\[[0-9, ]{0,200}\])")
@@ -34,8 +31,6 @@ _AS_TEXT = "gradkv.text:"
 # The range of msgpack's integers.
 _MIN_INTEGER = -(2**63)
 _MAX_INTEGER = 2**64 - 1
-_too_large: set[Params] = set()
-"""The parameters of the codecs for which `_check_size` has already warned."""
 
 
 def is_built_in(params: Params) -> bool:
@@ -43,11 +38,20 @@ def is_built_in(params: Params) -> bool:
     return isinstance(params.type, CompressionType)
 
 
+def check_decodes_on_workers(codec: Codec, user: str) -> None:
+    """Raise ConfigError unless the codec declares that its decoder may run in a worker, as `user` requires."""
+    if not codec.decodes_on_workers:
+        raise ConfigError(
+            f"{user} runs the decoder of the codec {codec.params.type!r} in the training script's process, which its "
+            f"class {type(codec).__name__} does not allow. Give the class `decodes_on_workers = True`, after checking "
+            "that its decoder has no side effects, such as seeding a global random generator"
+        )
+
+
 def normalize_payload(codec: Codec, payload: Payload, ctx: Context) -> Payload:
     """Validate a third-party codec's payload, and convert it losslessly to the form in which it is sent.
 
-    Other `meta` values are serialized as text, and the data's original dtype and shape are added to `meta`. Data larger
-    than `max_bytes` only gets a warning.
+    Other `meta` values are serialized as text, and the data's original dtype and shape are added to `meta`.
 
     That form is a flat uint8 array with a `meta` of numbers and strings. A built-in codec's payload is returned
     unchanged.
@@ -78,7 +82,6 @@ def normalize_payload(codec: Codec, payload: Payload, ctx: Context) -> Payload:
         raise _fault(codec, ctx, "data", payload.data, "an array of numbers, or bytes")
     if (data.dtype != np.uint8 or data.ndim != 1) and data.dtype.names is None:
         meta[_ARRAY] = f"{data.dtype} {[*data.shape]}"
-    _check_size(codec, data.nbytes, ctx)
     return Payload(data.ravel().view(np.uint8), meta)
 
 
@@ -110,21 +113,6 @@ def _as_array(data: Any) -> Array | None:
     except (TypeError, ValueError):
         return None
     return None if array.dtype.hasobject or array.dtype.kind in "SU" else array
-
-
-def _check_size(codec: Codec, size: int, ctx: Context) -> None:
-    """Warn once per codec if a payload exceeds `max_bytes`. It still decodes, but planning relies on that bound."""
-    if size > (max_bytes := codec.max_bytes(ctx.n, ctx.dtype)) and codec.params not in _too_large:
-        _too_large.add(codec.params)
-        log.warning(
-            "the codec %r made %d bytes of data for %d elements of key %r, but its max_bytes returns %d. Correct "
-            "max_bytes: message sizes and predictions rely on it",
-            codec.params.type,
-            size,
-            ctx.n,
-            ctx.key,
-            max_bytes,
-        )
 
 
 def _fault(codec: Codec, ctx: Context, field: str, given: object, allowed: str) -> ConfigError:

@@ -23,9 +23,12 @@ from kvstore.compression.concatenated import BucketEncoder, sum_payloads
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.kernels.compiling import at_first_compilation
 from kvstore.compression.kernels.threads import thread_count
+from kvstore.compression.optimizers import check_optimizer
+from kvstore.compression.plugins import check_decodes_on_workers
 from kvstore.compression.registry import (
     Setting,
     codec_class,
+    codec_fields,
     make_codec,
     params_to_strings,
     parse_params,
@@ -59,11 +62,13 @@ class CompressionPolicy:
         default: The parameters of keys that match no pattern. None means uncompressed.
         per_key: Pairs of a case-sensitive shell pattern (`*.bias`, `embed.*`) and parameters. The first match wins. An
             integer key is matched as its decimal text.
+        given: The settings as the user wrote them, without the defaults.
         watch: Warns if the settings do not suit the gradients.
     """
 
     default: Params | None = None
     per_key: tuple[tuple[str, Params], ...] = ()
+    given: tuple[Setting, ...] = field(default=(), compare=False, repr=False)
     watch: SentWatch = field(default_factory=SentWatch, compare=False, repr=False)
 
     @classmethod
@@ -82,7 +87,9 @@ class CompressionPolicy:
             if not isinstance(pattern, str) or not pattern:
                 raise parameter_error("per_key", pattern, "a pattern of key names such as '*.bias'")
             rules.append((pattern, parse_params(setting, top_level=False)))
-        return cls(default, tuple(rules))
+
+        given = (codec_fields(setting) for setting in (params, *(per_key or {}).values()) if setting is not None)
+        return cls(default, tuple(rules), tuple(given))
 
     def params_for(self, key: Key, n_elements: int, dtype: np.dtype[Any]) -> Params:
         """Return a key's parameters: those of the first matching pattern, or else the default.
@@ -138,6 +145,16 @@ class CompressionPolicy:
             if workers > 1 and codec_class(params.type).one_worker:
                 allowed = f"another codec with {workers} workers: the bias of {params.type} does not average out"
                 raise parameter_error("type", params.type, allowed)
+
+    def check_optimizer(self, hyperparameters: Mapping[str, Any]) -> None:
+        """Raise ConfigError if a codec's default parameters do not suit an optimizer with these `hyperparameters`."""
+        for setting in self.given:
+            check_optimizer(setting, hyperparameters)
+
+    def check_without_servers(self, user: str) -> None:
+        """Raise ConfigError if a codec allows only servers to decode. `user` names what has no servers."""
+        for params in self.all_params():
+            check_decodes_on_workers(make_codec(params), user)
 
     def whole_codec(self, key: Key, n_elements: int, dtype: np.dtype[Any], chunk_elements: int) -> Codec | None:
         """Return the codec if it may encode this key whole, so that one server must hold the key; otherwise None.
@@ -220,6 +237,8 @@ def _run_once(params: Params) -> None:
         encoder = KeyEncoder("warm-up", x.size, x.dtype)
         for chunk in encoder.encode(encoder.prepare(x, params, params.warmup_rounds + 1)):
             codec = chunk.decoder
+            if not codec.decodes_on_workers:  # This process may be a worker.
+                continue
             opened = codec.open(chunk.payload, Context("warm-up", chunk.n))
             codec.write(opened, np.empty(chunk.n, np.float32))
             codec.add_all([opened, opened], np.zeros(chunk.n, np.float32))

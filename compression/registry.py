@@ -17,8 +17,8 @@ from typing import Literal, TypeAlias, cast
 
 import msgspec
 
-from kvstore.compression.codec import Codec, CompressionType, Params, parameter_error
-from kvstore.compression.plugins import is_built_in, wrap_decoder
+from kvstore.compression.codec import Codec, CompressionType, FusedFeedback, Params, parameter_error
+from kvstore.compression.plugins import check_decodes_on_workers, is_built_in, wrap_decoder
 from kvstore.errors import ConfigError, ParameterError, UnknownNameError, nearest_first
 from kvstore.validation import canonical, convert_parameters, did_you_mean, fields_of, given_twice, read_boolean
 
@@ -123,11 +123,12 @@ def _require_complete(codec: type) -> None:
 
 @cache
 def make_codec(params: Params) -> Codec:
-    """Return the cached codec for these parameters. Raises ParameterError if they contradict each other."""
+    """Return the cached codec for these parameters. Raises ConfigError if they do not suit each other or the codec."""
     codec = wrap_decoder(codec_class(params.type)(params))
 
-    # This is called for its check: it raises if error feedback would diverge.
-    feedback_enabled(codec)
+    # Unless the codec updates the residual itself, the worker decodes each of its pushes to do so.
+    if feedback_enabled(codec) and not isinstance(codec, FusedFeedback):
+        check_decodes_on_workers(codec, "error feedback")
     return codec
 
 
@@ -141,7 +142,9 @@ def codec_named(name: str) -> Codec:
         return make_codec(parse_params(name))
     codec_type = codec_class(name)
     try:
-        return wrap_decoder(codec_type())
+        # Without defaults for all parameters, only the class itself can supply them.
+        has_defaults = not any(field.required for field in fields_of(codec_type.params_type))
+        return wrap_decoder(codec_type(codec_type.params_type() if has_defaults else None))
     except TypeError as error:
         text = f"the codec {name!r} cannot be built without parameters: give each parameter a default ({error})"
         raise ConfigError(text) from error
@@ -279,9 +282,10 @@ def parse_params(mapping: Setting, *, top_level: bool = True) -> Params:
             f"set its params_type to a subclass of Params with tag={name!r}"
         )
 
-    # Build the codec now, so that contradictory parameters raise here and not at the first push.
+    # Build the codec and its default instance now, so that their errors are raised here and not at the first push.
     params = msgspec.structs.replace(params, pull=pull)
     make_codec(params)
+    codec_named(params.type)
     return params
 
 
@@ -322,6 +326,7 @@ def parse_pull(pull: object) -> Params | Literal["none"]:
             else "changes pulled values too much with these parameters"
         )
         raise parameter_error("pull", pull, f"{allowed_for_pulls()}: {fields['type']} {reason}")
+    check_decodes_on_workers(codec, "the parameter pull")
     return params
 
 

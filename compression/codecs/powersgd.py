@@ -33,9 +33,13 @@ _SLACK = 1.01
 
 
 class PowerSgdParams(Params, frozen=True, tag="powersgd"):
-    """The parameters of the `powersgd` codec. `rank` is the number of columns of P and Q, 1 to 4 in the paper."""
+    """The parameters of the `powersgd` codec.
 
-    rank: Annotated[int, msgspec.Meta(ge=1, le=256)] = 2
+    Attributes:
+        rank: The number of columns of P and Q. The paper's 1 to 4 cost an LSTM with momentum over five points.
+    """
+
+    rank: Annotated[int, msgspec.Meta(ge=1, le=256)] = 8
 
 
 class PowerSgd(Codec):

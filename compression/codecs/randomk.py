@@ -17,8 +17,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache, reduce
-from typing import Any
+from typing import Annotated, Any
 
+import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
@@ -38,13 +39,15 @@ from kvstore.validation import FLOAT32_MAX
 
 
 class RandomKParams(SparseParams, frozen=True, tag="randomk"):
-    """The parameters of the `randomk` codec. `ratio` and `value_dtype` are those of `SparseParams`.
+    """The parameters of the `randomk` codec. `value_dtype` is that of `SparseParams`.
 
     Attributes:
+        ratio: The fraction of the elements that is sent. The others wait for 1 / ratio rounds on average.
         unbiased: Multiply the values by n / k, which is unbiased but noisy.
         scaled: Undo that factor, for error feedback.
     """
 
+    ratio: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.25
     unbiased: bool = False
     scaled: bool = False
 

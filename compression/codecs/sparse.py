@@ -75,7 +75,7 @@ class SparseParams(Params, frozen=True):
         value_dtype: The dtype in which the values are sent.
     """
 
-    ratio: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.01
+    ratio: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.1
     value_dtype: Literal["float32", "float16", "bfloat16"] = "float32"
 
 

@@ -365,7 +365,7 @@ class LosslessReceiver(Receiver):
         """Turn off lossless pulls for this key after `error`, and free its memory. Warn once for each worker."""
         if not self._context.has_warned:
             self._context.has_warned = True
-            advice = ". If your codec's decoder is random or keeps state, give its class decodes_on_workers = False"
+            advice = ". If your codec's decoder is random or keeps state, remove decodes_on_workers from its class"
             log.warning(
                 "a lossless pull of key %r has failed: %s. Such keys are pulled uncompressed from now on, which gives "
                 "the same values%s",

@@ -61,6 +61,7 @@ class JobSettings:
         self._rank = group.rank
         self._num_servers = num_servers
         self._has_optimizer = False
+        self._hyperparameters: Mapping[str, object] = {}  # Those of the store's optimizer.
         self._turns: dict[str, int] = {}
 
     def set_optimizer(self, spec: OptimizerSpec, key: Key | None = None) -> None:
@@ -70,8 +71,11 @@ class JobSettings:
         `key` to `with_own_optimizer`.
 
         Every rank calls this. Rank 0's `spec` is installed; the other ranks wait for that, and theirs is compared with
-        it.
+        it. Raises ConfigError if the optimizer does not suit the compression.
         """
+        if key is None and self.compression is not None:
+            self.compression.check_optimizer(spec.params)
+
         topic = "optimizer" if key is None else f"optimizer of {key!r}"
         self._offer(spec, self._next_turn(topic), key)
         if key is None:
@@ -104,6 +108,7 @@ class JobSettings:
     def _cache_optimizer(self, spec: OptimizerSpec | None) -> None:
         """Cache the properties of the servers' optimizer: whether it exists, has a schedule, or needs whole keys."""
         self._has_optimizer = spec is not None
+        self._hyperparameters = {} if spec is None else spec.params
         self.has_schedule = spec is not None and spec.schedule is not None
         self.needs_whole = spec is not None and find_optimizer(spec.name).whole
         self._needs_whole_tables = spec is not None and not is_elementwise(find_optimizer(spec.name))
@@ -136,10 +141,14 @@ class JobSettings:
         The policy is then stored in `compression`. `flush` is passed on to the servers, which get
         `COMPILE_TIMEOUT_SECONDS` more to answer.
 
-        Every rank must call this. None turns compression off.
+        Every rank must call this. None turns compression off. Raises ConfigError if the policy does not suit the
+        optimizer.
         """
         policy_json = policy_to_json(policy)
         self.group.check_equal(policy_json, "compression")
+        if policy is not None:
+            policy.check_optimizer(self._hyperparameters)
+
         message = SetCompression(sequence=0, rank=self._rank, params=policy_json, flush=flush)
         self._calls.run(
             "set_gradient_compression", to_all_servers(self._num_servers, message), longer=COMPILE_TIMEOUT_SECONDS
@@ -147,13 +156,14 @@ class JobSettings:
         self.compression = policy
 
     def adopt_compression(self, wanted: CompressionPolicy | None) -> None:
-        """Adopt the servers' current compression without involving other ranks. Warn if it differs from `wanted`.
+        """Adopt the servers' current compression without involving other ranks. Log a difference from `wanted`.
 
         This asks server 0 for its status, and stores its policy in `compression`.
         """
         current_json = self.status(server_address(0)).compression
         if current_json != (None if wanted is None else policy_to_json(wanted)):
-            log.warning(
+            # The job may have changed its codec since the start of the script, which this process repeats.
+            log.info(
                 "rank %d is using the job's compression instead of its own: %s", self._rank, current_json or "none"
             )
         self.compression = policy_from_json(current_json) if current_json else None

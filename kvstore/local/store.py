@@ -34,6 +34,7 @@ from kvstore.values.contribution import PseudoGradient
 from kvstore.values.counters import stats_of
 from kvstore.values.cupy_batches import WriteBatch, can_compute, converted, downloaded, on_one_or_more_gpus
 from kvstore.values.dtypes import is_float
+from kvstore.values.feedback import Feedback
 from kvstore.values.keys import (
     KeyTable,
     check_priority,
@@ -195,6 +196,8 @@ class LocalStore(KVStore):
 
         # Without `keys`, the rule applies to the whole store, except for row-sparse keys that have their own.
         if keys is None:
+            if self._policy is not None:
+                self._policy.check_optimizer(rule.spec.params)
             self._optimizer = rule
             self._rescale_grad = None
             affected = [local for local in self._keys.values() if self._own_optimizer(local) is None]
@@ -248,10 +251,16 @@ class LocalStore(KVStore):
     ) -> None:
         self._check_compressing("set_gradient_compression")
         policy = CompressionPolicy.parse(params, per_key)
+        policy.check_without_servers(f"a {self.type!r} store")
+        if self._optimizer is not None:
+            policy.check_optimizer(self._optimizer.spec.params)
         for key, local in self._keys.items():
             check_compression(policy, key, local.template)
         self._policy = policy
         self._pattern_check.expect("per_key", per_key)
+
+    def feedback_of(self, key: Key) -> Feedback | None:
+        return self._keys[key].feedback(self._policy)
 
     @_locked
     def clear_gradient_compression(self, flush: bool = True) -> None:
@@ -353,6 +362,7 @@ class LocalStore(KVStore):
             steps={key: local.step for key, local in self._keys.items()},
             rounds={key: local.counters.pushes for key, local in self._keys.items()},
             save=new_save(),
+            untrainable={key for key, local in self._keys.items() if not local.trainable},
             tables={
                 key: saved_table(rule.spec if rule else None, dump_optimizer) for key, rule in self._tables().items()
             },
@@ -372,7 +382,8 @@ class LocalStore(KVStore):
         arrays = checkpoint.arrays[key]
         value = arrays[VALUE]
         row_sparse = self._keys[key].template.row_sparse if key in self._keys else key in checkpoint.tables
-        local = self._new_key(key, value, Template(value.shape, value.dtype, row_sparse=row_sparse))
+        trainable = False if key in checkpoint.untrainable and not row_sparse else None
+        local = self._new_key(key, value, Template(value.shape, value.dtype, row_sparse=row_sparse), trainable)
         if key in self._keys:
             local.template = self._keys[key].template
 

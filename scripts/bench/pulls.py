@@ -29,7 +29,7 @@ import kvstore
 from kvstore.distributed.pull_costs import TRIAL_ANSWERS
 from scripts.bench.network import PROFILES, Link, Network, hosts, made, traffic
 
-CODECS = ("2bit", "qsgd,bits=4", "topk,ratio=0.01", "powersgd")
+CODECS = ("2bit", "qsgd,bits=4", "topk,ratio=0.01", "powersgd,rank=2")
 WARM_UP = TRIAL_ANSWERS + 3
 """Rounds that are not timed. Workers fetch their copies in them, and measure the link and their own work."""
 COLUMNS = 256

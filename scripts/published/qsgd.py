@@ -26,9 +26,9 @@ QSGD = {f"{bits} bits": {"type": "qsgd", "bits": str(bits)} for bits in (8, 4, 2
 TOP_K = {"type": "topk", "ratio": "0.01"}
 OTHERS = {
     "top-k": TOP_K,
-    "`1bit`": {"type": "1bit"},
+    "`1bit`": {"type": "1bit", "bucket_size": "1024"},
     "TernGrad": {"type": "terngrad"},
-    "PowerSGD": {"type": "powersgd"},
+    "PowerSGD": {"type": "powersgd", "rank": "2"},
 }
 LOSSY_QSGD = {f'{label}, `"pull": "auto"`': params | {"pull": "auto"} for label, params in QSGD.items()}
 JOBS = {

@@ -31,7 +31,7 @@ OPTIMIZERS: dict[str, dict[str, Any]] = {
 }  # fmt: skip
 CODECS: dict[str, dict[str, Any]] = {
     "2bit": {"type": "2bit", "threshold": 0.75}, "topk": {"type": "topk", "ratio": 0.25},
-    "dgc": {"type": "dgc", "ratio": 0.25}, "ef21": {"type": "ef21", "ratio": 0.25},
+    "dgc": {"type": "dgc", "ratio": 0.25, "momentum": 0.9}, "ef21": {"type": "ef21", "ratio": 0.25},
     "powersgd": {"type": "powersgd", "rank": 1},
 }  # fmt: skip
 SERVER = [sys.executable, "-m", "kvstore.server"]

@@ -18,8 +18,6 @@ from msgspec import structs
 
 from kvstore.compression.codec import Array, Context, Payload
 from kvstore.compression.levels import LevelGrid, encode_levels, packed_bytes
-from kvstore.compression.registry import codec_named
-from kvstore.compression.side_effects import may_decode_on_workers
 from kvstore.compression.sums import count_non_zeros, encode_sparse, max_sparse_bytes, push_header
 from kvstore.network.messages.data import ForwardedEntry, LosslessEntry, LosslessTerms
 from kvstore.shared_types import Frame, Limits
@@ -123,15 +121,13 @@ class ForwardedPushes(ExactForm):
     Args:
         pushed: The round's payloads.
         entry: The description of the pushes. If they encode a whole key, only the answer for chunk 0 carries them.
-        context: The context in which the pushes are decoded, except for its rank.
+        context: The context of the pushes, which names the chunk that they encode and its size.
         chunk: The index and the size of the chunk whose pulls this form answers.
     """
 
     def __init__(self, pushed: Pushed, entry: LosslessEntry, context: Context, chunk: tuple[int, int]) -> None:
         """Build each push's header and compute the frame's layout and size, without copying any payload."""
-        self._pushed = pushed
         self._entry = entry
-        self._context = context
 
         # The *carrier* is the chunk whose answer has the pushes. The other chunks of a whole key get an empty frame.
         self._is_carrier = chunk[0] == context.chunk
@@ -170,20 +166,12 @@ class ForwardedPushes(ExactForm):
         return size * self._share + terms.price_of_answer + len(self._spans) * terms.price_of_decode
 
     def encode(self) -> None:
-        """Concatenate the pushes with their headers into `frame`, unless one of them may not be decoded on workers.
-
-        The frame is empty if another chunk's answer carries the pushes.
-        """
-        for rank, (name, payload) in self._pushed.items():
-            if not may_decode_on_workers(codec_named(name), payload, structs.replace(self._context, rank=rank)):
-                return
-
+        """Concatenate the pushes with their headers into `frame`. It is empty if another chunk's answer has them."""
         records = self._records + self._records[:-2] if self._is_carrier else []
         self.frame = b"".join([part for header, payload in records for part in (header, payload.data)])
 
     def release(self) -> None:
         """Drop the references to the pushed payloads. Any encoded frame is kept."""
-        self._pushed = {}
         self._records = []
 
     def answer(self, own: int | None) -> tuple[LosslessEntry, Frame]:

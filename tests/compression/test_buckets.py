@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 import kvstore
-from kvstore.compression import buckets
 from kvstore.compression.codec import Context
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.registry import make_codec, parse_params
@@ -73,13 +72,11 @@ def test_one_bucket_for_a_large_key_meets_the_bounds_of_the_paper(rng):
     assert found[1024][1] <= 2.8 * n + 32
 
 
-def test_a_default_size_gives_way_to_chunks_with_one_warning(caplog):
-    buckets._allows_cut_buckets.cache_clear()
+def test_a_default_size_gives_way_to_chunks_silently(caplog):
     for key, setting in enumerate(["qsgd", "qsgd", "auto"]):
         encoder = KeyEncoder(key, 1000, F4, chunk_elements=320, shape=(20, 50))
         assert len([*encoder.encode(encoder.prepare(np.ones(1000, np.float32), parse_params(setting)))]) == 4
-    (record,) = caplog.records
-    assert "not a multiple of 512, the default bucket_size of qsgd" in record.getMessage()
+    assert not caplog.records
 
 
 @pytest.mark.slow

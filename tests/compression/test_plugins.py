@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import kvstore
-from kvstore.compression import plugins, registry
+from kvstore.compression import registry
 from kvstore.compression.codec import Codec, Context, Params, Payload
 from kvstore.compression.codecs.qsgd import Qsgd, QsgdParams
 from kvstore.compression.payloads import payload_integer
@@ -14,6 +14,7 @@ from kvstore.compression.policy import CompressionPolicy, _run_once, policy_from
 from kvstore.errors import ConfigError, PayloadError
 from kvstore.server.shard.aggregate import Aggregate, EncodedPush
 from tests.kvstore.conftest import make_job
+from tests.kvstore.distributed.store.test_lossless_pulls import SETTINGS as LOSSLESS
 
 __all__ = ["make_job"]
 
@@ -30,6 +31,7 @@ class Grid(Codec):
 
     params_type = GridParams
     suits_pulls = True
+    decodes_on_workers = True
 
     def __init__(self, params=None):
         super().__init__(params)
@@ -54,7 +56,6 @@ SETTING = {"type": "grid", "levels": 4, "limit": None, "seed": 3}
 @pytest.fixture
 def register(monkeypatch):
     monkeypatch.setattr(registry, "_CODECS", dict(registry._CODECS))
-    monkeypatch.setattr(plugins, "_too_large", set())
     yield lambda codec=Grid: registry.register("grid", codec)
     for cached in (registry.make_codec, registry.codec_named, registry.wire_name, _run_once):
         cached.cache_clear()
@@ -146,6 +147,8 @@ def making(make, read=lambda payload: 1):
     """Return a codec whose payload is `make(x)`, and which decodes to `read(payload)`."""
 
     class Made(Grid):
+        decodes_on_workers = True
+
         def max_bytes(self, n, dtype):
             return 2 * n
 
@@ -259,10 +262,9 @@ def test_a_fault_that_depends_on_the_gradient_names_the_key(register, store):
         pushed(store, "grid")
 
 
-def test_a_payload_above_max_bytes_is_reported_once_and_decoded(register, store, caplog):
+def test_a_payload_above_max_bytes_is_decoded(register, store):
     register(making(lambda x: Payload(bytes(201 if x.size == 100 else 1))))
     assert pushed(store, "grid") == set(store.pushpull("w", ONES).tolist()) == {1.0}
-    assert caplog.text.count("'grid' made 201 bytes of data for 100 elements of key 'w', but its max_bytes") == 1
 
 
 @pytest.mark.parametrize("form", ["float32 [3]", "object [1]", "float32", 7])
@@ -276,3 +278,92 @@ def test_a_codec_without_parameters_of_its_own_is_not_replaced_by_its_base(regis
     register(type("Mine", (Qsgd,), {}))
     with pytest.raises(ConfigError, match=r"'grid' has the parameters of the codec 'qsgd'.*tag='grid'"):
         registry.parse_params("grid")
+
+
+def test_a_constructor_needs_no_default_for_its_parameters(register, store):
+    class Strict(Grid):
+        def __init__(self, params):
+            super().__init__(params)
+            self.bucket_elements = params.levels
+
+    register(Strict)
+    assert pushed(store, SETTING) == {1.0}
+
+
+def test_a_parameter_without_a_default_is_refused_at_once(register, store):
+    class RequiredParams(Params, frozen=True, tag="grid"):
+        levels: int
+
+    register(type("Mine", (Grid,), {"params_type": RequiredParams}))
+    with pytest.raises(ConfigError, match="give each parameter a default"):
+        store.set_gradient_compression("grid,levels=4")
+
+
+# --- decoding in a worker ---------------------------------------------------------------------------------------------
+
+
+class Undeclared(Grid):
+    """Overrides the decoder of a codec that may decode on workers, and declares nothing itself."""
+
+    def add(self, opened, out):
+        super().add(opened, out)
+
+
+def test_a_declaration_covers_only_subclasses_with_the_same_decoder():
+    class OwnEncoder(Grid):
+        def encode(self, x, state, ctx):
+            return super().encode(2 * x, state, ctx)
+
+    class Mixin:
+        def open(self, payload, ctx):
+            return payload.data
+
+    def derived(*bases, **members):
+        return type("Derived", bases, members).decodes_on_workers
+
+    assert OwnEncoder.decodes_on_workers and derived(Qsgd) and derived(Undeclared, decodes_on_workers=True)
+    assert not (derived(Codec) or derived(Undeclared) or derived(Mixin, Grid) or derived(OwnEncoder, Undeclared))
+    assert not derived(Qsgd, _helper=staticmethod(len)), "the decoder may call it"
+    assert all(registry.codec_class(name).decodes_on_workers for name in kvstore.CompressionType)
+
+
+@pytest.mark.parametrize(
+    ("setting", "user"),
+    [
+        ("grid", "a 'device' store"),
+        ("grid,error_feedback=on", "error feedback"),
+        ("qsgd,pull=grid", "the parameter pull"),
+    ],
+)
+def test_what_must_decode_in_a_worker_needs_the_declaration(register, setting, user):
+    register(Undeclared)
+    with kvstore.create("device") as kv, pytest.raises(ConfigError, match=f"^{user} runs .*decodes_on_workers = True"):
+        kv.set_gradient_compression(setting)
+
+
+@pytest.mark.slow
+def test_the_ddp_hook_needs_the_declaration(register):
+    pytest.importorskip("torch")
+    from kvstore.bindings.torch.ddp.reduce.reducer import parse_policy
+
+    register(Undeclared)
+    with pytest.raises(ConfigError, match="decodes_on_workers = True"):
+        parse_policy("grid")
+
+
+@pytest.mark.slow
+def test_only_servers_run_an_undeclared_decoder(register, make_job, monkeypatch):
+    def add(self, opened, out):
+        calls.append(out.size)
+        Grid.add(self, opened, out)
+
+    def train(kv):
+        kv.set_gradient_compression(SETTING)
+        kv.init("w", np.zeros(50_000, np.float32))
+        return [set(kv.pushpull("w", np.ones(50_000, np.float32)).tolist()) for _ in range(4)]
+
+    calls = []
+    monkeypatch.setattr(Undeclared, "add", add)
+    register(Undeclared)
+    assert make_job(2, 1, **LOSSLESS).parallel(train) == [[{2.0}] * 4] * 2
+    assert sum(calls) == 50_000 * 2 * 4, "the server decodes each push once, and nothing else is decoded"

@@ -135,7 +135,10 @@ class Script:
                     zip(keys, kv.broadcast(list(keys), self.values(number, keys)), strict=True)
                 )
             case p.SetCompression(params, per_key):
-                kv.set_gradient_compression(params, per_key)
+                kv.set_gradient_compression(
+                    _spelled_out(params),
+                    per_key and {pattern: _spelled_out(setting) for pattern, setting in per_key.items()},
+                )
             case p.ClearCompression(flush):
                 kv.clear_gradient_compression(flush)
             case p.SetOptimizer(name, params):
@@ -277,3 +280,9 @@ def _listed(call: Call, returned: Any) -> list[Any]:
         return list(returned.values())
     assert isinstance(returned, list)
     return returned
+
+
+def _spelled_out(setting: dict[str, Any]) -> dict[str, Any]:
+    """Add the parameters with which the bits were recorded. Being explicit, they are accepted with every optimizer."""
+    own = {"topk": {"ratio": 0.01}, "randomk": {"ratio": 0.01}, "ef21": {"ratio": 0.01}, "powersgd": {"rank": 2}}
+    return {"momentum": 0.9 if setting["type"] == "dgc" else 0.0, **own.get(setting["type"], {}), **setting}

@@ -24,6 +24,7 @@ class Dithered(Codec):
     """Rounds to one byte after adding a sawtooth, which the decoder computes again from its context and subtracts."""
 
     params_type = DitheredParams
+    decodes_on_workers = True
 
     def max_bytes(self, n, dtype):
         return n

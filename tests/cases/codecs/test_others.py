@@ -28,6 +28,7 @@ class Tenths(Codec):
     """Multiples of a step, one byte each."""
     params_type = TenthsParams
     feedback = True
+    decodes_on_workers = True
 
     def max_bytes(self, n, dtype):
         return n

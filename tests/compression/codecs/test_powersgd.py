@@ -23,7 +23,7 @@ def encode(x: Any, rank: int = 2, state: Any = None) -> tuple[Payload, Any, Cont
 
 def decode(payload: Payload, ctx: Context) -> Any:
     out = np.zeros(ctx.n, np.float32)
-    PowerSgd().decode_add(payload, out, ctx)
+    PowerSgd(PowerSgdParams(rank=2)).decode_add(payload, out, ctx)
     return out.reshape(ctx.shape)
 
 
@@ -39,9 +39,14 @@ def test_a_matrix_of_the_rank_arrives_whole(rng: np.random.Generator) -> None:
 def test_more_dimensions_are_rows_by_the_rest() -> None:
     assert matrix_of((8, 3, 5, 5)) == (8, 75)
     f4 = np.dtype(np.float32)
-    assert PowerSgd().key_bytes((8, 3, 5, 5), f4) == 4 * 2 * (8 + 75)
-    assert PowerSgd().key_bytes((1, 50), f4) == 4 * (1 + 50)  # no rank above 1
-    assert [PowerSgd().key_bytes(shape, f4) for shape in ((), (9,), (0, 4), (4, 0))] == [8, 40, 0, 0]
+    assert PowerSgd(PowerSgdParams(rank=2)).key_bytes((8, 3, 5, 5), f4) == 4 * 2 * (8 + 75)
+    assert PowerSgd(PowerSgdParams(rank=2)).key_bytes((1, 50), f4) == 4 * (1 + 50)  # no rank above 1
+    assert [PowerSgd(PowerSgdParams(rank=2)).key_bytes(shape, f4) for shape in ((), (9,), (0, 4), (4, 0))] == [
+        8,
+        40,
+        0,
+        0,
+    ]
 
 
 def test_the_warm_start_comes_near_the_best_approximation(rng: np.random.Generator) -> None:
@@ -61,8 +66,8 @@ def test_error_feedback_delivers_everything_in_time(rng: np.random.Generator) ->
     x = rng.standard_normal((24, 24)).astype(np.float32)
     encoder, total = KeyEncoder("w", 576, F4, shape=(24, 24)), np.zeros(576, np.float32)
     for round in range(1, 61):
-        (chunk,) = encoder.encode(encoder.prepare(x, PowerSgdParams(), round))
-        PowerSgd().decode_add(chunk.payload, total, Context("w", 576))
+        (chunk,) = encoder.encode(encoder.prepare(x, PowerSgdParams(rank=2), round))
+        PowerSgd(PowerSgdParams(rank=2)).decode_add(chunk.payload, total, Context("w", 576))
     state = encoder.state()
     assert np.allclose(total + state["residual"], 60 * x.reshape(-1), rtol=1e-3, atol=1e-3)
     assert np.linalg.norm(state["residual"]) < 30 * np.linalg.norm(x)  # bounded, while 60 x were given
@@ -73,20 +78,20 @@ def test_error_feedback_delivers_everything_in_time(rng: np.random.Generator) ->
 def test_what_is_no_matrix_or_does_not_get_smaller_travels_raw_by_chunks(shape: tuple[int, ...]) -> None:
     n = int(np.prod(shape))
     encoder = KeyEncoder("w", n, F4, chunk_elements=64, shape=shape)
-    prepared = encoder.prepare(np.ones(shape, np.float32), PowerSgdParams())
+    prepared = encoder.prepare(np.ones(shape, np.float32), PowerSgdParams(rank=2))
     assert [chunk.codec for chunk in encoder.encode(prepared)] == ["none"]
     assert prepared.parts == 1
 
 
 def test_a_long_vector_travels_in_chunks() -> None:
     encoder = KeyEncoder("b", 200, F4, chunk_elements=64)
-    prepared = encoder.prepare(np.ones(200, np.float32), PowerSgdParams())
+    prepared = encoder.prepare(np.ones(200, np.float32), PowerSgdParams(rank=2))
     assert prepared.parts == len(list(encoder.encode(prepared))) == 4
 
 
 def test_whole_keys_say_that_they_are_several_chunks() -> None:
     encoder = KeyEncoder("w", 400, F4, chunk_elements=64, shape=(20, 20))
-    prepared = encoder.prepare(np.ones((20, 20), np.float32), PowerSgdParams())
+    prepared = encoder.prepare(np.ones((20, 20), np.float32), PowerSgdParams(rank=2))
     (chunk,) = encoder.encode(prepared)
     assert (chunk.codec, chunk.index, chunk.n, chunk.whole, prepared.whole_bytes) == ("powersgd", 0, 400, True, 320)
 
@@ -112,8 +117,10 @@ def test_a_matrix_below_the_rank_arrives_whole_by_orthonormal_columns(rng: np.ra
 def test_workers_start_alike_and_seeds_differ() -> None:
     x = np.arange(900, dtype=np.float32).reshape(30, 30) % 7
     ctxs = [Context("w", 900, rank=rank, round=rank + 1, shape=(30, 30)) for rank in (0, 3)]
-    first, second = (PowerSgd().encode(x.reshape(-1), None, ctx)[0].data.tobytes() for ctx in ctxs)
-    other = PowerSgd(PowerSgdParams(seed=1)).encode(x.reshape(-1), None, ctxs[0])[0].data.tobytes()
+    first, second = (
+        PowerSgd(PowerSgdParams(rank=2)).encode(x.reshape(-1), None, ctx)[0].data.tobytes() for ctx in ctxs
+    )
+    other = PowerSgd(PowerSgdParams(rank=2, seed=1)).encode(x.reshape(-1), None, ctxs[0])[0].data.tobytes()
     assert first == second != other
 
 
@@ -127,7 +134,7 @@ def test_workers_start_alike_and_seeds_differ() -> None:
 def test_meta_that_lies_is_refused(change: dict[str, Any]) -> None:
     payload, _, ctx = encode(np.ones((30, 30), np.float32))
     with pytest.raises(PayloadError) as raised:
-        PowerSgd().open(Payload(payload.data, {**payload.meta, **change}), ctx)
+        PowerSgd(PowerSgdParams(rank=2)).open(Payload(payload.data, {**payload.meta, **change}), ctx)
     assert raised.value.key == "w"
 
 
@@ -137,7 +144,7 @@ def test_factors_that_could_overflow_are_refused(value: float) -> None:
     data = payload.data.copy()
     data.view(np.float32)[0] = value
     with pytest.raises(PayloadError):
-        PowerSgd().open(Payload(data, payload.meta), ctx)
+        PowerSgd(PowerSgdParams(rank=2)).open(Payload(data, payload.meta), ctx)
 
 
 def test_rank_is_checked() -> None:

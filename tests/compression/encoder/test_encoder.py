@@ -249,6 +249,7 @@ class Counting(NoneCodec):
 
     params_type: ClassVar[type[Params]] = CountingParams
     feedback = True
+    decodes_on_workers = True
     pad: ClassVar[int] = 0
 
     def encode(self, x: Any, state: State | None, ctx: Context) -> tuple[Payload, Mapping[str, Any]]:

@@ -249,7 +249,7 @@ class Limited:
 )
 def test_a_push_that_cannot_be_is_refused_before_it_is_encoded(servers: int, limit: int, text: str) -> None:
     encoder = KeyEncoder("w", 600, np.dtype(np.float32), chunk_elements=64, shape=(20, 30))
-    prepared = encoder.prepare(np.ones((20, 30), np.float32), PowerSgdParams())
+    prepared = encoder.prepare(np.ones((20, 30), np.float32), PowerSgdParams(rank=2))
     key: Any = Limited(servers)
     with pytest.raises(ConfigError, match=text):
         check_whole([(key, prepared)], limit)

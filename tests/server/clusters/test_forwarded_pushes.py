@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import gc
-import random
 
 import numpy as np
 import pytest
 
-from kvstore.compression import registry, side_effects
+from kvstore.compression import registry
 from kvstore.compression.codec import Codec, CompressionType, Params, Payload
 from kvstore.distributed.lossless import PLAIN_ROUNDS, REST_ROUNDS, LosslessContext
 from kvstore.distributed.pull_costs import Prices, PullCosts
@@ -22,6 +21,8 @@ HEADER = 110
 """No built-in codec's push has a longer header."""
 CODECS = [str(name) for name in CompressionType if name != "none"]
 TOP_K = {"type": "topk", "ratio": 0.01}
+SPARSE = {"topk": {"ratio": 0.01}, "randomk": {"ratio": 0.01}, "ef21": {"ratio": 0.01}, "powersgd": {"rank": 2}}
+"""The parameters for which the sizes in these tests hold."""
 ROUGH = Faults(delay=(0.0002, 0.05), stall=0.02, stall_seconds=3.0, disconnect=0.02, duplicate=0.05)
 
 
@@ -30,7 +31,7 @@ class Job:
 
     def __init__(self, make_cluster, codec, optimizer=None, dtype=np.float32, **settings):
         settings = {"chunk_elements": CHUNK, "message_bytes": 1 << 16, "credit_bytes": 1 << 16} | settings
-        self.cluster, self.codec = make_cluster(**settings), codec
+        self.cluster, self.codec = make_cluster(**settings), SPARSE.get(codec["type"], {}) | codec
         value = np.linspace(-1, 1, RAW // 4).astype(dtype).reshape(SHAPE)
         self.cluster.init("w", value, on_one_server=codec["type"] in ("powersgd", "topsum"))
         self.workers = self.cluster.workers
@@ -108,7 +109,7 @@ def test_workers_may_push_with_different_codecs(make_cluster):
     job = Job(make_cluster, TOP_K, workers=4)
     job.train(1)
     for worker, name in zip(job.workers, ["randomk", "randomk", "qsgd", "1bit"], strict=True):
-        worker.push("w", job.gradient(worker), type=name)
+        worker.push("w", job.gradient(worker), type=name, **SPARSE.get(name, {}))
     assert job.pull() < RAW / 6
 
 
@@ -123,7 +124,7 @@ def test_increments_of_an_aborted_round_are_not_missed(make_cluster, optimizer):
     job = Job(make_cluster, {"type": "ef21"}, optimizer)
     assert job.train(17)[0] == 2 * RAW
     first, second = job.workers
-    job.cluster.wait([first.refuse("w"), second.push("w", job.gradient(second), type="ef21")])
+    job.cluster.wait([first.refuse("w"), second.push("w", job.gradient(second), **job.codec)])
     with pytest.raises(NonFiniteError):
         job.cluster.pull_all("w")
     second.keys["w"].aborts_raised_until = 18
@@ -169,6 +170,7 @@ class Halves(Codec):
     """Has only the required methods. Its decoder reads a parameter."""
 
     params_type = HalvesParams
+    decodes_on_workers = True
 
     def max_bytes(self, n, dtype):
         return n
@@ -186,7 +188,6 @@ class Halves(Codec):
 @pytest.fixture
 def halves(monkeypatch):
     monkeypatch.setitem(registry._CODECS, "halves", Halves)
-    monkeypatch.setattr(side_effects, "_verdicts", {})
     return {"type": "halves", "scale": 0.3}
 
 
@@ -198,35 +199,6 @@ def test_a_third_party_codec_needs_no_new_method(make_cluster, halves):
 def test_a_third_party_codec_may_decline(make_cluster, halves, monkeypatch):
     monkeypatch.setattr(Halves, "decodes_on_workers", False)
     assert Job(make_cluster, halves, "sgd").train(3) == [RAW] * 3
-
-
-def _seed_torch():
-    pytest.importorskip("torch").manual_seed(7)
-
-
-@pytest.mark.parametrize(
-    "seed", [lambda: np.random.seed(7), lambda: random.seed(7), pytest.param(_seed_torch, marks=pytest.mark.slow)]
-)
-def test_a_decoder_that_seeds_a_global_generator_stays_on_the_servers(make_cluster, halves, monkeypatch, seed):
-    def add(self, opened, out, original=Halves.add):
-        seed()
-        original(self, opened, out)
-
-    monkeypatch.setattr(Halves, "add", add)
-    assert Job(make_cluster, halves, "sgd").train(4) == [RAW] * 4
-
-
-def test_trying_a_decoder_does_not_change_the_state_of_the_servers_own(make_cluster, halves, monkeypatch):
-    def add(self, opened, out, original=Halves.add):
-        if self is not servers_own:
-            raise RuntimeError("it lacks the state of the earlier rounds")
-        calls.append(opened.size)
-        original(self, opened, out)
-
-    servers_own, calls = registry.codec_named(registry.wire_name(registry.parse_params(halves))), []
-    monkeypatch.setattr(Halves, "add", add)
-    assert Job(make_cluster, halves).train(3) == [RAW] * 3
-    assert sum(calls) == 3 * 2 * RAW // 4, "each push of each round is decoded once"
 
 
 @pytest.mark.parametrize("fault", ["rounds differently", "raises"])

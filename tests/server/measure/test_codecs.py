@@ -85,7 +85,8 @@ def test_a_pull_codec_has_its_own_stages() -> None:
 @pytest.mark.parametrize(
     ("codec", "workers", "form"),
     [("auto", 2, "codec"), ("qsgd,pull=auto", 2, "codec"), ("qsgd", 2, "payloads"), ("qsgd", 32, "plain"),
-     ("2bit", 4, "levels"), ("topk", 32, "sparse"), ("ef21", 32, "payloads"), ("none", 2, "plain")],
+     ("2bit", 4, "levels"), ("topk,ratio=0.01", 32, "sparse"), ("ef21,ratio=0.01", 32, "payloads"),
+     ("none", 2, "plain")],
 )  # fmt: skip
 def test_the_pulls_of_real_codecs(rng: np.random.Generator, codec: str, workers: int, form: str) -> None:
     """The link is so slow that this CPU's times do not matter."""

@@ -115,7 +115,9 @@ def test_a_round_is_the_mean_of_the_gradients_that_arrive(make_job, caplog, last
 
 
 @pytest.mark.parametrize(
-    "compression", [{"type": "auto"}, {"type": "topk", "ratio": 0.5}, {"type": "powersgd"}], ids=lambda c: c["type"]
+    "compression",
+    [{"type": "auto"}, {"type": "topk", "ratio": 0.5}, {"type": "powersgd", "rank": 2}],
+    ids=lambda c: c["type"],
 )
 @pytest.mark.parametrize("optimizer", [False, True])
 def test_the_survivors_get_identical_bits_with_compression(make_job, compression, optimizer):

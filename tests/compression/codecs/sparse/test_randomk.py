@@ -23,7 +23,7 @@ def decoded(payload: Payload, ctx: Context) -> Any:
 
 def places(**where: Any) -> list[int]:
     ctx = Context(where.pop("key", "w"), 1000, **where)
-    payload, _ = RandomK().encode(np.ones(1000, np.float32), None, ctx)
+    payload, _ = RandomK(RandomKParams(ratio=0.01)).encode(np.ones(1000, np.float32), None, ctx)
     return [int(index) for index in np.flatnonzero(decoded(payload, ctx))]
 
 
@@ -37,7 +37,7 @@ def test_places_are_shared_by_ranks_and_differ_otherwise() -> None:
 
 def test_values_alone_travel_and_say_where_they_belong() -> None:
     x, ctx = np.arange(1, 1001, dtype=np.float32), Context("w", 1000, seed=3, round=7)
-    payload, _ = RandomK().encode(x, None, ctx)
+    payload, _ = RandomK(RandomKParams(ratio=0.01)).encode(x, None, ctx)
     assert payload.nbytes == 40
     assert payload.meta == {"count": 10, "seed": 3, "round": 7, "value": "float32"}
     out = decoded(payload, Context("w", 1000))  # a receiver that knows neither seed nor round
@@ -70,7 +70,7 @@ def test_feedback_with_the_unbiased_form_diverges_and_is_refused() -> None:
 
 @pytest.mark.parametrize("name", ["float32", "float16", "bfloat16"])
 def test_sums_are_in_the_order_given(name: Any) -> None:
-    codec, ctx = RandomK(RandomKParams(value_dtype=name)), Context("w", 100)
+    codec, ctx = RandomK(RandomKParams(ratio=0.01, value_dtype=name)), Context("w", 100)
     parts = [codec.encode(np.full(100, value, np.float32), None, ctx)[0] for value in (2048, 1, -2048, 0.5)]
     out = np.full(100, 1e8, np.float32)  # to which the 1.5 would be lost if they were not summed first
     codec.add_all([codec.open(part, ctx) for part in parts], out)
@@ -81,7 +81,7 @@ def test_sums_are_in_the_order_given(name: Any) -> None:
 
 
 def test_what_does_not_fit_is_added_one_by_one() -> None:
-    codec, x, ctx = RandomK(), np.full(100, 3e38, np.float32), Context("w", 100)
+    codec, x, ctx = RandomK(RandomKParams(ratio=0.01)), np.full(100, 3e38, np.float32), Context("w", 100)
     first, other = (codec.open(codec.encode(x, None, Context("w", 100, round=round))[0], ctx) for round in (1, 2))
     out = np.zeros(100, np.float32)
     codec.add_all([first, other], out)

@@ -37,7 +37,7 @@ def test_zeros_are_never_sent() -> None:
 
 def test_error_is_at_most_what_is_left_out(rng: np.random.Generator) -> None:
     x = rng.standard_normal(100_000).astype(np.float32)
-    payload, _ = TopK().encode(x, None, Context("w", x.size))
+    payload, _ = TopK(TopKParams(ratio=0.01)).encode(x, None, Context("w", x.size))
     out = decoded(payload, x.size)
     assert (out[out != 0] == x[out != 0]).all()
     assert np.abs(x[out == 0]).max() <= np.abs(out[out != 0]).min()
@@ -48,14 +48,14 @@ def test_error_is_at_most_what_is_left_out(rng: np.random.Generator) -> None:
 @pytest.mark.parametrize("name", ["float16", "bfloat16"])
 def test_a_cast_below_the_selection(name: Any, rng: np.random.Generator) -> None:
     x = rng.standard_normal(10_000).astype(np.float32)
-    full_precision, _ = TopK().encode(x, None, Context("w", x.size))
-    half, _ = TopK(TopKParams(value_dtype=name)).encode(x, None, Context("w", x.size))
+    full_precision, _ = TopK(TopKParams(ratio=0.01)).encode(x, None, Context("w", x.size))
+    half, _ = TopK(TopKParams(ratio=0.01, value_dtype=name)).encode(x, None, Context("w", x.size))
     assert full_precision.nbytes - half.nbytes == 2 * 100
     exact, cast = decoded(full_precision, x.size), decoded(half, x.size)
     assert (np.flatnonzero(cast) == np.flatnonzero(exact)).all()
     assert np.allclose(cast, exact, rtol=2**-8)
     encoder = KeyEncoder("w", x.size, x.dtype)  # what the cast loses is sent later
-    list(encoder.encode(encoder.prepare(x, TopKParams(value_dtype=name))))
+    list(encoder.encode(encoder.prepare(x, TopKParams(ratio=0.01, value_dtype=name))))
     assert np.allclose(encoder.state()["residual"], x - cast)
     assert encoder.state()["residual"][np.flatnonzero(exact)].any()
 

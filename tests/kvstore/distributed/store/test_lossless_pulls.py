@@ -163,6 +163,7 @@ def test_a_third_party_codec_never_decodes_while_it_encodes(make_job, monkeypatc
 
     class Checked(Codec):
         params_type = CheckedParams
+        decodes_on_workers = True
 
         def max_bytes(self, n, dtype):
             return n

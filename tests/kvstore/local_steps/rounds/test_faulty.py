@@ -56,7 +56,9 @@ def test_all_chunks_are_the_mean_of_the_others(make_job, caplog, rank, value):
 
 
 @pytest.mark.parametrize("value", [np.nan, 1e6])
-@pytest.mark.parametrize("codec", ["auto", TOP_K, {"type": "powersgd", "min_elements": 0, "warmup_rounds": 0}])
+@pytest.mark.parametrize(
+    "codec", ["auto", TOP_K, {"type": "powersgd", "rank": 2, "min_elements": 0, "warmup_rounds": 0}]
+)
 def test_a_compressed_job_keeps_nothing_of_the_fault(make_job, codec, value):
     """With error feedback, the residual would deliver it in later rounds."""
 

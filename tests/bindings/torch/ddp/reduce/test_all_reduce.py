@@ -160,6 +160,7 @@ def copied(monkeypatch):
     monkeypatch.setitem(sys.modules, "copied", module)
     exec(Path(natural.__file__).read_text().replace('tag="natural"', 'tag="copied"'), vars(module))
     monkeypatch.setitem(registry._CODECS, "copied", module.Natural)
+    module.Natural.decodes_on_workers = True
     yield module.Natural
     for cached in (registry.make_codec, registry.codec_named, registry.wire_name):
         cached.cache_clear()
@@ -379,7 +380,9 @@ def through_a_file(state):
     return torch.load(io.BytesIO(file.getvalue()))
 
 
-@pytest.mark.parametrize("setting", [AUTO, {"type": "2bit", "momentum": 0.9}, {"type": "powersgd"}, {"type": "qsgd"}])
+@pytest.mark.parametrize(
+    "setting", [AUTO, {"type": "2bit", "momentum": 0.9}, {"type": "powersgd", "rank": 2}, {"type": "qsgd"}]
+)
 def test_a_resumed_run_has_the_same_bits_in_other_buckets(setting):
     whole, resumed = Ranks(3, setting), Ranks(3, setting)
     for step in range(2):

@@ -108,7 +108,12 @@ def test_one_machine_and_single_ranks_are_flat():
 @pytest.mark.parametrize("streams", [False, True])
 @pytest.mark.parametrize(
     ("names", "setting"),
-    [("aabb", AUTO), ("ababa", {"type": "powersgd"}), ("aabbcc", {**TWO_BIT, "momentum": 0.9}), ("abcbb", AUTO)],
+    [
+        ("aabb", AUTO),
+        ("ababa", {"type": "powersgd", "rank": 2}),
+        ("aabbcc", {**TWO_BIT, "momentum": 0.9}),
+        ("abcbb", AUTO),
+    ],
 )
 def test_machines_get_the_bits_of_single_ranks_that_hold_their_sums(names, setting, streams, monkeypatch):
     for kind in (CollectiveChannel, StreamChannel):
@@ -201,7 +206,7 @@ def test_a_failed_rank_ends_the_waits_of_all(streams):
     assert [str(own).split(" lost")[0] for own in found] == ["rank 0", "rank 1", "rank 2", "rank 4"]
 
 
-@pytest.mark.parametrize("setting", [AUTO, {**TWO_BIT, "momentum": 0.9}, {"type": "powersgd"}])
+@pytest.mark.parametrize("setting", [AUTO, {**TWO_BIT, "momentum": 0.9}, {"type": "powersgd", "rank": 2}])
 def test_a_resumed_run_has_the_same_bits_in_other_buckets(setting):
     whole = Machines("aabbb", setting)
     whole.mean(drawn(5))

@@ -111,7 +111,9 @@ def test_a_step_crosses_the_network_once_for_each_stage(count, sparse, hops, buc
 
 
 @pytest.mark.parametrize("count", [2, 3])
-@pytest.mark.parametrize("setting", [AUTO, {"type": "2bit", "momentum": 0.9}, {"type": "topk"}, {"type": "powersgd"}])
+@pytest.mark.parametrize(
+    "setting", [AUTO, {"type": "2bit", "momentum": 0.9}, {"type": "topk"}, {"type": "powersgd", "rank": 2}]
+)
 def test_streams_give_the_bits_and_the_state_of_collectives(count, setting, monkeypatch):
     monkeypatch.setattr(channel, "_SEGMENT_ELEMENTS", 1000)
     layouts, found = [{"a": (300, 900), "b": (50,)}, {"c": (90, 90), "d": (70, 64)}, {"empty": (0, 3)}], []
