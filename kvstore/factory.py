@@ -11,9 +11,11 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, overload
 from weakref import WeakValueDictionary, ref
 
 from kvstore.base import BaseStore
+from kvstore.checkpoint.drafts import wants_checkpoints
 from kvstore.config import ENVIRONMENT, REQUIRED, REQUIRED_FOR_GOSSIP, Config, read_config, set_log_level
 from kvstore.errors import (
     ClosedError,
+    ConfigError,
     JoinError,
     NotSupportedError,
     ParameterError,
@@ -151,6 +153,13 @@ def create(name: str = "local", *, average: bool = False, **settings: Any) -> Ba
         from kvstore.local.store import LocalStore
 
         return LocalStore(name, average=average)
+
+    checkpoint_dir = str(settings.get("checkpoint_dir", os.environ.get(ENVIRONMENT["checkpoint_dir"])) or "")
+    if not name.endswith("_sync") and wants_checkpoints(checkpoint_dir):
+        raise ConfigError(
+            f"{name!r} has no synchronous rounds, so it writes no checkpoints to {checkpoint_dir}: omit "
+            "--checkpoint-dir and KVSTORE_CHECKPOINT_DIR and save in the script, or use 'dist_sync'"
+        )
 
     if name == "dist_gossip":
         from kvstore.gossip.settings import read_gossip_settings

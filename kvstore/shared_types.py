@@ -83,6 +83,11 @@ class PatientRequest(WorkerRequest, frozen=True, kw_only=True):
     timeout: Seconds
 
 
+def encodable(text: str) -> str:
+    """Return `text` with its lone surrogates escaped. UTF-8 cannot encode them, but a file's name may have some."""
+    return text.encode(errors="backslashreplace").decode()
+
+
 class Failure(Entry, frozen=True):
     """An error in serializable form, for another process: its class name in `errors`, its message and its details."""
 
@@ -93,7 +98,9 @@ class Failure(Entry, frozen=True):
     @classmethod
     def of(cls, error: BaseException) -> Failure:
         """Return the serializable form of an exception. One that is not a KVStoreError becomes a ServerError."""
-        return cls(*to_wire(error))
+        name, text, facts = to_wire(error)
+        facts = {fact: encodable(value) if isinstance(value, str) else value for fact, value in facts.items()}
+        return cls(name, encodable(text), facts)
 
     def to_error(self) -> KVStoreError:
         """Rebuild the exception, without raising it. An unknown class name gives a ServerError."""
@@ -106,3 +113,5 @@ SETTINGS_TOPIC = "the settings of "
 """The prefix of an all-gather's topic if workers that join later are given its result."""
 LAST_STEP_TOPIC = "ending at step "
 """The prefix of an all-gather of step counts, which ends early once any worker is at a later step."""
+SAVE_TOPIC = "a step of save"
+"""The topic of the all-gathers of `save`, which complete without the workers that have left or were lost."""

@@ -32,6 +32,8 @@ UNSUPPORTED = (errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP)
 """The error numbers by which a file system says that it cannot rename files."""
 PLACEHOLDER = ".gradkv-keep"
 """The name of a small file that keeps a directory alive: in a bucket, one disappears with its last file."""
+TEMPORARY_PREFIX = "gradkv-temporary-checkpoints-"
+"""The start of the name of the checkpoint directory that `launch` makes for restarts, if the user has given none."""
 
 # This pattern matches only the names that begin with a host's tag of 8 hex digits.
 _ANY_WRITER = DRAFT.replace("*", "[0-9a-f]" * 8 + "*")
@@ -100,6 +102,11 @@ def _renames(old: Path, new: Path) -> bool:
             raise
         return False
     return True
+
+
+def wants_checkpoints(directory: str) -> bool:
+    """Return whether a job's checkpoint `directory` is the user's choice, so that the job must write checkpoints."""
+    return bool(directory) and not Path(directory).name.startswith(TEMPORARY_PREFIX)
 
 
 def try_folder(folder: Path) -> None:

@@ -119,6 +119,8 @@ class Checkpoint:
     """The serialized state of registered objects, by name. See `registry`."""
     tables: dict[Key, SavedTable] = field(default_factory=dict)
     """The row-sparse keys. Their arrays are `Streamed` when they come from a file."""
+    untrainable: set[Key] = field(default_factory=set)
+    """The keys that have `trainable=False`. Files of 0.10.0 and earlier do not list them."""
 
     def has_own_optimizer(self, key: Key) -> bool:
         """Return whether `key` is a row-sparse key that was saved with an optimizer of its own."""
@@ -166,6 +168,7 @@ class _Manifest(msgspec.Struct, frozen=True):
     rounds: _Counts = []
     save: str = ""
     tables: list[tuple[int | str, SavedTable]] | msgspec.UnsetType = msgspec.UNSET
+    untrainable: list[int | str] | msgspec.UnsetType = msgspec.UNSET
 
 
 def new_save() -> str:
@@ -211,6 +214,7 @@ def write_checkpoint(path: str | os.PathLike[str], checkpoint: Checkpoint, pause
         rounds=rounds,
         save=checkpoint.save,
         tables=list(checkpoint.tables.items()) or msgspec.UNSET,
+        untrainable=sorted(checkpoint.untrainable, key=repr) or msgspec.UNSET,
     )
 
     manifest_json = msgspec.json.encode(manifest).decode()
@@ -346,6 +350,8 @@ def _write(file: BinaryIO, tensors: dict[str, Array], metadata: dict[str, str], 
     """
     # A placeholder reserves the digest's place in the header. It is the last tensor, and is left out of the loop.
     header, (*ordered, _) = safetensors_layout(tensors | {DIGEST: np.zeros(DIGEST_BYTES, np.uint8)}, metadata)
+    if len(header) > MAX_HEADER:  # No reader would accept the file.
+        raise ValueError(f"its header needs {len(header)} bytes, but the limit is {MAX_HEADER}: use shorter key names")
     digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
 
     for data in itertools.chain([header], *(_pieces(array) for _, array in ordered)):
@@ -443,6 +449,7 @@ def _read(path: Path, verify: bool, with_arrays: bool, registered: bool) -> Chec
                 save=manifest.save,
                 extra=manifest.extra,
                 digest=digest.hex(),
+                untrainable=set(manifest.untrainable or ()),
             )
             checkpoint.tables = dict(manifest.tables or ())
 
@@ -470,7 +477,7 @@ def _read(path: Path, verify: bool, with_arrays: bool, registered: bool) -> Chec
             return checkpoint
     except OSError as error:
         _refuse(path, f"cannot be read: {error}", error)
-    except (LookupError, ValueError, TypeError, RecursionError) as error:
+    except (LookupError, ValueError, TypeError, RecursionError, msgspec.MsgspecError) as error:
         _refuse(path, f"is not a gradkv checkpoint: {error}", error)
 
 

@@ -9,6 +9,7 @@ from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.placement import MachinePlacement
 from kvstore.checkpoint.registry import Entry, Registry
 from kvstore.checkpoint.steps import StepCheckpoints
+from kvstore.group.initial_weights import InitialWeights
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
 from kvstore.values.user_state import LibraryState
@@ -23,6 +24,9 @@ class Checkpoints:
         user_state: `KVStore.user_state` together with the library's own entries, which that property hides.
         periodic: Whether the job has a directory for periodic checkpoints.
         resuming: Whether the current run started from a checkpoint with `--resume`. False on a replacement worker.
+        is_named: Whether `--resume` names the checkpoint that the job resumed from. The user then accepts other
+            initial weights, data and optimizer settings.
+        initial_weights: Records and checks the script's initial weights, in a job with periodic checkpoints.
         was_finished: Whether that training had already finished. Only rank 0 knows, if it sees the directory.
         elastic: Whether workers may join and leave the job (`--max-workers`).
         lacks_own_checkpoint: Whether this worker enters the training midway without a checkpoint of its own: as a
@@ -33,6 +37,8 @@ class Checkpoints:
 
     periodic = False
     resuming = False
+    is_named = False
+    initial_weights: InitialWeights | None = None
     was_finished = False
     elastic = False
     lacks_own_checkpoint = False

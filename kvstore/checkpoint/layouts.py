@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import glob
 import json
-import logging
 from collections.abc import Container, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -28,10 +27,10 @@ from kvstore.shared_types import BROADCAST, Key
 from kvstore.values.dtypes import NDArray
 from kvstore.values.state import SERVER_INCREMENTS, UNSENT, VALUE
 
-log = logging.getLogger("kvstore")
-
 STAGED = ".new"
 """The suffix of a file that `save` has written, but not yet renamed to its final name."""
+RANKS_WITH_FILES = "ranks with files"
+"""The entry of the main file's `extra` that lists the ranks which wrote a PATH.rankN. Earlier files lack it."""
 
 
 @dataclass(frozen=True)
@@ -72,9 +71,10 @@ class SavedFile:
         return Path(f"{self.path}.rank{rank}")
 
     def read_worker(self, rank: int) -> Checkpoint:
-        """Return the state in the file of worker `rank`, or an empty checkpoint if it has no file of this save.
+        """Return the state in the file of worker `rank`, or an empty checkpoint if it wrote no file in this save.
 
-        A staged file of this save takes precedence. A file of another save is ignored with a warning.
+        A staged file of this save takes precedence. Raises `CheckpointError` if the file that the worker wrote is
+        missing, or was replaced by that of another save.
         """
         file = self.worker_file(rank)
         if self._belongs(staged(file)):
@@ -85,11 +85,14 @@ class SavedFile:
         except OSError as error:
             raise CheckpointError(f"{file} cannot be read: {error}", path=str(file)) from error
 
-        if exists and read_header(file).save == read_header(self.path).save:
+        header = read_header(self.path)
+        if exists and read_header(file).save == header.save:
             return read_checkpoint(file)
-        if exists:
-            log.warning(
-                "ignoring %s, which belongs to a different save than %s: its residuals are not restored", file, self
+        if rank in header.extra.get(RANKS_WITH_FILES, ()):
+            raise CheckpointError(
+                f"{file}, with the residuals and local state of worker {rank}, is missing or belongs to a different "
+                f"save than {self}: keep the PATH.rankN files together with PATH",
+                path=str(file),
             )
         return Checkpoint()
 

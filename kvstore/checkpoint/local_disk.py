@@ -77,10 +77,7 @@ def state_directory(environment: Mapping[str, str]) -> Path | None:
 
 
 class LocalDisk:
-    """One worker's access to its training's folder in the state directory, which a machine's workers share.
-
-    `write` logs a failure instead of raising it.
-    """
+    """One worker's access to its training's folder in the state directory, which a machine's workers share."""
 
     def __init__(
         self, directory: str, job: str, earlier_jobs: Sequence[str], resumed: PeriodicCheckpoint | None
@@ -179,7 +176,7 @@ class LocalDisk:
         """Write a worker's files of one periodic checkpoint to this machine's disk, and remove old files.
 
         The first successful call also removes old trainings, records the lineage, and tells the user where the files
-        are. A failure is logged once, and is not raised.
+        are.
 
         Args:
             number: The checkpoint's round.
@@ -188,9 +185,10 @@ class LocalDisk:
             strays: Earlier files to move into this folder.
             copy: A copy of the servers' part, or None.
             pauses: The total seconds for which the writer may pause.
+
+        Raises:
+            CheckpointError: A file cannot be written. With a `copy`, that is also logged once.
         """
-        # `at_stake` says, for the warning, what is not kept if the current write fails.
-        at_stake = "its own state, such as its optimizer's, on this machine, and would resume without it"
         try:
             folder = self.ensure_folder()
             if not self._has_written:
@@ -203,18 +201,17 @@ class LocalDisk:
             if content is not None:
                 write_checkpoint(checkpoint.worker_file(rank), content, budget)
             if copy is not None:
-                at_stake = "the job's checkpoint on this machine, which therefore could not take over"
                 write_checkpoint(checkpoint.part(0), copy, budget)
             if not self._has_written:
                 continuations.record(folder, [*self._earlier_jobs, self._job])
         except (OSError, CheckpointError) as error:
-            if not self._has_warned:
+            cause = f"{error}. {STATE_DIR} chooses another directory"
+            if copy is not None and not self._has_warned:
                 self._has_warned = True
-                log.warning(
-                    "worker %d cannot keep %s: %s. %s chooses another directory", rank, at_stake, error, STATE_DIR
-                )
+                text = "worker %d cannot keep the job's checkpoint on this machine, which could not take over: %s"
+                log.warning(text, rank, cause)
             self._remove_old_rounds()
-            return
+            raise CheckpointError(f"worker {rank} cannot keep its own state on this machine: {cause}") from error
 
         if not self._has_written:
             self._has_written = True

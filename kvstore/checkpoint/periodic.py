@@ -54,6 +54,7 @@ CHUNKS = "chunks"
 _RUN = "run"
 _JOBS = "jobs"
 _ABSENT = "absent"
+_NUM_WORKERS = "num_workers"
 
 
 class WorkerFile(NamedTuple):
@@ -135,11 +136,17 @@ class CapturedChunk(NamedTuple):
     step: int
     arrays: Arrays
     table: SavedTable | None = None
+    trainable: bool = True
 
 
 def job_hash(job: str) -> str:
     """Return the 8 hex digits that identify a job in file names: a hash of its id."""
     return hashlib.blake2b(job.encode(), digest_size=4).hexdigest()
+
+
+def keep_marker(folder: Path, round_number: int, job: str) -> Path:
+    """Return the path of the empty file that protects a checkpoint from pruning. `--resume` creates it."""
+    return folder / f"round-{round_number}.{job}.keep"
 
 
 def part_of(
@@ -149,11 +156,12 @@ def part_of(
     user_state: UserState,
     earlier_jobs: Sequence[str],
     absent: Sequence[int] = (),
+    num_workers: int = 0,
 ) -> Checkpoint:
     """Build the content of one part's file. See `write_part` for the arguments.
 
     The chunks are stored under their index in `chunks`. `extra` has each chunk's key, shape and start, the user's
-    state, the run and its jobs, and the absent ranks.
+    state, the run and its jobs, the absent ranks, and `num_workers`.
     """
     jobs = [*earlier_jobs, job]
     return Checkpoint(
@@ -162,12 +170,14 @@ def part_of(
         optimizer=dict(optimizer) or None,
         optimizer_name=optimizer.get("name"),
         tables={number: chunk.table for number, chunk in enumerate(chunks) if chunk.table is not None},
+        untrainable={number for number, chunk in enumerate(chunks) if not chunk.trainable},
         extra={
             CHUNKS: [[chunk.key, list(chunk.shape), chunk.start] for chunk in chunks],
             USER_STATE: user_state,
             _RUN: jobs[0],
             _JOBS: jobs,
             _ABSENT: list(absent),
+            _NUM_WORKERS: num_workers,
         },
     )
 
@@ -181,11 +191,13 @@ def write_part(
     earlier_jobs: Sequence[str] = (),
     absent: Sequence[int] = (),
     upload_rate: float = 0.0,
+    num_workers: int = 0,
 ) -> None:
     """Write one part of a periodic checkpoint, and prune old checkpoints.
 
     Once this job has `KEPT_CHECKPOINTS` complete checkpoints, the older ones of its run are removed. So are old
-    incomplete ones of this job. Raises `CheckpointError`.
+    incomplete ones of this job. The last one with the files of all `num_workers` workers stays, and so does any with a
+    `keep_marker`. Raises `CheckpointError`.
 
     Args:
         periodic: The checkpoint to which the part belongs.
@@ -196,6 +208,7 @@ def write_part(
         earlier_jobs: The result of `jobs_resumed`. Files of any other job are never removed.
         absent: The ranks that were out of the job, and so write no file.
         upload_rate: If not 0, the MB/s of a background upload, for which more checkpoints are kept. See `late_uploads`.
+        num_workers: The number of workers, or 0 if one has left or was replaced, so that its old file is of no use.
     """
     content = part_of(
         job=periodic.job,
@@ -204,6 +217,7 @@ def write_part(
         user_state=user_state,
         earlier_jobs=earlier_jobs,
         absent=absent,
+        num_workers=num_workers,
     )
     write_checkpoint(periodic.part(part), content, PAUSE_BUDGET)
 
@@ -213,6 +227,10 @@ def write_part(
         needed = _needed_in_bucket(periodic, present, earlier_jobs, upload_rate) if upload_rate else set()
         of_this_job = {other: parts for other, parts in present.items() if other.job == periodic.job}
         complete_rounds = [earlier.round for earlier in complete(of_this_job)]
+
+        # A worker may miss several checkpoints in a row, and the job then resumes from the last one that has its file.
+        with_all_workers = [earlier for earlier in complete(of_this_job) if 0 < len(earlier.ranks()) == num_workers]
+        needed |= {(earlier.round, earlier.job) for earlier in with_all_workers[-1:]}
 
         # Remove old incomplete checkpoints too. While one server cannot write, the others' files would fill the disk.
         failed_rounds = sorted({other.round for other in of_this_job}.difference(complete_rounds))[:-KEPT_CHECKPOINTS]
@@ -229,7 +247,8 @@ def write_part(
 
             # With background uploads, a job may not live long enough to write two checkpoints.
             is_old |= bool(upload_rate) and name[2] in earlier_jobs
-            if (is_old or (is_own and round_number in failed_rounds)) and (round_number, name[2]) not in needed:
+            is_kept = (round_number, name[2]) in needed or keep_marker(periodic.folder, round_number, name[2]).exists()
+            if (is_old or (is_own and round_number in failed_rounds)) and not is_kept:
                 path.unlink(missing_ok=True)  # Another server may have been faster.
     except OSError as error:
         folder = str(periodic.folder)
@@ -351,11 +370,23 @@ def jobs_resumed(text: str) -> list[str]:
     return _decoded(text)[-1] if text else []
 
 
+def named(text: str) -> str:
+    """Return the value of `KVSTORE_RESUME` `text`, with a mark that the user has named its checkpoint."""
+    return json.dumps([*_decoded(text), True])
+
+
+def is_named(text: str) -> bool:
+    """Return whether a valid value of `KVSTORE_RESUME` has the mark of `named`."""
+    return bool(json.loads(text)[6:] == [True])
+
+
 def _decoded(text: str) -> tuple[str, int, str, int, object, list[str]]:
     """Decode the JSON list that `resume_text` produces. Raise `ConfigError` if `text` is not such a list."""
     try:
-        return msgspec.json.decode(text, type=tuple[str, int, str, int, object, list[str]])
-    except msgspec.DecodeError as error:
+        # The decoder of msgspec refuses the surrogates of a path that is not valid UTF-8.
+        items = msgspec.convert(json.loads(text), list[object])
+        return msgspec.convert(items[:6], tuple[str, int, str, int, object, list[str]])
+    except (ValueError, msgspec.MsgspecError) as error:
         raise ConfigError(
             f"KVSTORE_RESUME={text} requires a launcher: start the job with `gradkv launch`, torchrun, srun or Ray"
         ) from error
@@ -364,8 +395,9 @@ def _decoded(text: str) -> tuple[str, int, str, int, object, list[str]]:
 def latest_whole(folder: Path) -> PeriodicCheckpoint:
     """Return the latest complete and undamaged checkpoint in `folder`, and warn of later ones that are skipped.
 
-    The checkpoint before it is chosen instead if it has the files of more workers, which may have died while writing
-    theirs. But the file of a worker that was already out of the job is worth the loss of one round, and no more.
+    If it lacks a worker's file, the job's last checkpoint with the files of all workers is chosen instead. Failing
+    that, the checkpoint before it is chosen if it has the files of more workers. But the file of a worker that was
+    already out of the job is worth the loss of one round, and no more.
 
     Raises:
         CheckpointError: There is no such checkpoint, or the folder cannot be read.
@@ -381,23 +413,38 @@ def latest_whole(folder: Path) -> PeriodicCheckpoint:
         advice = "pass the --checkpoint-dir of an earlier job, or a file written by kv.save"
         raise CheckpointError(f"{folder} contains no {'complete ' * bool(found)}checkpoint: {advice}", path=str(folder))
 
-    # Look at the previous checkpoint only if some checkpoint has the files of more workers.
+    # Look for the last checkpoint with every worker. Parts of 0.10.0 and earlier do not say how many there are.
     ranks = _undamaged_ranks(latest)
-    # Ranks are sets, so `>` means a strict superset.
-    previous = next(usable, None) if any(periodic.ranks() > ranks for periodic in found) else None
+    extra = read_header(latest.part(0)).extra
+    num_workers = extra.get(_NUM_WORKERS, 0)
+    earlier = [other for other in complete(found) if other.job == latest.job and other.round < latest.round]
+    with_all_workers = (
+        other
+        for other in reversed(earlier)
+        if len(ranks) < num_workers == len(_undamaged_ranks(other)) and _is_whole(other, other.parts)
+    )
+    previous = next(with_all_workers, None)
+
+    # Otherwise, try the previous checkpoint if some checkpoint has more workers. For sets, `>` is a strict superset.
+    if previous is None and any(periodic.ranks() > ranks for periodic in found):
+        previous = next(usable, None)
     if previous is None or not (previous_ranks := _undamaged_ranks(previous)) > ranks:
         return latest
 
     # Ranks that were out of the job justify going back by one round only.
     missing = previous_ranks - ranks
     if latest.round > previous.round + 1:
-        missing -= set(read_header(latest.part(0)).extra.get(_ABSENT, ()))
+        missing -= set(extra.get(_ABSENT, ()))
     if not missing:
         return latest
 
-    file = latest.worker_file(min(missing))
-    log.warning("skipping the checkpoint of round %d: %s is missing or corrupt", latest.round, file)
+    log_skipped(latest.round, f"{latest.worker_file(min(missing))} is missing or corrupt")
     return previous
+
+
+def log_skipped(number: int, cause: object) -> None:
+    """Warn that the checkpoint of round `number` is not written, or is not used for resuming, because of `cause`."""
+    log.warning("skipping the checkpoint of round %d: %s", number, cause)
 
 
 def _is_whole(periodic: PeriodicCheckpoint, parts: int) -> bool:
@@ -410,7 +457,7 @@ def _is_whole(periodic: PeriodicCheckpoint, parts: int) -> bool:
     else:
         fault = "; ".join(filter(None, (_damage(periodic.part(number)) for number in range(parts))))
     if fault:
-        log.warning("skipping the checkpoint of round %d: %s", periodic.round, fault)
+        log_skipped(periodic.round, fault)
     return not fault
 
 
@@ -457,6 +504,8 @@ def read_parts(periodic: PeriodicCheckpoint) -> Checkpoint:
             checkpoint.steps[key] = max(checkpoint.steps.get(key, 0), part.steps[number])
             if number in part.tables:
                 checkpoint.tables[key] = part.tables[number]
+            if number in part.untrainable:
+                checkpoint.untrainable.add(key)
 
     # Join the chunks of each key.
     for key, key_pieces in pieces.items():

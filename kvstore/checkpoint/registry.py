@@ -7,7 +7,6 @@ its entries weakly, so it does not keep a discarded model alive.
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from typing import Any, ClassVar
@@ -15,9 +14,8 @@ from weakref import WeakMethod, WeakValueDictionary
 
 from kvstore.checkpoint.format import USER_STATE, Checkpoint
 from kvstore.errors import CheckpointError, KVStoreError
+from kvstore.terminal import inform
 from kvstore.values.dtypes import NDArray
-
-log = logging.getLogger("kvstore")
 
 UNSENT_PROGRESS = "kept state of unsent progress/"
 """The prefix of the names of the arrays that `LocalSteps` adds to a worker's periodic checkpoint.
@@ -47,6 +45,7 @@ class Entry:
             object it may reuse memory, since it is not called again before its last result is written.
         keep_settings: For an optimizer, whose moments of the next round are good enough for a checkpoint. So a large
             optimizer is in memory only once.
+        is_optional: Whether a checkpoint may lack it, as those of earlier releases do.
     """
 
     label: str
@@ -55,6 +54,7 @@ class Entry:
     restore: Callable[[NDArray, str], None] | None = None
     serialize_periodic: Callable[[], NDArray | None] | None = None
     keep_settings: KeepSettings | None = None
+    is_optional: bool = False
 
     _ends_with_local_steps: ClassVar[bool] = False
     """Whether the entry belongs to a `LocalSteps`, which holds it for as long as checkpoints need it."""
@@ -73,6 +73,11 @@ class Registry:
     def in_use(self) -> bool:
         """Whether any entry is currently registered."""
         return bool(self._entries)
+
+    @property
+    def has_own_state(self) -> bool:
+        """Whether `save` is certain to get a state from an entry that is not replicated."""
+        return any(entry.restore and not entry.replicated for entry in list(self._entries.values()))
 
     def add(self, name: str, entry: Entry) -> NDArray | None:
         """Register `entry` for as long as the caller holds it.
@@ -133,10 +138,10 @@ class Registry:
             undo.pop_all()
 
     def finish_load(self, checkpoint: Checkpoint, source: str, rank: int) -> None:
-        """Finish a `load`: keep the unclaimed states, warn of mismatches, and call the `after_load` methods.
+        """Finish a `load`: keep the unclaimed states, report mismatches, and call the `after_load` methods.
 
-        The warnings are about state that only the checkpoint or only the script has. For a file that predates
-        registered state, there are no warnings and no calls.
+        A mismatch is state that only the checkpoint or only the script has, as on a rank that did not exist at the
+        save. For a file that predates registered state, there are no reports and no calls.
         """
         entries = dict(self._entries)
         saved = checkpoint.registered
@@ -148,26 +153,24 @@ class Registry:
         if USER_STATE not in checkpoint.extra:
             return
 
-        if missing := [entry.label for name, entry in entries.items() if entry.restore and name not in saved]:
-            log.warning(
-                "%s has no state of %s for worker %d, which keeps its current state", source, ", ".join(missing), rank
-            )
+        required = {name: entry for name, entry in entries.items() if entry.restore and not entry.is_optional}
+        if missing := [entry.label for name, entry in required.items() if name not in saved]:
+            text = "%s has no state of %s for worker %d, which keeps its current state"
+            inform(text, source, ", ".join(missing), rank)
         if entries:
-            self.warn_of_unclaimed(source)
+            self.report_unclaimed(source)
 
         for listener in self._listeners:
             if (method := listener()) is not None:
                 method(checkpoint)
 
-    def warn_of_unclaimed(self, source: str) -> None:
-        """Log a warning if the checkpoint `source` had the state of objects that are not registered.
-
-        The warning gives the number of states in `unclaimed`, which stay there.
-        """
+    def report_unclaimed(self, source: str) -> None:
+        """Tell the user if the checkpoint `source` had the state of objects that are not registered yet."""
         if self.unclaimed:
-            log.warning(
-                "%s contains the state of %d more objects than are registered: call register_state as in the run that "
-                "saved it",
+            inform(
+                "%s contains the state of %d more objects than are registered. Each gets its state at register_state",
                 source,
                 len(self.unclaimed),
             )
+
+    warn_of_unclaimed = report_unclaimed

@@ -11,7 +11,7 @@ import logging
 import math
 import os
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, TypeAlias
 
@@ -120,6 +120,21 @@ def load_state(
         for key in share.steps if share.optimizer_name is None and rule is not None else ():
             del checkpoint.steps[key]  # These steps counted plain sums, so the optimizer starts at step 0.
     return checkpoint, optimizer
+
+
+def check_trainable(path: str, checkpoint: Checkpoint, trainable_keys: Iterable[Key]) -> None:
+    """Raise `CheckpointError` if one of a store's `trainable_keys` was saved with `trainable=False`.
+
+    The optimizer and the codec would otherwise begin to act on a key that holds a metric.
+    """
+    for key in trainable_keys:
+        if key in checkpoint.untrainable:
+            raise CheckpointError(
+                f"{path}: key {key!r} was saved with trainable=False, but is trainable in this store: pass "
+                "trainable=False to its init or broadcast",
+                path=path,
+                key=key,
+            )
 
 
 def convert_global_weights(checkpoint: Checkpoint, keys: Mapping[Key, Extent]) -> None:

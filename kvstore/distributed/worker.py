@@ -107,15 +107,16 @@ class WorkerStateMachine(MemberStateMachine):
         """Dispatch a message to the membership, the session or this class's own notices, and return the actions."""
         # This is the fast path, which nearly all messages take.
         if self.session is not None and sender != SCHEDULER and type(message) in (Ack, Values):
+            # A joiner has no part in the checkpoints of earlier rounds.
+            if type(message) is Values and message.checkpoints and (self.member.trains or not self.member.incarnation):
+                self._note_announced(message.checkpoints)
             return self.session.receive(sender, message, frames, now)
         if sender == SCHEDULER and self.member.concerns(message):
             return [*self.member.receive(message, now), *self._handle_member_events()]
 
-        # These notices concern neither the membership nor the session. Of the announced checkpoint rounds, the last
-        # four are kept.
+        # These notices concern neither the membership nor the session.
         if isinstance(message, AnnounceSnapshot):
-            if message.round not in self.snapshot_rounds:  # Each server forwards the announcement.
-                self.snapshot_rounds = (*self.snapshot_rounds[-3:], message.round)
+            self._note_announced([message.round])
             return []
         if isinstance(message, Overwritten):
             self.overwrites += 1
@@ -133,6 +134,12 @@ class WorkerStateMachine(MemberStateMachine):
             *self._handle_member_events(),
             *(self.session.receive(sender, message, frames, now) if self.session else []),
         ]
+
+    def _note_announced(self, rounds: Sequence[int]) -> None:
+        """Add `rounds` to `snapshot_rounds`, which keeps eight: each server repeats four, and some servers may lag."""
+        for number in rounds:
+            if number not in self.snapshot_rounds:
+                self.snapshot_rounds = (*self.snapshot_rounds[-7:], number)
 
     def unreachable(self, to: str, now: float) -> list[Action]:
         """Handle a broken connection to `to`: outdate prefetched values, and notify the session.

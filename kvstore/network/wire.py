@@ -12,7 +12,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeVar
 
 import msgpack
 import msgspec
@@ -20,6 +20,8 @@ import msgspec
 from kvstore.errors import ProtocolError
 from kvstore.network.messages import PROTOCOL_VERSION, WITHOUT_JOB, Message
 from kvstore.shared_types import MAX_ENTRIES, Frame, Limits
+
+T = TypeVar("T")
 
 
 class _Envelope(msgspec.Struct, omit_defaults=True):
@@ -161,6 +163,20 @@ class Wire:
 def frame_bytes(frame: Frame) -> int:
     """Return the size of a frame in bytes."""
     return frame.nbytes if isinstance(frame, memoryview) else len(frame)
+
+
+def to_frames(value: object) -> list[bytes]:
+    """Encode plain data as payload frames. This is for data that may not fit a header, such as all keys' names."""
+    data = _ENCODER.encode(value)
+    return [data[start : start + Limits.frame] for start in range(0, len(data), Limits.frame)]
+
+
+def from_frames(frames: Sequence[Frame], kind: type[T]) -> T:
+    """Decode the result of `to_frames` as a `kind`, or raise ProtocolError."""
+    try:
+        return msgspec.msgpack.decode(b"".join(frames), type=kind)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolError(f"a message's payload is malformed: {error}") from error
 
 
 def batched(

@@ -12,10 +12,13 @@ from typing import Annotated, SupportsFloat, TypeAlias
 import msgspec
 
 from kvstore.errors import ParameterError
+from kvstore.shared_types import encodable
 from kvstore.validation import wrong_parameter
 
 MAX_LOGGED_NAMES = 32
 """The maximum number of different names that one worker may log."""
+MAX_LOGGED_NAME_CHARS = 1024
+"""The maximum length of a logged name, so that all names fit into a heartbeat."""
 
 
 class LoggedMetrics:
@@ -38,9 +41,14 @@ class LoggedMetrics:
         are also counted in `non_finite`.
 
         Raises:
-            ParameterError: A value is not a number, or there are more than `MAX_LOGGED_NAMES` names. Nothing is
-                recorded.
+            ParameterError: A value is not a number, a name is too long or not valid Unicode, or there are more than
+                `MAX_LOGGED_NAMES` names. Nothing is recorded.
         """
+        for name in values:
+            if len(name) > MAX_LOGGED_NAME_CHARS or encodable(name) != name:
+                allowed = f"at most {MAX_LOGGED_NAME_CHARS} characters that UTF-8 can encode (no lone surrogates)"
+                raise wrong_parameter("log", "a name", reprlib.repr(name), allowed)
+
         numbers = {name: _number(name, value) for name, value in values.items()}
         with self._guard:
             if len(self.latest.keys() | numbers.keys()) > MAX_LOGGED_NAMES:
@@ -93,7 +101,9 @@ TRAINING_RUN = "gradkv/training run"
 """The hidden entry that says which of the script's training runs this is, as JSON."""
 FIRST_LOSS = "gradkv/first loss"
 """The hidden entry with the mean loss of the training run's first round, as JSON."""
-_OWN = (LAST_ROUND, LEDGER, SCHEDULERS, SCHEDULE, DESCRIPTION, TRAINING_RUN, FIRST_LOSS)
+INITIAL_WEIGHTS = "gradkv/initial weights"
+"""The hidden entry with the signatures of the weights from which the job's script began, as JSON."""
+_OWN = (LAST_ROUND, LEDGER, SCHEDULERS, SCHEDULE, DESCRIPTION, TRAINING_RUN, FIRST_LOSS, INITIAL_WEIGHTS)
 
 
 def without_own(state: Mapping[str, int | float | str]) -> UserState:
@@ -104,10 +114,11 @@ def without_own(state: Mapping[str, int | float | str]) -> UserState:
 def replaced_user_state(old: Mapping[str, int | float | str], new: object) -> UserState:
     """Validate `new` as a user state, and return it with the hidden entries of `old` that it lacks.
 
-    `TRAINING_RUN` always comes from `old`.
+    `TRAINING_RUN` and `INITIAL_WEIGHTS` always come from `old`.
     """
     new_state = dict(check_user_state(new))
     new_state.pop(TRAINING_RUN, None)  # A run that loads another's checkpoint keeps its place in the script.
+    new_state.pop(INITIAL_WEIGHTS, None)  # It describes this script, whatever the script loads.
     return {name: value for name, value in old.items() if name in _OWN} | new_state
 
 
@@ -121,7 +132,11 @@ def check_user_state(state: object) -> UserState:
     # Check the entries one by one first, so that the error can name the invalid one.
     for name, value in state.items() if isinstance(state, Mapping) else ():
         try:
-            json.dumps(msgspec.convert({name: value}, UserState), allow_nan=False)
+            json.dumps(msgspec.convert({name: value}, UserState), allow_nan=False, ensure_ascii=False).encode()
+        except UnicodeEncodeError as error:
+            given = f"user_state[{name!r}] = {reprlib.repr(value)} has a lone surrogate, which UTF-8 cannot encode"
+            advice = "Store a file name that is not valid UTF-8 as json.dumps(name)"
+            raise ParameterError(f"{given}. {advice}", parameter="user_state") from error
         except (msgspec.ValidationError, ValueError) as error:
             given = f"user_state[{name!r}] is {reprlib.repr(value)}, but user_state must be {allowed}"
             advice = "Convert a tensor with .item(), and a list or dictionary with json.dumps"

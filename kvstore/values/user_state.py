@@ -117,6 +117,7 @@ class LibraryState:
     description = _Entry(progress.DESCRIPTION)
     training_run = _Entry(progress.TRAINING_RUN)
     first_loss = _Entry(progress.FIRST_LOSS)
+    initial_weights = _Entry(progress.INITIAL_WEIGHTS)
 
     def __init__(self, stored: UserState) -> None:
         """Keep `stored` itself, not a copy, so that assignments to the attributes change the caller's dict."""

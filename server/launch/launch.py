@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from msgspec import structs
 
-from kvstore.checkpoint.drafts import try_folder
+from kvstore.checkpoint.drafts import TEMPORARY_PREFIX, try_folder
 from kvstore.compression.kernels import threads
 from kvstore.config import (
     ENVIRONMENT,
@@ -24,7 +24,7 @@ from kvstore.config import (
     checked_level,
     environment_of,
     read_config,
-    refuse_snapshot_variables,
+    refuse_misspelled_variables,
 )
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.network import addresses
@@ -143,7 +143,7 @@ def launch(options: Mapping[str, Any]) -> int:
 
     # Validate each role's variables before any process starts, and assign the GPUs.
     for role_env in (plan.worker_env, plan.server_env):
-        refuse_snapshot_variables(role_env)
+        refuse_misspelled_variables(role_env)
         threads.configured_threads({**environment, **role_env}.get(threads.SETTING, ""))
     local_workers = plan.local_workers
     gpus_per_worker = options["gpus_per_worker"]
@@ -307,7 +307,6 @@ def _check_checkpoint_options(options: Mapping[str, Any], config: Config) -> Non
 def _try_checkpoint_dir(directory: Path, must_exist: bool) -> None:
     """Create the checkpoint directory, and raise `CheckpointError` unless files can be written, read and deleted.
 
-    A checkpoint that fails later does not stop the training, so this finds out in advance whether all of them would.
     With `must_exist`, a missing directory is neither created nor reported.
     """
     if must_exist and not directory.is_dir():
@@ -330,7 +329,7 @@ def _with_temporary_checkpoints(plan: LaunchPlan, run: Callable[[LaunchPlan], in
     This serves a job that has restarts but no `--checkpoint-dir`. The directory is deleted afterward, unless it holds a
     checkpoint and the job failed by something other than Ctrl-C. In that case the `--resume` option is printed.
     """
-    directory = tempfile.mkdtemp(prefix="kvstore-checkpoints-")
+    directory = tempfile.mkdtemp(prefix=TEMPORARY_PREFIX)
     code = 1
     try:
         code = run(replace(plan, env={**plan.env, **environment_of(checkpoint_dir=directory)}, keeps_checkpoints=False))

@@ -7,6 +7,7 @@ different calls, these calls fail immediately.
 
 - A barrier, or an all-gather without a round, waits for the workers that began the job. A replacement worker is at
   another point of its program, and is answered immediately.
+- An all-gather of `save` waits only for those of them that are left, since the remaining state can still be saved.
 - An all-gather at a round waits for all workers that take part in rounds. A worker that is still entering may take part
   too. If it comes late, it gets the result without its own value. So does a worker that has missed the deadline of an
   all-gather at this round.
@@ -40,7 +41,7 @@ from kvstore.group.description import Subject
 from kvstore.network.messages import Ack, AllGather, AllGathered, Barrier, Failed, Gone
 from kvstore.server.scheduler.descriptions import SUBJECTS, Descriptions, part_of
 from kvstore.server.scheduler.roster import Slot
-from kvstore.shared_types import LAST_STEP_TOPIC, SETTINGS_TOPIC, Failure, Frame
+from kvstore.shared_types import LAST_STEP_TOPIC, SAVE_TOPIC, SETTINGS_TOPIC, Failure, Frame
 
 _CALLS_SHOWN = 8
 """The maximum number of different calls that a deadlock error lists."""
@@ -345,6 +346,8 @@ class CollectiveCalls:
         Without a round, these are the original workers. At a round, they are the workers in rounds, except those that
         missed this round's deadline. An all-gather of the last step also awaits joiners that have reported a step.
         """
+        if gathering.name.topic == SAVE_TOPIC:
+            return self._workers.original - self._workers.gone.keys()
         if gathering.name.round is None:
             return self._workers.original
 
@@ -500,6 +503,9 @@ class CollectiveCalls:
 
         That is `PeerLostError` if a required worker was lost, and `PeerLeftError` if one left without calling.
         """
+        if gathering.name.topic == SAVE_TOPIC:
+            return None
+
         for rank, gone in sorted(self._workers.gone.items()):
             text = f"{gathering.name} cannot complete: worker {rank}"
             if gone.lost:

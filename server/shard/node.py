@@ -7,9 +7,9 @@ import logging
 import os
 import socket
 import time
-from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import TypeAlias
 
@@ -18,7 +18,7 @@ import numpy as np
 from kvstore.checkpoint import final
 from kvstore.checkpoint.format import in_a_hurry
 from kvstore.checkpoint.late_uploads import upload_rate
-from kvstore.checkpoint.periodic import PeriodicCheckpoint, job_hash, jobs_resumed, resumed
+from kvstore.checkpoint.periodic import PeriodicCheckpoint, job_hash, jobs_resumed, resumed, write_part
 from kvstore.compression.kernels.threads import RunTasks, in_order, in_parallel
 from kvstore.compression.policy import policy_from_json, warm_up
 from kvstore.config import Config
@@ -30,6 +30,7 @@ from kvstore.network.packed import PackedTransport
 from kvstore.network.report import Report
 from kvstore.network.security import why_refused
 from kvstore.network.shared import SharedTransport
+from kvstore.network.wire import from_frames
 from kvstore.network.zmq import ZmqTransport
 from kvstore.runtime.loop import Loop, failure_of
 from kvstore.runtime.member import Member, MemberState, MemberStateMachine
@@ -45,7 +46,7 @@ from kvstore.server.shard.checkpoint.final import FinalWriter
 from kvstore.server.shard.checkpoint.periodic import PartWriter, at_once
 from kvstore.server.shard.mailbox import ParcelMailbox
 from kvstore.server.shard.shard import Shard
-from kvstore.shared_types import Failure, Frame, Role
+from kvstore.shared_types import Count, Failure, Frame, Key, Role
 
 log = logging.getLogger("kvstore.server")
 Submit: TypeAlias = Callable[[Callable[[], None]], "Future[None]"]
@@ -95,13 +96,12 @@ class ServerStateMachine(MemberStateMachine):
 
         They are replayed once the server has joined, since it needs the job's id to answer them.
         """
-        self._announcements: deque[messages.AnnounceSnapshot] = deque(maxlen=4)
-        """The last few checkpoint announcements, for slow workers, whose addresses are unknown until they declare a
-        key.
-        """
 
         self._compile = compile_kernels
-        self._checkpoints = PartWriter(write, jobs_resumed(config.resume), upload_rate(config))
+        self._checkpoints = PartWriter(write)
+        self._upload_rate = upload_rate(config)
+        self._has_checkpoints = False
+        """Whether this server has written its part of any periodic checkpoint."""
         self._final = FinalWriter(self.shard, config.num_servers)
         self._write = write
         self._in_flight: list[tuple[str, SetCompression | TakeSnapshot | WriteSnapshot | WriteFinal, Future[None]]] = []
@@ -158,22 +158,17 @@ class ServerStateMachine(MemberStateMachine):
 
         match message:
             case messages.AnnounceSnapshot():
-                self._announcements.append(message)
+                self.shard.announce_checkpoint(message.round)
                 return [*forwarded, Send(sender, messages.Ack(sequences=[message.sequence]))]
             case messages.Overwritten():
                 return [*forwarded, Send(sender, messages.Ack(sequences=[message.sequence]))]
-            case messages.Declare(incarnation=0) if sender not in self.shard.addresses.all():
-                # Send a new worker the announcements that it has missed. A joiner gets none, since it has no part in
-                # the earlier rounds.
-                missed = [Send(sender, announcement) for announcement in self._announcements]
-                return [*missed, *self.shard.receive(sender, message, frames, now)]
             case messages.PutPiece() | messages.GetPiece() | messages.DropParcel():
                 return [self._mailbox.receive(sender, message, frames)]
             case SetCompression():
                 policy = policy_from_json(message.params)  # An invalid setting is refused here.
                 future = self._compile(lambda: warm_up(policy))
             case TakeSnapshot():
-                future = self._take_checkpoint(message)
+                future = self._take_checkpoint(message, frames)
             case WriteFinal():
                 folder = self._checkpoint_dir() / final.FOLDER
                 job = self.member.job
@@ -207,7 +202,7 @@ class ServerStateMachine(MemberStateMachine):
             raise ConfigError(f"{self.member.name} has no checkpoint directory: set KVSTORE_CHECKPOINT_DIR for it too")
         return Path(self._config.checkpoint_dir)
 
-    def _take_checkpoint(self, message: TakeSnapshot) -> Future[None]:
+    def _take_checkpoint(self, message: TakeSnapshot, frames: Sequence[Frame]) -> Future[None]:
         """Capture this server's part of a periodic checkpoint, and return the future that answers the request.
 
         Raises `ConfigError` if this server has no checkpoint directory.
@@ -221,8 +216,18 @@ class ServerStateMachine(MemberStateMachine):
         checkpoint = PeriodicCheckpoint(
             self._checkpoint_dir(), message.round, job, config.num_servers + message.with_model
         )
-        absent = [rank for rank in range(config.num_workers) if not self.member.roster.worker(rank).in_rounds]
-        return self._checkpoints.take(message, self.shard, checkpoint, self.member.rank or 0, absent)
+        slots = [self.member.roster.worker(rank) for rank in range(config.num_workers)]
+        has_first_workers = all(slot.in_rounds and slot.incarnation == 0 for slot in slots)
+        write = partial(
+            write_part,
+            checkpoint,
+            self.member.rank or 0,
+            earlier_jobs=jobs_resumed(config.resume),
+            absent=[rank for rank, slot in enumerate(slots) if not slot.in_rounds],
+            upload_rate=self._upload_rate,
+            num_workers=config.num_workers if has_first_workers else 0,
+        )
+        return self._checkpoints.take(message, from_frames(frames, dict[Key, Count]), self.shard, write)
 
     def _answer_done(self, now: float) -> list[Action]:
         """Return the replies to the in-flight requests whose background work has finished or failed.
@@ -240,6 +245,12 @@ class ServerStateMachine(MemberStateMachine):
             if isinstance(message, SetCompression) and error is not None:
                 text = f"{self.member.name} cannot use the codecs of {message.params}: {type(error).__name__}: {error}"
                 error = ServerError(text)
+
+            # A worker that has just become the leader cannot know that earlier checkpoints have succeeded.
+            if isinstance(message, TakeSnapshot) and not message.in_reserve:
+                self._has_checkpoints |= error is None
+                if isinstance(error, KVStoreError):
+                    error = error.fresh(has_checkpoints=int(self._has_checkpoints))
 
             if error is not None:
                 actions.append(Send(sender, messages.Failed(failure=Failure.of(error), sequence=message.sequence)))

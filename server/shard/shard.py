@@ -143,6 +143,11 @@ class Shard:
         """The number of chunks received so far for the assignments that rank 0 has not finished sending."""
         return self._declarations.arriving_chunks
 
+    def announce_checkpoint(self, moment: int) -> None:
+        """Have all later `Values` name this announced checkpoint, until four more are announced."""
+        if moment not in self._out.checkpoints:
+            self._out.checkpoints = (*self._out.checkpoints[-3:], moment)
+
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> list[Action]:
         """Dispatch one worker's message to its handler, retry the waiting requests, and return the messages to send.
 

@@ -182,6 +182,8 @@ class Outbox:
     """
 
     def __init__(self, message_bytes: int) -> None:
+        self.checkpoints: tuple[int, ...] = ()
+        """The rounds of the last few announced periodic checkpoints, which every `Values` message repeats."""
         self._message_bytes = message_bytes
         self._actions: list[Action] = []
         self._values: list[tuple[str, ValueEntry, Frame]] = []
@@ -208,7 +210,7 @@ class Outbox:
         actions = self._actions
         if self._values:
             for to, entries, frames in batched(self._values, self._message_bytes):
-                actions.append(Send(to, Values(entries=entries), frames))
+                actions.append(Send(to, Values(entries=entries, checkpoints=self.checkpoints), frames))
 
         self._actions = []
         self._values = []

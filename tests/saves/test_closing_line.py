@@ -14,10 +14,11 @@ from tests.kvstore.conftest import wait_for_snapshot
 kv, folder, w = kvstore.create("dist_sync"), os.environ["KVSTORE_CHECKPOINT_DIR"], np.zeros(4, np.float32)
 kv.set_optimizer("sgd")
 kv.init("w", w)
-os.rmdir(folder)
-for step in range(8):
+for step in range(10):
+    if step == 3:
+        os.rename(folder, folder + ".away")
     if step == int(sys.argv[1]):
-        os.mkdir(folder)
+        os.rename(folder + ".away", folder)
     kv.pushpull("w", w, out=w)
     try:
         wait_for_snapshot(kv)
@@ -28,7 +29,7 @@ for step in range(8):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("repaired_at", "ending"), [(4, ""), (-1, r"\. But its last 7 checkpoints have failed: .*cannot be written.*")]
+    ("repaired_at", "ending"), [(8, ""), (-1, r"\. But its last 7 checkpoints have failed: .*cannot be written.*")]
 )
 def test_only_checkpoints_that_still_fail_are_reported(tmp_path, repaired_at, ending):
     options = ["-n", 1, "--checkpoint-dir", tmp_path / "saved", "--checkpoint-every", 1]

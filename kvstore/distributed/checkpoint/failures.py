@@ -1,14 +1,23 @@
-"""Counts the periodic checkpoints that have failed in a row, for the job's closing line. No I/O."""
+"""Logs and counts the periodic checkpoints that fail, and decides whether the job may continue.
+
+A job that cannot write checkpoints at all must fail. So a stage of a checkpoint that has never succeeded is given
+`MAX_FAILURES` attempts, or only one if the cause lies in the script. Once it has succeeded, a failure costs only that
+checkpoint, since a full disk may get room again.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Literal, TypeAlias, TypeVar
 
-from kvstore.errors import KVStoreError
+from kvstore.checkpoint.periodic import log_skipped
+from kvstore.errors import CheckpointError, KVStoreError
+from kvstore.shared_types import encodable
 
 T = TypeVar("T")
 Stage: TypeAlias = Literal["copy of the model", "own copy", "own files", "servers"]
+MAX_FAILURES = 3
+"""The number of failures in a row after which a job gives up on a stage that has never succeeded."""
 _MAX_CAUSE_CHARS = 400
 """The maximum length in characters of a recorded cause."""
 
@@ -20,22 +29,43 @@ class CheckpointFailureCounter:
     """
 
     def __init__(self) -> None:
-        """Start with no failures recorded for any stage."""
+        """Start with no successes or failures recorded for any stage."""
+        self.succeeded: set[Stage] = set()
+        """The stages that have worked at least once in this training."""
+        self._fatal_cause = ""
         self._in_a_row: dict[Stage, tuple[int, int, str]] = {}
         """By stage: the number of consecutive failures, the round of the last one, and its cause."""
 
     def note(self, stage: Stage, number: int, cause: object = None) -> None:
         """Record the outcome of a stage for the checkpoint of round `number`.
 
-        A `cause` counts as a failure, at most once for each round. Without one, the stage has succeeded and its count
-        is reset.
+        A `cause` is logged, and counts as a failure at most once for each round. Without one, the stage has succeeded
+        and its count is reset.
         """
         count, last_round, _ = self._in_a_row.pop(stage, (0, -1, ""))
-        if cause is not None:
-            text = str(cause)[:_MAX_CAUSE_CHARS].encode(errors="replace").decode()  # A path need not be valid UTF-8.
+        if cause is None:
+            self.succeeded.add(stage)
+            return
 
-            # A second failure in the same round does not add to the count.
-            self._in_a_row[stage] = count + (number != last_round), number, text
+        text = encodable(str(cause))
+        log_skipped(number, text)
+        count += number != last_round
+        self._in_a_row[stage] = count, number, text[:_MAX_CAUSE_CHARS]
+        if count >= MAX_FAILURES:
+            self.give_up(stage, text)
+
+    def give_up(self, stage: Stage, cause: object) -> None:
+        """Make `check` raise because of `cause`, which further attempts will not mend, unless `stage` has succeeded."""
+        if stage not in self.succeeded:
+            self._fatal_cause = self._fatal_cause or str(cause)
+
+    def check(self) -> None:
+        """Raise CheckpointError if the job cannot write checkpoints."""
+        if self._fatal_cause:
+            raise CheckpointError(
+                f"this job cannot write checkpoints: {self._fatal_cause}. To train without them, omit --checkpoint-dir "
+                "and KVSTORE_CHECKPOINT_DIR"
+            )
 
     def watching(self, stage: Stage, number: int, action: Callable[[], T]) -> Callable[[], T]:
         """Wrap `action` so that its success or its KVStoreError is recorded for `stage` and round `number`."""

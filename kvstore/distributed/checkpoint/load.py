@@ -12,7 +12,7 @@ from functools import cached_property
 
 from kvstore.checkpoint.format import USER_STATE, Checkpoint, read_header
 from kvstore.checkpoint.layouts import SavedFile, find_checkpoint
-from kvstore.checkpoint.state import load_state, own_optimizers
+from kvstore.checkpoint.state import check_trainable, load_state, own_optimizers
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.distributed.checkpoint.restore import Restorer, extents
 from kvstore.distributed.checkpoint.server_state import KeyState
@@ -132,6 +132,7 @@ class CheckpointLoader:
         self._servers, optimizer = load_state(
             source, extents(keys), installed, values=self._values, tables=table_optimizers
         )
+        check_trainable(str(source), self._servers, [key.key for key in keys if key.trainable])
 
         # The checkpoint's optimizer is installed later, if it has one and that suits the placement of the keys.
         if self._servers.optimizer is None or optimizer is None:

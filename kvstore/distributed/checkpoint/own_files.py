@@ -53,6 +53,8 @@ class OwnFiles:
         """The files that this worker has written to the directory without seeing any file of the servers there."""
         self._is_local = False
         """Whether the directory was found not to be shared, so that files go to the local disk."""
+        self.has_resumed_file = False
+        """Whether `match_resumed` has found a file for this worker."""
 
     def write(
         self,
@@ -71,12 +73,15 @@ class OwnFiles:
             pauses: The pause budget of `write_checkpoint`, in seconds.
 
         Raises:
-            CheckpointError: The checkpoint directory is shared, but cannot be written.
+            CheckpointError: This worker's own state cannot be written. A failure of the `copy` alone is not raised.
         """
         if content is not None:
             content.extra[INCARNATION] = self._member.incarnation
+        is_on_local_disk = False
         if copy is not None:
-            self.local_disk.write(checkpoint.round, self._rank, content, copy=copy, pauses=pauses)
+            with suppress(CheckpointError):
+                self.local_disk.write(checkpoint.round, self._rank, content, copy=copy, pauses=pauses)
+                is_on_local_disk = True
         if content is None:
             return
 
@@ -98,10 +103,10 @@ class OwnFiles:
         stray_files = self._unconfirmed
         self._unconfirmed = []
         self._is_local = True
-        if copy is None:
-            self.local_disk.write(checkpoint.round, self._rank, content, stray_files, pauses=pauses)
-        else:
+        if is_on_local_disk:
             discard(stray_files)
+        else:
+            self.local_disk.write(checkpoint.round, self._rank, content, stray_files, pauses=pauses)
 
     def conclude(self) -> None:
         """Remove the local disk's files, and mark the training as finished in a shared checkpoint directory.
@@ -134,6 +139,7 @@ class OwnFiles:
         file_rank_of = match_files(group.all_gather(sorted(files_by_rank), "the workers' checkpoint files", list[int]))
         if self._rank not in file_rank_of:
             return None
+        self.has_resumed_file = True
         if file_rank_of[self._rank] != self._rank:
             inform("this machine was worker %d, and continues as worker %d", file_rank_of[self._rank], self._rank)
         return files_by_rank[file_rank_of[self._rank]]

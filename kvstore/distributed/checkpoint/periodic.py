@@ -5,8 +5,8 @@ define the same *moment* for all ranks, also for keys that are not pushed in eve
 job, whereas a checkpoint's `number` also counts the rounds before the job.
 
 The lowest live rank leads: it tells the servers to write. The others save their own state at the same moment, so the
-leader announces the checkpoint one round earlier. Servers forward the announcement ahead of that round's values, so
-every worker that has pulled them has it.
+leader announces the checkpoint one round earlier. Servers forward the announcement, and repeat it with that round's
+values, so every worker that has pulled them has it.
 
 `LocalSteps` pushes its fragments in different steps, so it chooses the moment itself (`steps`). It copies every round.
 A copy that is not due stays *in reserve*, in memory, and is written only if a worker is told to stop (`stop`).
@@ -25,6 +25,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+from kvstore.checkpoint.drafts import wants_checkpoints
 from kvstore.checkpoint.format import Checkpoint, in_a_hurry
 from kvstore.checkpoint.late_uploads import upload_rate, upload_seconds
 from kvstore.checkpoint.pending import PendingCheckpointTracker
@@ -34,15 +35,17 @@ from kvstore.checkpoint.periodic import (
     PeriodicCheckpoint,
     job_hash,
     jobs_resumed,
+    log_skipped,
+    resumed,
     write_part,
 )
 from kvstore.checkpoint.registry import Entry
 from kvstore.config import Config
 from kvstore.distributed.checkpoint.copies import CheckpointCopy
-from kvstore.distributed.checkpoint.failures import CheckpointFailureCounter, Stage
+from kvstore.distributed.checkpoint.failures import MAX_FAILURES, CheckpointFailureCounter, Stage
 from kvstore.distributed.checkpoint.local_copy import LocalCopy
 from kvstore.distributed.checkpoint.own_files import OwnFiles
-from kvstore.distributed.checkpoint.taken import CheckpointWriteTask, warn_of_failure
+from kvstore.distributed.checkpoint.taken import CheckpointWriteTask
 from kvstore.distributed.checkpoint.worker_state import WorkerState
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import Request
@@ -50,6 +53,7 @@ from kvstore.distributed.settings import to_all_servers
 from kvstore.distributed.worker import WorkerStateMachine
 from kvstore.errors import ClosedError, ConfigError, KVStoreError
 from kvstore.network.messages import AnnounceSnapshot, TakeSnapshot, WriteSnapshot
+from kvstore.network.wire import to_frames
 from kvstore.runtime.data_loaders import SIGTERM_GRACE_SECONDS
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.state_machine import server_address
@@ -72,6 +76,10 @@ SECONDS_PER_GB = 60.0
 """The interval for each gigabyte of a large checkpoint."""
 WRITE_TIMEOUT = 600.0
 """Seconds beyond the usual timeout that servers have to write their files."""
+MIN_STALL_SECONDS = 60.0
+"""Seconds for which `kv.round` must stand still during training to count as a failure, even for a small model."""
+MAX_LAG_ROUNDS = 10
+"""The rounds by which trained keys may lag behind `kv.round` for any time, as after a few sums before the training."""
 
 
 def interval_for(size: int) -> float:
@@ -134,14 +142,23 @@ class PeriodicWriter:
         self._uploading_workers = 1 if config.gateway else config.num_workers - config.remote_workers
 
         self._has_been_due = False
+        self._is_required = wants_checkpoints(config.checkpoint_dir)
+        """Whether the job fails if it cannot write checkpoints."""
         self.failures = CheckpointFailureCounter()
+        if config.resume and resumed(config.resume)[0].folder == self._folder:
+            self.failures.succeeded.add("servers")
+            if own_files.has_resumed_file:
+                self.failures.succeeded.add("own files")
+
         self._last_round = round_offset
         self._last_time = time.monotonic()
         """When the last checkpoint was due, or else when this job began."""
+        self._last_idle_time = self._last_time
+        """When a round last began while no checkpoint was being written."""
         self._round = -1
         """The number of this job's rounds before the current step."""
-        self._step_began = 0.0
-        """The time of the current step's first push."""
+        self._stall_began: float | None = None
+        """When `note_stall` was first called since the round last advanced."""
         self._pushed_in_step: set[Key] = set()
         self._announced: set[int] = set()
         """The moments for which this worker has announced a checkpoint that it has not copied yet."""
@@ -192,7 +209,10 @@ class PeriodicWriter:
         """If a step begins with this push, take the checkpoint that was announced, and announce one that is due.
 
         This does nothing if checkpoints are off, or under `LocalSteps`. After a fatal SIGTERM, it blocks forever once
-        it has taken a checkpoint. After the first step, rank 0 serializes the replicated state once as a trial.
+        it has taken a checkpoint. After the first step, the registered state is serialized once as a trial.
+
+        Raises:
+            CheckpointError: The job cannot write checkpoints.
         """
         if not (self.enabled and self.follows_pushes and pushed):
             return
@@ -200,14 +220,16 @@ class PeriodicWriter:
         # A new step begins only when a key is pushed that has already completed the current step's round.
         furthest_key = max(pushed, key=lambda key: key.round)
         if furthest_key.round <= self._round:
-            self._warn_of_endless_step(furthest_key.key)
+            if furthest_key.trainable and furthest_key.key in self._pushed_in_step:
+                lag = self._round - furthest_key.round
+                self.note_stall(furthest_key.key, furthest_key.rounds_in_all + lag + 1, furthest_key.rounds_in_all)
+            self._pushed_in_step.add(furthest_key.key)
             return
 
         ended_moments = range(
             self._round + 1, furthest_key.round + 1
         )  # Several, if rounds were aborted without a push.
         self._round = furthest_key.round
-        self._step_began = time.monotonic()
         self._pushed_in_step = set()
         round_number = furthest_key.rounds_in_all
 
@@ -217,10 +239,13 @@ class PeriodicWriter:
             self.is_urgent = False
             self.write(copy)
             self.stop_if_ending()
-        elif self._rank == 0 and 1 in ended_moments:
+        elif 1 in ended_moments:
             # The optimizer has its state now. A trial run reports at once what cannot be serialized, and allocates the
             # memory for later copies during warm-up: fresh pages cost more than the copying does.
-            _logging_failure(round_number, partial(self._worker.registry.states, replicated=True, periodic=True))
+            states = partial(self._worker.registry.states, periodic=True)
+            self._serialized("own copy", None, partial(states, replicated=False))
+            if self._rank == 0:
+                self._serialized("copy of the model", None, partial(states, replicated=True))
         self.announce_if_due(round_number + 1, self._round + 1, has_just_led=copy is not None and copy.leads)
 
     def stop_if_ending(self) -> None:
@@ -276,15 +301,24 @@ class PeriodicWriter:
     def announce_if_due(self, number: int, moment: int, has_just_led: bool = False) -> None:
         """If round `number` is due for a checkpoint, let the lowest live rank tell all workers to copy at `moment`.
 
-        Every rank calls this, and restarts its interval. The leader skips the checkpoint with a warning if the previous
-        one is still being written, or if it cannot find the directory. `has_just_led` means that this worker started
-        the previous checkpoint in the same call, so that being busy with it is expected.
+        Every rank calls this whenever the round advances, and restarts its interval. The leader skips the checkpoint if
+        the previous one is still being written, or if it cannot find the directory. `has_just_led` means that this
+        worker started the previous checkpoint in the same call, so that being busy with it is expected.
+
+        Raises:
+            CheckpointError: The job cannot write checkpoints.
         """
+        self._stall_began = None
+        if self._is_required:
+            self.failures.check()
+
         busy = self._is_busy()
         now = time.monotonic()
+        if not busy:
+            self._last_idle_time = now
         if not self._is_time(number, now, busy or has_just_led):
             return
-        is_late = now - self._last_time >= self._interval(busy=True) + PAUSE_BUDGET
+        is_late = now - self._last_idle_time >= self._interval(busy=True) + PAUSE_BUDGET
         if busy and not (has_just_led or self._every or is_late):
             return  # The writer pauses on purpose, so it is not late yet.
 
@@ -297,32 +331,37 @@ class PeriodicWriter:
         if not member.roster.is_leader(member.rank or 0):
             return
         if busy and not has_just_led:
-            log.warning("skipping the checkpoint of round %d: the previous one is still being written", number)
+            if is_late:
+                log_skipped(number, "the previous one is still being written")
         elif self._state_machine.member.holds_model and not self._folder.is_dir():
-            cause = f"worker {self._rank} cannot find the directory {self._folder}"
-            self.failures.note("servers", number, cause)
-            log.warning("skipping the checkpoint of round %d: %s", number, cause)
+            self.failures.note("servers", number, f"worker {self._rank} cannot find the directory {self._folder}")
         else:
             self._announced.add(moment)
             message = AnnounceSnapshot(sequence=0, rank=self._rank, round=moment)
             self._calls.start("announcing a checkpoint", to_all_servers(self._num_servers, message))
 
-    def _warn_of_endless_step(self, key: Key) -> None:
-        """Warn once if pushes continue for a minute while the highest round does not advance.
+    def note_stall(self, key: Key, store_round: int, key_round: int) -> None:
+        """Record a step that trains `key` in its round `key_round`, and so does not advance the `store_round`.
 
-        The warning needs a `key` that was already pushed in this step. Every call records `key` as pushed.
-
-        A round has at most one checkpoint, so none would be written in that time.
+        A round has at most one checkpoint, so none is written meanwhile. A long stall counts as one failure, and raises
+        CheckpointError in a job that has written no checkpoint.
         """
-        if key in self._pushed_in_step and time.monotonic() > self._step_began + 2 * USUAL_INTERVAL_SECONDS:
-            self._step_began = math.inf
-            log.warning(
-                "no checkpoints are written while kv.round does not advance: key %r has completed fewer rounds than "
-                "keys that are no longer pushed. Push one key in every step from the first to the last, such as a "
-                "loss that is created with kv.init('loss', 0.0, trainable=False)",
-                key,
+        now = time.monotonic()
+        if self._stall_began is None:
+            self._stall_began = now
+
+        is_long = now - self._stall_began >= max(MIN_STALL_SECONDS, MAX_FAILURES * self._interval(busy=False))
+        if is_long and store_round - key_round > max(MAX_LAG_ROUNDS, self._every):
+            self._stall_began = math.inf
+            cause = (
+                f"kv.round does not advance, because key {key!r} has completed fewer rounds than keys that are no "
+                "longer pushed. Push one key in every step from the first to the last, such as a loss that is created "
+                "with kv.init('loss', 0.0, trainable=False)"
             )
-        self._pushed_in_step.add(key)
+            self.failures.note("servers", store_round, cause)
+            self.failures.give_up("servers", cause)
+        if self._is_required:
+            self.failures.check()
 
     def _is_busy(self) -> bool:
         """Return whether the previous checkpoint is still being written, by this worker or by the servers.
@@ -374,7 +413,7 @@ class PeriodicWriter:
             if any(writer.is_being_written for writer in self._writers):
                 if not copy.in_reserve:
                     text = "worker %d skips the checkpoint of round %d: it is still writing the previous one"
-                    log.warning(text, self._rank, copy.number)
+                    log.debug(text, self._rank, copy.number)
                 return None
             copy.previous = previous
 
@@ -402,13 +441,19 @@ class PeriodicWriter:
             }
             copy.update_own(partial(self._serialized, "own copy", copy, serialize), optimizers)
 
-    def _serialized(self, stage: Stage, copy: CheckpointCopy, serialize: Callable[[], T]) -> T | None:
-        """Return the result of `serialize`, or None if it raises KVStoreError.
+    def _serialized(self, stage: Stage, copy: CheckpointCopy | None, serialize: Callable[[], T]) -> T | None:
+        """Return the result of `serialize` for `copy`, or for a trial. Return None if it raises KVStoreError.
 
-        A failure is logged and counted for `stage`, unless `copy` is in reserve.
+        State that cannot be serialized stays so, and therefore the job gives up at once if `stage` has never succeeded.
+        Only the outcome of a checkpoint that is due is logged and counted.
         """
-        action = serialize if copy.in_reserve else self.failures.watching(stage, copy.number, serialize)
-        return _logging_failure(copy.number, action, quietly=copy.in_reserve)
+        if copy is not None and not copy.in_reserve:
+            serialize = self.failures.watching(stage, copy.number, serialize)
+        try:
+            return serialize()
+        except KVStoreError as error:
+            self.failures.give_up(stage, error)
+            return None
 
     def write(self, copy: CheckpointCopy, in_reserve: bool = False) -> None:
         """Start writing `copy` on the servers and in a thread, or with `in_reserve` have all of them hold it.
@@ -416,7 +461,11 @@ class PeriodicWriter:
         Errors are logged and not raised. This worker must not have pushed since it made the copy, because that would
         change its residuals and the servers' state.
         """
-        _logging_failure(copy.number, partial(self._write, copy, in_reserve), quietly=in_reserve)
+        try:
+            self._write(copy, in_reserve)
+        except KVStoreError as error:
+            if not in_reserve:
+                self.failures.note("own files", copy.number, error)
 
     def _write(self, copy: CheckpointCopy, in_reserve: bool) -> None:
         """Notify the servers if this worker leads, add the codec state, and make `copy` the `latest` checkpoint.
@@ -476,6 +525,7 @@ class PeriodicWriter:
                     earlier_jobs=self._earlier_jobs,
                     absent=(),
                     upload_rate=self._upload_rate,
+                    num_workers=self._worker.num_workers,
                 )
 
         # A worker with nothing to write gets a task without an action.
@@ -499,26 +549,26 @@ class PeriodicWriter:
         number = copy.number
 
         def failed(error: KVStoreError) -> None:
-            """Record and log the servers' error for a checkpoint that was due. A ConfigError turns checkpoints off."""
-            self.enabled = self.enabled and not isinstance(error, ConfigError)  # The next one would fail too.
-            if not (in_reserve or isinstance(error, ClosedError)):
+            """Record the servers' error for a checkpoint that was due, or turn off checkpoints that nobody needs."""
+            if error.has_checkpoints:  # Another worker may have led until now.
+                self.failures.succeeded.add("servers")
+            if isinstance(error, ConfigError) and not self._is_required:
+                self.enabled = False
+            elif not (in_reserve or isinstance(error, ClosedError)):
                 self.failures.note("servers", number, error)
-                log.warning("skipping the checkpoint of round %d: %s", number, error)
 
+        message = TakeSnapshot(
+            sequence=0,
+            rank=self._rank,
+            round=number,
+            user_state=copy.user_state,
+            with_model=bool(copy.model),
+            in_reserve=in_reserve,
+        )
         requests = []
         for server in range(self._num_servers):
-            server_keys = [key for key in pushed if server in key.servers]
-            message = TakeSnapshot(
-                sequence=0,
-                rank=self._rank,
-                round=number,
-                keys=[key.key for key in server_keys],
-                rounds=[key.round for key in server_keys],
-                user_state=copy.user_state,
-                with_model=bool(copy.model),
-                in_reserve=in_reserve,
-            )
-            requests.append(Request(server_address(server), message))
+            rounds = {key.key: key.round for key in pushed if server in key.servers}
+            requests.append(Request(server_address(server), message, to_frames(rounds)))
 
         handle = self._calls.start(f"checkpoint of round {number}", requests, failed=failed, longer=WRITE_TIMEOUT)
         if not in_reserve:
@@ -557,17 +607,3 @@ class PeriodicWriter:
         # Three float32 arrays take 12 bytes for each element.
         server_bytes = 12 * sum(key.elements for key in self._worker.keys.values())
         return upload_seconds(server_bytes + self._uploading_workers * self._copied_bytes, self._upload_rate)
-
-
-def _logging_failure(number: int, action: Callable[[], T], quietly: bool = False) -> T | None:
-    """Return the result of `action`, or log its KVStoreError and return None, so that the training continues.
-
-    `number` is the checkpoint's round. `quietly` omits the log for a copy in reserve, since the next checkpoint that is
-    due reports the same error.
-    """
-    try:
-        return action()
-    except KVStoreError as error:
-        if not quietly:
-            warn_of_failure(number, error)
-        return None

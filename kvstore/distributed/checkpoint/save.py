@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import TypeVar
 
 from kvstore.checkpoint.format import (
     USER_STATE,
@@ -22,62 +23,65 @@ from kvstore.checkpoint.format import (
     rename,
     write_checkpoint,
 )
-from kvstore.checkpoint.layouts import SavedFile, staged
+from kvstore.checkpoint.layouts import RANKS_WITH_FILES, SavedFile, staged
 from kvstore.checkpoint.state import note_rounds, save_state
 from kvstore.distributed.checkpoint.server_state import read_states
 from kvstore.distributed.checkpoint.worker_state import WORKERS, WorkerState, has_increments
-from kvstore.errors import CheckpointError, ConfigError, KVStoreError, PeerLeftError, PeerLostError
-from kvstore.shared_types import Key
+from kvstore.errors import CheckpointError, ConfigError, KVStoreError
+from kvstore.shared_types import SAVE_TOPIC, Key
 from kvstore.values.progress import UserState
 from kvstore.values.state import SERVER_INCREMENTS
 
 log = logging.getLogger("kvstore")
+T = TypeVar("T")
 
 
 class Saver:
     """One rank's part in one collective `save`.
 
-    Its methods raise CheckpointError on all ranks if any rank cannot serialize or write.
+    Each step ends with an agreement of the ranks that are left, so a save succeeds or fails on all of them alike.
     """
 
-    def __init__(self, worker: WorkerState) -> None:
-        """Keep `worker`, and assume that no rank is gone. Nothing is read or written yet."""
+    def __init__(self, worker: WorkerState, push_error: KVStoreError | None = None) -> None:
+        """Keep `worker`. `push_error` is the error of one of its earlier pushes, which fails the save on all ranks."""
         self._worker = worker
-        self._alone = False
-        """Whether a rank was found to be gone. No agreement is possible then, and only the leader continues."""
+        self._push_error = push_error
 
     def save(self, path: Path, user_state: UserState) -> None:
         """Write the checkpoint to `path` together with the other ranks.
 
         All files are first staged under temporary names. Then the leader commits the shared file, and each rank its
-        own. After a failure, the staged files are removed. If a rank is gone, the leader finishes alone and logs a
-        warning.
+        own. After a failure, the staged files are removed. If a rank is gone, the others save without its state.
         """
-        worker = self._worker
+        rank = self._worker.rank
         saved = SavedFile(path)
         error_context = f"{path} was not saved"
 
-        # Each step ends with an agreement of all ranks. The leader's rename commits the save, so errors after it get
-        # another context.
+        # The leader's rename commits the save, so errors after it get another context.
         try:
-            self._step("save", error_context, lambda: self._stage_shared(saved, user_state))
-            self._step("residuals saved", error_context, lambda: self._stage_own(saved))
-            if self._alone and worker.leads:
-                self._restage_alone(saved, user_state)
-            self._step("save committed", error_context, lambda: rename(staged(path), path) if worker.leads else None)
+            while not self._stage(saved, user_state, error_context):
+                pass
+            self._on_leader(error_context, lambda: rename(staged(path), path))
             error_context = f"{path} was saved, but an older file may remain next to it"
-            self._step("save ended", error_context, lambda: self._commit_own(saved, worker.live))
+            self._step(error_context, lambda: self._commit_own(saved))
         except KVStoreError as error:
             with suppress(CheckpointError):
                 # After a failure that all ranks know of, no rank commits any more.
-                if isinstance(error, CheckpointError) and not saved.commit_worker(worker.rank):
-                    _remove(staged(saved.worker_file(worker.rank)))
-                if worker.leads:
+                if isinstance(error, CheckpointError) and not saved.commit_worker(rank):
+                    _remove(staged(saved.worker_file(rank)))
+                if self._worker.leads:
                     _remove(staged(path))
             raise
 
-        if self._alone and worker.leads:
-            self._warn_of_missing_ranks(saved)
+        # A rank that is gone has probably had state if the others have.
+        missing = sorted(set(range(self._worker.num_workers)) - set(self._worker.live))
+        if missing and self._worker.leads and (saved.ranks() or self._worker.codec_states(increments=True)):
+            log.warning(
+                "%s is incomplete: it has the weights, but not the residuals and local state of ranks %s, because a "
+                "worker had left or was lost. For an exact resume, call save on every rank",
+                saved,
+                missing,
+            )
 
     def save_servers(self, path: Path, writes: bool) -> Checkpoint:
         """Write the servers' state to `path` if this rank `writes`, and return this rank's codec state and rounds.
@@ -98,47 +102,57 @@ class Saver:
         """
 
         def write() -> None:
-            """On the leader, read the optimizer's state from the servers and write the file."""
-            if self._worker.leads:
-                spec = self._worker.settings.optimizer()
-                checkpoint, _ = self._read_states(values=False)
-                if spec is None and not any(map(checkpoint.has_own_optimizer, checkpoint.tables)):
-                    raise ConfigError("save_optimizer_states: no optimizer is set; call set_optimizer first")
+            """Read the optimizer's state from the servers, and write the file."""
+            spec = self._worker.settings.optimizer()
+            checkpoint, _ = self._read_states(values=False)
+            if spec is None and not any(map(checkpoint.has_own_optimizer, checkpoint.tables)):
+                raise ConfigError("save_optimizer_states: no optimizer is set; call set_optimizer first")
 
-                # Without `dump_optimizer`, the optimizers of row-sparse keys keep only their names too.
-                for key, table in [] if dump_optimizer else checkpoint.tables.items():
-                    checkpoint.tables[key] = SavedTable(None, table.optimizer_name)
-                save_state(path, checkpoint, spec, dump_optimizer)
+            # Without `dump_optimizer`, the optimizers of row-sparse keys keep only their names too.
+            for key, table in [] if dump_optimizer else checkpoint.tables.items():
+                checkpoint.tables[key] = SavedTable(None, table.optimizer_name)
+            save_state(path, checkpoint, spec, dump_optimizer)
 
-        self._step("save", f"{path} was not saved", write)
+        error_context = f"{path} was not saved"
+        self._step(error_context, lambda: None)  # The ranks agree on their leader.
+        self._on_leader(error_context, write)
 
-    def _step(self, topic: str, context: str, action: Callable[[], None]) -> None:
-        """Run one step of a save on all ranks, so that a failure of `action` on any rank is raised on all.
+    def _step(self, context: str, action: Callable[[], T]) -> dict[int, T]:
+        """Run `action` on all ranks that are left, and return its results by rank. Those ranks become `live`.
 
-        If a rank turns out to be gone after `action` has run here, set `_alone` instead of raising. From then on, only
-        the leader runs its actions. `topic` names the collective, and `context` is added to errors.
+        A failure on any rank is raised on all, and `context` is added to the errors of the others.
         """
-        if self._alone:
-            if self._worker.leads:
-                action()
-            return
 
-        has_run = False
+        def run() -> tuple[int, T]:
+            """Return this rank, and the result of `action`."""
+            if self._push_error is not None:
+                raise self._push_error
+            return self._worker.rank, action()
 
-        def run() -> None:
-            """Call `action`, and record that it has succeeded."""
-            nonlocal has_run
-            action()
-            has_run = True
+        results = dict(self._worker.settings.group.run_on_all_ranks(run, SAVE_TOPIC, context))
+        self._worker = replace(self._worker, live=tuple(sorted(results)))
+        return results
 
-        try:
-            self._worker.settings.group.run_on_all_ranks(run, topic, context)
-        except (PeerLostError, PeerLeftError):
-            if not has_run:  # The action itself needed the lost process.
-                raise
-            self._alone = True
+    def _on_leader(self, context: str, action: Callable[[], None]) -> None:
+        """Run `action` on the leader while the others wait. Raise on all ranks if it fails, or the leader is lost."""
+        leader = min(self._worker.live)
+        if leader not in self._step(context, action if self._worker.leads else lambda: None):
+            raise CheckpointError(f"{context}: worker {leader} was lost while it wrote the file. Save again")
 
-    def _stage_shared(self, saved: SavedFile, user_state: UserState) -> None:
+    def _stage(self, saved: SavedFile, user_state: UserState, context: str) -> bool:
+        """Stage the shared file and each rank's own. Return False if a rank was lost meanwhile, which outdates them."""
+        has_file = self._step(context, self._has_own_file)
+        ranks_with_files = [rank for rank in has_file if has_file[rank]]
+        self._step(context, lambda: self._stage_shared(saved, user_state, ranks_with_files))
+        if len(self._worker.live) == len(has_file):
+            self._step(context, lambda: self._stage_own(saved))
+        return len(self._worker.live) == len(has_file)
+
+    def _has_own_file(self) -> bool:
+        """Return whether this rank is certain to write a file of its own, even if other ranks are gone."""
+        return bool(self._worker.codec_states(increments=False)) or self._worker.registry.has_own_state
+
+    def _stage_shared(self, saved: SavedFile, user_state: UserState, ranks_with_files: list[int]) -> None:
         """On the leader, write the servers' state, user state and replicated state to the staged shared file.
 
         Every rank first commits its own file that an interrupted earlier save has left staged.
@@ -151,6 +165,8 @@ class Saver:
         if worker.leads:
             checkpoint = self._server_state()
             checkpoint.extra[USER_STATE] = user_state
+            if ranks_with_files:
+                checkpoint.extra[RANKS_WITH_FILES] = ranks_with_files
             checkpoint.registered = worker.registry.states(replicated=True)
             save_state(staged(saved.path), checkpoint, worker.settings.optimizer())
 
@@ -167,37 +183,17 @@ class Saver:
         else:
             _remove(file)
 
-    def _restage_alone(self, saved: SavedFile, user_state: UserState) -> None:
-        """Stage the files again without sums of increments, if they have any, because a rank has left.
-
-        `load` would need that rank's file for such sums.
-        """
-        if WORKERS in read_header(staged(saved.path)).extra:
-            self._worker = replace(self._worker, live=(self._worker.rank,))
-            self._stage_shared(saved, user_state)
-            self._stage_own(saved)
-
-    def _commit_own(self, saved: SavedFile, ranks: tuple[int, ...]) -> None:
+    def _commit_own(self, saved: SavedFile) -> None:
         """Give this rank's staged file its final name, or remove its older file if it staged none.
 
-        A leader that is alone also removes the outdated files of the other `ranks`.
+        The leader also removes the outdated files of the ranks that are gone.
         """
-        if not saved.commit_worker(self._worker.rank):
-            _remove(saved.worker_file(self._worker.rank))
-        for rank in set(ranks) - saved.ranks() if self._alone else ():  # They no longer remove their older files.
-            _remove(saved.worker_file(rank))
-
-    def _warn_of_missing_ranks(self, saved: SavedFile) -> None:
-        """Warn that the checkpoint lacks other ranks' files, unless no rank seems to have state of its own."""
-        saved_ranks = saved.ranks()
-        missing = sorted(set(range(self._worker.num_workers)) - saved_ranks - {self._worker.rank})
-        if missing and (saved_ranks or self._worker.codec_states(increments=True)):
-            log.warning(
-                "%s is incomplete: it has the weights, but not the residuals and local state of ranks %s, because a "
-                "worker had left or was lost. For an exact resume, call save on every rank",
-                saved,
-                missing,
-            )
+        worker = self._worker
+        if not saved.commit_worker(worker.rank):
+            _remove(saved.worker_file(worker.rank))
+        if worker.leads and not worker.all_live:
+            for rank in set(range(worker.num_workers)).difference(worker.live, saved.ranks()):
+                _remove(saved.worker_file(rank))
 
     def _read_states(self, values: bool) -> tuple[Checkpoint, dict[Key, set[int]]]:
         """Read the state of all keys from the servers with `read_states`, and show the progress."""

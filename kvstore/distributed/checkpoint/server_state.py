@@ -65,6 +65,8 @@ def read_states(
 
         if arrays:
             checkpoint.arrays[key.key] = arrays
+        if values and not key.trainable:
+            checkpoint.untrainable.add(key.key)
         checkpoint.steps[key.key] = max(state.step for state, _ in answers)
         rounds[key.key] = {state.round for state, _ in answers}
     return checkpoint, rounds

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 
@@ -18,8 +17,6 @@ from kvstore.runtime.thread import AtExit
 from kvstore.shared_types import Key
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
-
-log = logging.getLogger("kvstore")
 
 
 class DistStepCheckpoints(StepCheckpoints):
@@ -52,7 +49,6 @@ class DistStepCheckpoints(StepCheckpoints):
         self._last_round = -1
         """The store's round at the last call of `announce`."""
         self._final = FinalUpload(worker.calls, worker.rank, num_servers, self._round)
-        self._has_warned = False
         self._at_exit: AtExit | None = None
         self._global_weights: GlobalWeights = dict
 
@@ -79,7 +75,7 @@ class DistStepCheckpoints(StepCheckpoints):
     def announce(self, keys: Collection[Key], step: int, rounds_ahead: int) -> None:
         """Before a round of `keys`, announce a checkpoint at `step` if one is due `rounds_ahead` rounds later.
 
-        If the store's round does not advance, log a warning instead. After a fatal SIGTERM, this never returns.
+        Raises CheckpointError if the job cannot write checkpoints. After a fatal SIGTERM, this never returns.
         """
         if not (keys and self._writer.enabled):
             return
@@ -94,7 +90,7 @@ class DistStepCheckpoints(StepCheckpoints):
             store_round = self._round()
             next_round = max(self._worker.keys[key].rounds_in_all for key in keys) + 1
             if store_round == self._last_round and next_round <= store_round:
-                self._warn_of_constant_round()
+                self._writer.note_stall(next(iter(keys)), store_round, next_round)
                 return
             self._last_round = store_round
             self._writer.announce_if_due(max(store_round, next_round) + rounds_ahead, step)
@@ -215,18 +211,6 @@ class DistStepCheckpoints(StepCheckpoints):
     def _round(self) -> int:
         """Return the store's round: the highest of all keys, including the rounds before this job."""
         return max(self._worker.rounds().values())
-
-    def _warn_of_constant_round(self) -> None:
-        """Warn once that no checkpoints are written, because the store's round does not advance.
-
-        The round names a checkpoint's files, so each round has at most one checkpoint.
-        """
-        if not self._has_warned:
-            self._has_warned = True
-            log.warning(
-                "no checkpoints are written while kv.round does not advance: the trained arrays have completed fewer "
-                "rounds than keys that are no longer pushed"
-            )
 
 
 def _conclude_unless_failed(files: OwnFiles, failed: bool) -> None:

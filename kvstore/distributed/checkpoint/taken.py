@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 
 from kvstore.errors import KVStoreError
-
-log = logging.getLogger("kvstore")
 
 
 class CheckpointWriteTask:
@@ -57,17 +55,11 @@ class CheckpointWriteTask:
         return self._has_succeeded
 
     def _run(self, write: Callable[[], None]) -> None:
-        """Call `write`, log a KVStoreError instead of raising it, and signal the end to `join`."""
+        """Call `write`, which logs its own KVStoreError, and signal the end to `join`."""
         try:
-            write()
-            self._has_succeeded = True
-        except KVStoreError as error:
-            warn_of_failure(self.number, error)
+            with suppress(KVStoreError):
+                write()
+                self._has_succeeded = True
         finally:
             self.is_being_written = False
             self._ended.set()
-
-
-def warn_of_failure(number: int, error: KVStoreError) -> None:
-    """Log that the checkpoint of round `number` is incomplete or skipped because of `error`."""
-    log.warning("the checkpoint of round %d is incomplete, or is skipped: %s", number, error)

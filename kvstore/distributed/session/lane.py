@@ -229,6 +229,8 @@ class Lane:
         self._bucket_pulls: dict[Key, BucketPull] = {}
         """The unanswered pulls of buckets, under each of their keys. `_order` has them only under the first."""
         self._reconnected_at = -math.inf
+        self._has_dropped_queue = False
+        """Whether the transport's queue was dropped for a reconnection that is not due yet."""
 
     def queue_push(self, push: PushPart, first: int = 0) -> None:
         """Queue a push, or hold it back until the pulls of earlier rounds of its chunks are answered.
@@ -297,10 +299,15 @@ class Lane:
         self._pulls.report_answers(now)
         if self.disconnected and now - self._reconnected_at >= MIN_RECONNECT_SECONDS:
             self.disconnected = False
+            self._has_dropped_queue = False
             self._reconnected_at = now
             actions += [Reconnect(self.address), *self.repeat(now)]
 
-        if not (self._pushes.queue or self._pulls.queue):
+        # Until then, nothing may overtake the lost messages. The transport would reconnect itself, and send its queue.
+        if self.disconnected and not self._has_dropped_queue:
+            self._has_dropped_queue = True
+            actions.append(Reconnect(self.address))
+        if self.disconnected or not (self._pushes.queue or self._pulls.queue):
             return actions
 
         # Take parts from the queues for as long as the credit, which limits the bytes in flight, allows.
@@ -383,18 +390,20 @@ class Lane:
 
         The pulls of buckets are first split into single keys. Requests of operations that have ended are left out.
 
-        Servers ignore pushes that they already have.
+        Servers ignore pushes that they already have. The messages keep their order, since a request for a checkpoint
+        must arrive before the next push.
         """
         # Split the pulls of buckets. The old connection's notice that a pull is split may still be read, and a new
         # answer in one frame would then not fit.
         for bucket_pull in dict.fromkeys(self._bucket_pulls.values()):
             self.split_pull(bucket_pull.entry)
 
-        return [
-            *(self._push_message(sequence, pushes) for sequence, pushes in self._pushes.flights.items()),
-            *(self._pull_message(sequence, pulls, now) for sequence, pulls in self._pulls.flights.items()),
-            *(part.send(sequence, now) for sequence, part in self.requests.items() if not part.operation.done),
-        ]
+        sends = {sequence: self._push_message(sequence, pushes) for sequence, pushes in self._pushes.flights.items()}
+        sends |= {sequence: self._pull_message(sequence, pulls, now) for sequence, pulls in self._pulls.flights.items()}
+        for sequence, request in self.requests.items():
+            if not request.operation.done:
+                sends[sequence] = request.send(sequence, now)
+        return [sends[sequence] for sequence in sorted(sends)]
 
     def repeat_push(self, sequence: int) -> list[Action]:
         """Return the push message `sequence` again, if it is in flight, because the server could not keep it yet."""

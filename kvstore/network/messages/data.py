@@ -317,15 +317,19 @@ class Push(WorkerRequest, frozen=True, kw_only=True, tag="push"):
     pull: Pull | None = None
 
 
-class Values(Tagged, frozen=True, kw_only=True, tag="values"):
+class Values(Tagged, frozen=True, kw_only=True, omit_defaults=True, tag="values"):
     """A server's answer to `Pull`, with one frame per entry: uncompressed little-endian, or as the entry says.
 
     `sent_at` is the sender's clock as the message leaves, in seconds. With it, a worker can distinguish the time that
     the message spent on the link from the time that its pull waited for other workers.
+
+    `checkpoints` repeats the rounds of the last few `AnnounceSnapshot`s, since a forwarded one is lost if the
+    connection breaks.
     """
 
     entries: list[ValueEntry]
     sent_at: float = 0.0
+    checkpoints: tuple[Count, ...] = ()
 
 
 class Overwritten(WorkerRequest, frozen=True, kw_only=True, tag="overwritten"):
@@ -452,17 +456,15 @@ class AnnounceSnapshot(WorkerRequest, frozen=True, kw_only=True, tag="announce_s
 class TakeSnapshot(WorkerRequest, frozen=True, kw_only=True, tag="take_snapshot"):
     """A request that a server write its part of the periodic checkpoint of `round`. Ack follows once it is written.
 
+    The frames map each key of which the server holds chunks to how often this worker has pushed it (`wire.to_frames`).
+
     Attributes:
-        keys: The keys of which the server holds chunks.
-        rounds: How often this worker has pushed each of those keys.
         with_model: Whether this worker writes one more part.
         in_reserve: If set, the server answers at once, and keeps the part in memory until `WriteSnapshot` or the next
             periodic checkpoint.
     """
 
     round: Count
-    keys: list[Key]
-    rounds: list[Count]
     user_state: dict[str, int | float | str]
     with_model: bool = False
     in_reserve: bool = False

@@ -15,7 +15,7 @@ This module is pure: it uses no sockets, threads or clocks.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
@@ -24,7 +24,7 @@ from typing import Any
 import msgspec
 
 from kvstore.checkpoint.format import SavedTable, in_a_hurry
-from kvstore.checkpoint.periodic import CapturedChunk, PeriodicCheckpoint, write_part
+from kvstore.checkpoint.periodic import CapturedChunk
 from kvstore.errors import ConfigError, KVStoreError, ProtocolError
 from kvstore.network.messages import TakeSnapshot
 from kvstore.server.shard.checkpoint.chunk_state import held_arrays
@@ -41,6 +41,7 @@ class _Part:
     """This server's part of one checkpoint, from the request until the file is written.
 
     Attributes:
+        rounds: The round at which each key is captured.
         write: Writes the captured chunks to the part's file.
         missing: The number of chunks that have not reached their round yet.
         sums: Whether the values are sums of gradients. Nobody needs those again, so only the residuals of compressed
@@ -51,6 +52,7 @@ class _Part:
     """
 
     request: TakeSnapshot
+    rounds: Mapping[Key, int]
     write: Callable[[list[CapturedChunk]], None]
     missing: int
     sums: bool
@@ -67,25 +69,18 @@ class PartWriter:
     A later checkpoint replaces one that has not completed.
     """
 
-    def __init__(
-        self, submit: Callable[[Callable[[], None]], object], earlier_jobs: Sequence[str] = (), upload_rate: float = 0.0
-    ) -> None:
-        """Create a writer. `submit` runs the function that writes a file, possibly on another thread.
-
-        `earlier_jobs` and `upload_rate` are passed to `write_part`.
-        """
+    def __init__(self, submit: Callable[[Callable[[], None]], object]) -> None:
+        """Create a writer. `submit` runs the function that writes a file, possibly on another thread."""
         self.user_state: UserState = {}
         """The user's state that came with the last checkpoint, which the server reports in its status."""
         self._submit = submit
-        self._earlier_jobs = earlier_jobs
-        self._upload_rate = upload_rate
         self._part: _Part | None = None
         self._wanted_rounds: deque[int] = deque(maxlen=4)
         """The last few rounds for which `write` was called. A worker may ask before the leader has had a part taken."""
         self._has_ended_pauses = False  # Whether `write` has set `in_a_hurry`.
 
     def take(
-        self, message: TakeSnapshot, shard: Shard, checkpoint: PeriodicCheckpoint, server: int, absent: Sequence[int]
+        self, message: TakeSnapshot, rounds: Mapping[Key, int], shard: Shard, write: Callable[..., None]
     ) -> Future[None]:
         """Start capturing the checkpoint that `message` asks for, and return a future for the writing of its file.
 
@@ -93,18 +88,17 @@ class PartWriter:
         repeated request does not capture the part again.
 
         Args:
-            message: The request, with the round of each key.
+            message: The request.
+            rounds: The round of each key that is saved.
             shard: The shard whose chunks are saved.
-            checkpoint: The checkpoint to which the part belongs.
-            server: This server's rank, which is the part's number.
-            absent: The ranks that are out of the rounds. See `write_part`.
+            write: `write_part`, with all arguments given except `chunks`, `optimizer` and `user_state`.
 
         Raises:
             ConfigError: There is nothing to save.
             ProtocolError: The request comes too late, or names keys that are not on this server.
         """
-        if self._part is None or _moment(self._part.request) != _moment(message):
-            self._begin(message, shard, checkpoint, server, absent)
+        if self._part is None or (self._part.request.round, self._part.rounds) != (message.round, rounds):
+            self._begin(message, rounds, shard, write)
 
         # A part *in reserve* stays in memory, unless a worker that is stopping has already asked for its round.
         if message.round in self._wanted_rounds:
@@ -164,27 +158,27 @@ class PartWriter:
             self._submit(partial(_write, part))
 
     def _begin(
-        self, message: TakeSnapshot, shard: Shard, checkpoint: PeriodicCheckpoint, server: int, absent: Sequence[int]
+        self, message: TakeSnapshot, rounds: Mapping[Key, int], shard: Shard, write: Callable[..., None]
     ) -> None:
         """Validate a checkpoint request, make it the current part, and capture each chunk when it reaches its round.
 
         The previous part fails if it still lacks chunks. See `take` for the arguments and errors.
         """
-        own_optimizers = {key: msgspec.json.decode(text) for key in message.keys if (text := shard.own_optimizer(key))}
+        own_optimizers = {key: msgspec.json.decode(text) for key in rounds if (text := shard.own_optimizer(key))}
         if shard.optimizer is None and not shard.has_own_optimizers and not message.with_model:
             raise ConfigError(
                 "no optimizer is set on the servers, so they hold sums of gradients, not weights: save the weights "
                 "on the workers"
             )
-        if len(message.keys) != len(message.rounds) or not shard.stored.keys() >= set(message.keys):
+        if not shard.stored.keys() >= rounds.keys():
             raise ProtocolError(
-                f"a checkpoint of {len(message.keys)} keys was requested, but some of them are not on this server"
+                f"a checkpoint of {len(rounds)} keys was requested, but some of them are not on this server"
             )
 
         # List each chunk with the round at which it is to be captured. A chunk that is past it cannot be saved.
         targets = [
             (shard.stored[key], chunk, round_number)
-            for key, round_number in zip(message.keys, message.rounds, strict=True)
+            for key, round_number in rounds.items()
             for chunk in shard.stored[key].chunks.values()
         ]
         for _, chunk, round_number in targets:
@@ -196,17 +190,9 @@ class PartWriter:
             self._part.written.set_exception(KVStoreError(text))
 
         optimizer: dict[str, Any] = msgspec.json.decode(shard.optimizer or "{}")
-        write = partial(
-            write_part,
-            checkpoint,
-            server,
-            optimizer=optimizer,
-            user_state=message.user_state,
-            earlier_jobs=self._earlier_jobs,
-            absent=absent,
-            upload_rate=self._upload_rate,
-        )
-        part = self._part = _Part(message, write, len(targets), sums=not optimizer, own_optimizers=own_optimizers)
+        write = partial(write, optimizer=optimizer, user_state=message.user_state)
+        part = _Part(message, rounds, write, len(targets), sums=not optimizer, own_optimizers=own_optimizers)
+        self._part = part
 
         # Each chunk is tried now, and again after each of its rounds.
         for stored, chunk, round_number in targets:
@@ -246,11 +232,6 @@ class PartWriter:
         self._submit_if_ready(part)
 
 
-def _moment(message: TakeSnapshot) -> tuple[object, ...]:
-    """Return the round, keys and per-key rounds of a request, which are equal if it is a repeated request."""
-    return message.round, message.keys, message.rounds
-
-
 def _done() -> Future[None]:
     """Return a future that has already completed."""
     return at_once(lambda: None)
@@ -265,7 +246,7 @@ def _held(stored: StoredKey, chunk: StoredChunk, sums: bool) -> CapturedChunk:
         arrays = {} if chunk.unsent is None else {UNSENT: chunk.unsent}
     else:
         arrays = {name: array for name, array in held_arrays(chunk).items() if not name.startswith(SERVER_INCREMENTS)}
-    return CapturedChunk(chunk.key, stored.shape, chunk.start, chunk.step, arrays)
+    return CapturedChunk(chunk.key, stored.shape, chunk.start, chunk.step, arrays, trainable=stored.trainable)
 
 
 def _write(part: _Part) -> None:

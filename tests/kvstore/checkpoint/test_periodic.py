@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import numpy as np
 import pytest
 
@@ -176,3 +177,36 @@ def test_a_key_that_cannot_be_rebuilt_from_its_parts_is_refused(tmp_path, chunk,
     write_part(PeriodicCheckpoint(tmp_path, 1, "00000000", 1), 0, [chunk], {}, {})
     with pytest.raises(CheckpointError, match=text):
         kvstore.create("local").load(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("num_workers", "kept", "chosen"), [(2, {2, 5, 6}, 2), (0, {5, 6}, 6)], ids=["all", "replaced"]
+)
+def test_the_last_checkpoint_with_every_worker_is_kept(tmp_path, num_workers, kept, chosen):
+    def save(number, ranks):
+        checkpoint = PeriodicCheckpoint(tmp_path, number, "00000000", 1)
+        for rank in ranks:
+            write_checkpoint(checkpoint.worker_file(rank), Checkpoint())
+        write_part(checkpoint, 0, [], OPTIMIZER, {}, num_workers=num_workers)
+
+    for number in range(1, 7):
+        save(number, [0, 1] if number <= 2 else [0])
+    assert (rounds(tmp_path), latest_whole(tmp_path).round) == (kept, chosen)
+    save(7, [0, 1])
+    assert (rounds(tmp_path), latest_whole(tmp_path).round) == ({6, 7}, 7)
+
+
+def test_a_damaged_header_is_skipped_whatever_msgspec_raises(tmp_path, monkeypatch):
+    """Before msgspec 0.21, its errors are no ValueErrors."""
+
+    def decode(text, **options):
+        if b"damaged" in (text.encode() if isinstance(text, str) else text):
+            raise msgspec.MsgspecError("JSON is malformed")
+        return real_decode(text, **options)
+
+    real_decode = msgspec.json.decode
+    write(tmp_path, 1)
+    part = write(tmp_path, 2).part(0)
+    part.write_bytes(part.read_bytes().replace(b"version", b"damaged", 1))
+    monkeypatch.setattr(msgspec.json, "decode", decode)
+    assert latest_whole(tmp_path).round == 1

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 from msgspec import structs
@@ -9,7 +11,7 @@ from msgspec import structs
 import kvstore
 from kvstore.bindings import mxnet_like as mx
 from kvstore.distributed.store import DistStore
-from kvstore.errors import MismatchError, NotSupportedError, ParameterError
+from kvstore.errors import CheckpointError, MismatchError, NotSupportedError, ParameterError
 from kvstore.launchers.resume import find_starting_point
 from tests.kvstore.conftest import wait_for_snapshot
 
@@ -181,3 +183,42 @@ def test_mxnet_scripts_can_use_it():
     for key in "abab":
         kv.pushpull(key, mx.nd.ones(1), out)
         assert out.tolist() == [1.0]
+
+
+@pytest.mark.parametrize("has_key", [False, True])
+def test_a_load_restores_the_setting(make_store, tmp_path, has_key):
+    saver = make_store()
+    saver.set_optimizer("sgd")
+    saver.init("loss", 0.0, trainable=False)
+    saver.save(tmp_path / "saved")
+
+    for path in (tmp_path / "saved", Path(__file__).parents[1] / "old_files/untrainable/saved"):
+        kv = kvstore.create("device")
+        if has_key:
+            kv.init("loss", 0.0)
+        kv.load(path)
+        assert kv.pushpull("loss", 2.0) == 2.0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["", "saved"], ids=["periodic", "file"])
+def test_a_job_refuses_to_train_a_key_that_was_saved_as_not_trainable(make_job, tmp_path, source):
+    (kv,) = make_job(checkpoint_dir=str(tmp_path), checkpoint_every=1).stores
+    kv.set_optimizer("sgd")
+    kv.init("loss", 0.0, trainable=False)
+    for _ in range(2):
+        kv.pushpull("loss", 2.0)
+    wait_for_snapshot(kv)
+    kv.save(tmp_path / "saved")
+
+    text = "key 'loss' was saved with trainable=False"
+    (kv,) = make_job(resume=find_starting_point("", str(tmp_path / source)).resume).stores
+    with pytest.raises(CheckpointError, match=text):
+        kv.init("loss", 0.0)
+    kv.init("loss", 0.0, trainable=False)
+    assert kv.pull("loss") == 2.0
+
+    (kv,) = make_job().stores
+    kv.init("loss", 0.0)
+    with pytest.raises(CheckpointError, match=text):
+        kv.load(tmp_path / source)

@@ -11,7 +11,15 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvstore.checkpoint.periodic import latest_whole, read_parts, resume_text, resumed, worker_files_in
+from kvstore.checkpoint.periodic import (
+    complete,
+    latest_whole,
+    parts_in,
+    read_parts,
+    resume_text,
+    resumed,
+    worker_files_in,
+)
 from kvstore.checkpoint.registry import Entry, Registry
 from kvstore.distributed.checkpoint.own_files import OwnFiles
 from kvstore.distributed.checkpoint.periodic import PeriodicWriter
@@ -91,9 +99,7 @@ def test_a_snapshot_is_one_moment_between_two_steps(seed: int, make_cluster: Mak
         programs.append(train(worker, snapshots, random.Random(f"{seed} {worker.rank}")))
     cluster.run_programs(programs)
     cluster.simulator.run(5.0)
-    if calls[0].errors:  # what a lost connection took along came too late
-        assert seed % 2 and all("already past round" in error.text for error in calls[0].errors)
-        return
+    assert not calls[0].errors
     found = latest_whole(tmp_path)
     assert found.round == 8
     assert resumed(resume_text(found)) == (found, {"step": 8})
@@ -178,6 +184,33 @@ def test_a_worker_that_starts_slowly_is_in_the_first_checkpoint(seed, make_clust
         writer.before_push([worker.keys["w"]], {})
         writer.join(30)
     assert sorted((file.round, file.rank) for file in worker_files_in(tmp_path)) == [(1, 0), (1, 1)]
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_broken_connections_cost_no_checkpoint_and_no_workers_file(seed, make_cluster, tmp_path):
+    faults = Faults(delay=(0.001, 0.05), disconnect=0.1)
+    cluster = make_cluster(seed, 3, 1 + (seed % 3 == 0), checkpoint_dir=str(tmp_path), checkpoint_every=3)
+    cluster.set_optimizer("sgd", learning_rate=1)
+    cluster.init("w", np.zeros(ELEMENTS, np.float32))
+    calls, writers = [Calls(worker) for worker in cluster.workers], []
+    for worker in cluster.workers:
+        writers.append(writer_of(cluster, worker, calls[worker.rank], registry := Registry()))
+        registry.add("own", own := Entry("own", False, bytes, serialize_periodic=lambda: np.ones(1, np.uint8)))
+        writers[-1].include(own)
+
+    def program(worker, writer):
+        for step in range(7):
+            writer.before_push([worker.keys["w"]], {})
+            writer.join(30)
+            yield worker.push("w", gradient(worker.rank, step))
+            yield worker.pull("w")[0]
+
+    cluster.simulator.network.faults = faults
+    cluster.run_programs(list(map(program, cluster.workers, writers)))
+    cluster.simulator.network.faults = Faults()
+    cluster.simulator.run(5.0)
+    assert not calls[0].errors
+    assert [(found.round, found.ranks()) for found in complete(parts_in(tmp_path))] == [(3, {0, 1, 2}), (6, {0, 1, 2})]
 
 
 def test_a_joiner_is_not_told_of_earlier_checkpoints(make_cluster, tmp_path):

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvstore.checkpoint.periodic import PeriodicCheckpoint
+from kvstore.checkpoint.periodic import write_part
 from kvstore.compression.policy import CompressionPolicy, policy_to_json
 from kvstore.errors import ConfigError, ProtocolError, ServerError
 from kvstore.network.messages import (
@@ -184,10 +184,8 @@ sys.exit(node.run_server(Config(role=node.Role.SERVER, root_uri="127.0.0.1", roo
                 server.kill()
 
 
-def snapshot(number, key="w"):
-    return TakeSnapshot(
-        sequence=number, rank=0, round=number, keys=[key], rounds=[number], user_state={}, with_model=True
-    )
+def snapshot(number):
+    return TakeSnapshot(sequence=number, rank=0, round=number, user_state={}, with_model=True)
 
 
 @pytest.mark.parametrize(
@@ -205,19 +203,19 @@ def test_a_request_that_cannot_be_served_is_refused(make_cluster, message, kind,
 
 
 @pytest.mark.parametrize(("key", "text"), [("x", "not on this server"), ("w", "already past round 0")])
-def test_a_checkpoint_of_an_unknown_key_or_a_past_round_is_refused(w, tmp_path, key, text):
+def test_a_checkpoint_of_an_unknown_key_or_a_past_round_is_refused(w, key, text):
     for rank in range(2):
         w.push(rank, "w", 1, f(1, 1))
     with pytest.raises(ProtocolError, match=text):
-        PartWriter(lambda write: None).take(snapshot(0, key), w.shard, PeriodicCheckpoint(tmp_path, 0, "job", 1), 0, [])
+        PartWriter(lambda write: None).take(snapshot(0), {key: 0}, w.shard, write_part)
 
 
-def test_a_later_checkpoint_replaces_one_that_is_incomplete(w, tmp_path):
+def test_a_later_checkpoint_replaces_one_that_is_incomplete(w):
     w.assign("v", f(0, 0))
     writes = []
     writer = PartWriter(writes.append)
-    first = writer.take(snapshot(1), w.shard, PeriodicCheckpoint(tmp_path, 1, "job", 1), 0, [])
-    writer.take(snapshot(2, "v"), w.shard, PeriodicCheckpoint(tmp_path, 2, "job", 1), 0, [])
+    first = writer.take(snapshot(1), {"w": 1}, w.shard, write_part)
+    writer.take(snapshot(2), {"v": 2}, w.shard, write_part)
     assert "round 2 was requested before this one was written" in str(first.exception(0))
     for rank in range(2):
         w.push(rank, "w", 1, f(1, 1))

@@ -198,7 +198,6 @@ def test_warm_up_is_not_repeated_after_a_load(make_job: MakeJob, tmp_path: Path)
     assert [job.parallel(push) for _ in range(3)] == [[256, 256], [256, 256], [16, 16]], "back to the start"
     assert [store.round for store in job.stores] == [3, 3], "of this training"
 
-    (tmp_path / "third.rank1").unlink()
     again = make_job(3, 1)
     again.parallel(start)
     again.parallel(lambda store: store.load(tmp_path / "third"))
@@ -209,9 +208,7 @@ def test_warm_up_is_not_repeated_after_a_load(make_job: MakeJob, tmp_path: Path)
     assert again.stores[0]._keys["w"].round == 1, "the protocol counts its own rounds"
 
 
-def test_files_of_another_save_are_left_alone(
-    make_job: MakeJob, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_files_of_another_save_are_left_alone(make_job: MakeJob, tmp_path: Path) -> None:
     def start(store: DistStore) -> None:
         begin(store)
         step(store)
@@ -222,9 +219,7 @@ def test_files_of_another_save_are_left_alone(
     assert state(wide.stores[1], "w")
     make_job(1, 1).parallel(start)
     assert (tmp_path / "job.rank1").exists(), "nobody there to remove it"
-    with caplog.at_level("WARNING", "kvstore"):
-        wide.parallel(lambda store: store.load(tmp_path / "job"))
-    assert "job.rank1, which belongs to a different save" in caplog.text
+    wide.parallel(lambda store: store.load(tmp_path / "job"))
     assert state(wide.stores[0], "w") and not state(wide.stores[1], "w")
     (tmp_path / "job").unlink()
     refused(wide, lambda store: store.load(tmp_path / "job"), "job")
@@ -343,11 +338,10 @@ def test_what_is_left_of_a_job_can_be_saved(make_job: MakeJob, tmp_path: Path) -
     job.parallel(lambda store: store.save(tmp_path / "job"))
     job.stores.pop(0).close()
     job.parallel(lambda store: store.save(tmp_path / "job"))
-    assert sorted(file.name for file in tmp_path.iterdir()) == ["job", "job.rank0", "job.rank1"], "rank 1 writes now"
-    saves = [read_checkpoint(file).save for file in sorted(tmp_path.iterdir())]
-    assert saves[0] == saves[2] != saves[1]
-    for error in job.errors(lambda store: store.save(tmp_path / "none" / "job"))[:1]:
-        assert isinstance(error, CheckpointError)
+    assert sorted(file.name for file in tmp_path.iterdir()) == ["job", "job.rank1", "job.rank2"], "rank 1 writes now"
+    assert len({read_checkpoint(file).save for file in tmp_path.iterdir()}) == 1
+    errors = job.errors(lambda store: store.save(tmp_path / "none" / "job"))
+    assert [type(error) for error in errors] == [CheckpointError] * 2
 
 
 class ByNorm(Optimizer[OptimizerParams]):

@@ -11,7 +11,8 @@ import kvstore
 from kvstore.checkpoint.format import read_checkpoint
 from kvstore.checkpoint.registry import Entry
 from kvstore.distributed.calls import OperationRunner
-from kvstore.errors import CheckpointError, OperationTimeoutError, PeerLeftError, PeerLostError
+from kvstore.distributed.checkpoint.save import Saver
+from kvstore.errors import CheckpointError, NonFiniteError, OperationTimeoutError, PeerLeftError, PeerLostError
 from kvstore.values.machine_sum import MachineSum
 
 pytestmark = pytest.mark.slow
@@ -102,7 +103,8 @@ def test_a_round_that_only_a_save_completes_still_fails_on_a_slower_worker(make_
     gone._leave(failed=lost)
     with pytest.raises(kind, match=r"worker 2 .* round 2 cannot complete") as early:
         first.pushpull("w", ones)
-    first.save(tmp_path / "saved")
+    job.stores.remove(gone)
+    job.parallel(lambda kv: kv.save(tmp_path / "saved"))
     saved = read_checkpoint(tmp_path / "saved").arrays["w"]["value"]
     assert set(saved) == ({1} if isinstance(slow_push, MachineSum) else {2})
     with pytest.raises(kind, match=r"worker 2 .* round 2 cannot complete") as late:
@@ -119,3 +121,73 @@ def test_a_save_fails_if_the_servers_stop_answering(make_job, tmp_path, monkeypa
     with pytest.raises(kind, match="server 0 is silent"):
         kv.save(tmp_path / "saved")
     assert not files_in(tmp_path)
+
+
+@pytest.mark.parametrize("call", ["save", "save_optimizer_states"])
+@pytest.mark.parametrize(("store", "lost"), [("dist_sync", True), ("dist_async", False)])
+@pytest.mark.parametrize("gone", [0, 2])
+def test_the_remaining_ranks_succeed_and_fail_alike(make_job, tmp_path, call, store, lost, gone):
+    def save(kv):
+        getattr(kv, call)(tmp_path / "saved")
+        return read_checkpoint(tmp_path / "saved").steps
+
+    job = make_job(3, 1, store)
+    job.parallel(train)
+    job.stores.pop(gone)._leave(failed=lost)
+    assert job.parallel(save) == [{"w": 1 if store == "dist_sync" else 3}] * 2
+    errors = job.errors(lambda kv: getattr(kv, call)(tmp_path / "missing" / "saved"))
+    assert [(type(error), "cannot be written" in str(error)) for error in errors] == [(CheckpointError, True)] * 2
+
+
+@pytest.mark.parametrize("step", ["_stage_shared", "_stage_own"])
+@pytest.mark.parametrize("lost", [0, 2])
+@pytest.mark.parametrize("codec", ["2bit", "ef21"])
+def test_a_save_completes_without_a_rank_that_is_lost_meanwhile(make_job, tmp_path, monkeypatch, step, lost, codec):
+    def work(kv):
+        try:
+            kv.save(tmp_path / "saved")
+        except SystemExit:
+            kv._leave(failed=True)
+
+    def die_or_run(saver, *arguments):
+        if saver._worker.rank == lost:
+            raise SystemExit
+        run(saver, *arguments)
+
+    job, run = make_job(3), getattr(Saver, step)
+    weights, *_ = job.parallel(lambda kv: train(kv, codec))
+    monkeypatch.setattr(Saver, step, die_or_run)
+    job.parallel(work)
+    assert files_in(tmp_path).keys() - {"saved"} == {f"saved.rank{n}" for n in {0, 1, 2} - {lost} if codec == "2bit"}
+
+    job = make_job(3)
+    job.parallel(lambda kv: (train(kv, codec), train_again(kv), kv.load(tmp_path / "saved")))
+    np.testing.assert_array_equal(job.stores[0].pull("w"), weights)
+
+
+def train_again(kv):
+    kv.pushpull("w", np.ones(100, np.float32))
+
+
+def test_a_failed_push_of_one_rank_fails_the_save_on_all(make_job, tmp_path, monkeypatch):
+    job = make_job(2)
+    job.parallel(train)
+    monkeypatch.setattr(job.stores[1]._calls, "flush", Mock(side_effect=[NonFiniteError("a NaN"), None, None]))
+    assert ["a NaN" in str(error) for error in job.errors(lambda kv: kv.save(tmp_path / "saved"))] == [True, True]
+    assert not files_in(tmp_path)
+    monkeypatch.undo()
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_load_refuses_a_save_that_has_lost_a_ranks_file(make_job, tmp_path, is_replaced):
+    job = make_job(2)
+    job.parallel(lambda kv: (train(kv), kv.save(tmp_path / "other"), kv.save(tmp_path / "saved")))
+    (tmp_path / "saved.rank1").unlink()
+    if is_replaced:
+        (tmp_path / "other.rank1").rename(tmp_path / "saved.rank1")
+    errors = job.errors(lambda kv: kv.load(tmp_path / "saved"))
+    assert ["keep the PATH.rankN files together" in str(error) for error in errors] == [True, True]
+
+    local = kvstore.create("local")
+    local.load(tmp_path / "saved")
+    np.testing.assert_array_equal(local.pull("w"), job.stores[0].pull("w"))

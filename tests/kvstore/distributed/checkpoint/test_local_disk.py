@@ -12,13 +12,14 @@ import pytest
 from msgspec import structs
 
 import kvstore
-from kvstore.checkpoint.format import Checkpoint
+from kvstore.checkpoint.format import Checkpoint, write_checkpoint
 from kvstore.checkpoint.local_disk import LocalDisk, match_files, state_directory
 from kvstore.checkpoint.periodic import PeriodicCheckpoint, job_hash, latest_whole, resume_text, worker_files_in
 from kvstore.checkpoint.registry import Entry
 from kvstore.config import Config, read_config
 from kvstore.distributed.checkpoint.own_files import OwnFiles
 from kvstore.distributed.store import DistStore
+from kvstore.errors import CheckpointError, PeerLostError
 from tests.kvstore.conftest import Job, wait_for_snapshot
 from tests.launched import Commands
 
@@ -136,11 +137,29 @@ def test_a_worker_that_returns_after_the_job_has_resumed_finds_its_state(start):
 
 
 @pytest.mark.slow
-def test_an_unwritable_disk_is_one_warning(start, state, caplog, tmp_path):
+def test_a_worker_that_can_never_keep_its_state_fails_the_job(start, state):
+    def work(store):
+        with store:
+            train(store, 9)
+
     state.touch()
-    start(2, {1}).parallel(lambda store: train(store, 9))
-    assert caplog.text.count("worker 1 cannot keep its own state") == 1 and "incomplete" not in caplog.text
-    assert start(2, {1}).parallel(lambda store: train(store, 0)) == [(8, [0, 8]), (8, None)]
+    other, error = start(2, {1}).errors(work)
+    assert isinstance(other, PeerLostError) and isinstance(error, CheckpointError)
+    assert "cannot write checkpoints: worker 1 cannot keep its own state" in str(error)
+
+
+def test_a_copy_that_does_not_fit_does_not_cost_the_workers_own_file(tmp_path, state, monkeypatch, caplog):
+    def write(path, *arguments):
+        if "server" in path.name:
+            raise CheckpointError("No space left")
+        write_checkpoint(path, *arguments)
+
+    monkeypatch.setattr("kvstore.checkpoint.local_disk.write_checkpoint", write)
+    files = OwnFiles(Config(checkpoint_dir=str(tmp_path / "absent")), SimpleNamespace(rank=1, job="a", incarnation=0))
+    for number in (1, 2):
+        files.write(PeriodicCheckpoint(tmp_path / "absent", number, job_hash("a"), 1), Checkpoint(), Checkpoint())
+    assert kept(state) == [(1, 1), (2, 1)]
+    assert caplog.text.count("could not take over: No space left") == 1
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
@@ -226,13 +245,14 @@ def test_join_keeps_the_state_until_the_training_has_finished(tmp_path, state):
     assert not list(state.iterdir())
 
 
-def test_a_user_without_a_home_directory_is_told_to_choose_one(monkeypatch, caplog):
+def test_a_user_without_a_home_directory_is_told_to_choose_one(monkeypatch):
     monkeypatch.delenv("KVSTORE_STATE_DIR")
     monkeypatch.delenv("XDG_STATE_HOME", raising=False)
     monkeypatch.setattr(Path, "home", Mock(side_effect=RuntimeError))
     disk = LocalDisk("saved", "00000000", [], None)
-    disk.write(1, 0, Checkpoint())
-    assert disk.files() == [] and "no home directory. KVSTORE_STATE_DIR chooses another" in caplog.text
+    with pytest.raises(CheckpointError, match=r"no home directory\. KVSTORE_STATE_DIR chooses another"):
+        disk.write(1, 0, Checkpoint())
+    assert disk.files() == []
     disk.remove()
 
 

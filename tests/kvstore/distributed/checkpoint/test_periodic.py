@@ -9,13 +9,14 @@ import numpy as np
 import pytest
 
 import kvstore
+from kvstore.checkpoint.drafts import TEMPORARY_PREFIX
 from kvstore.checkpoint.format import in_a_hurry, write_checkpoint
-from kvstore.checkpoint.periodic import latest_whole, worker_files_in
+from kvstore.checkpoint.periodic import latest_whole, resume_text, worker_files_in
 from kvstore.checkpoint.registry import Entry
 from kvstore.config import read_config
 from kvstore.distributed.checkpoint.taken import CheckpointWriteTask
 from kvstore.distributed.store import DistStore
-from kvstore.errors import CheckpointError, NonFiniteError
+from kvstore.errors import CheckpointError, ConfigError, NonFiniteError
 from kvstore.local_steps.rounds.fragment import Fragment
 from kvstore.runtime.termination import SigtermState
 from tests.kvstore.conftest import Job, wait_for_snapshot
@@ -55,12 +56,102 @@ def test_a_binding_can_tell_that_a_checkpoint_follows_the_step(start):
         assert kv.checkpoints.periodic_due == (step % 2 == 0)
 
 
-def test_a_model_that_cannot_be_serialized_skips_the_checkpoint(start, tmp_path, caplog):
-    (kv,) = start(every=2).stores
-    register(kv, Mock(side_effect=CheckpointError("it contains a socket")), replicated=True)
-    train(local_steps(kv), 5)
-    assert caplog.text.count("it contains a socket") == 1 and "checkpoint of round 2 is incomplete" in caplog.text
-    assert not list(tmp_path.iterdir())
+def push(kv, key, rounds):
+    for _ in range(rounds):
+        kv.pushpull(key, ONES)
+        wait_for_snapshot(kv)
+
+
+@pytest.mark.parametrize("replicated", [False, True])
+@pytest.mark.parametrize("has_local_steps", [False, True])
+def test_state_that_cannot_be_serialized_fails_the_job_at_once(start, replicated, has_local_steps):
+    (kv,) = start(every=1000).stores
+    register(kv, Mock(side_effect=CheckpointError("it contains a socket")), replicated)
+    kv.init("w", ONES)
+    with pytest.raises(CheckpointError, match=r"cannot write checkpoints: .* it contains a socket"):
+        train(local_steps(kv), 4) if has_local_steps else push(kv, "w", 2)
+
+
+def test_state_that_cannot_be_serialized_for_a_while_costs_only_those_checkpoints(start, tmp_path, caplog):
+    (kv,) = start().stores
+    register(kv, serialize := Mock(return_value=STATE), replicated=True)
+    local = train(local_steps(kv), 5)
+    serialize.side_effect = CheckpointError("it contains a socket")
+    train(local, 15)
+    assert latest_whole(tmp_path).round == 2 and caplog.text.count("it contains a socket") == 5
+    serialize.side_effect = None
+    train(local, 17)
+    assert latest_whole(tmp_path).round == 8
+
+
+def fill_disk(monkeypatch):
+    monkeypatch.setattr("kvstore.checkpoint.format._write", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+
+
+@pytest.mark.parametrize(("optimizer", "text"), [(True, "No space left"), (False, "no optimizer is set")])
+def test_a_job_fails_after_three_attempts_without_any_checkpoint(start, monkeypatch, optimizer, text):
+    (kv,) = start().stores
+    if optimizer:
+        kv.set_optimizer("sgd")
+        fill_disk(monkeypatch)
+    kv.init("w", ONES)
+    push(kv, "w", 4)
+    with pytest.raises(CheckpointError, match=f"cannot write checkpoints: .*{text}"):
+        push(kv, "w", 1)
+
+
+@pytest.mark.parametrize("then", ["continues", "resumes", "loses its leader"])
+def test_a_job_with_checkpoints_outlasts_a_full_disk(make_job, tmp_path, monkeypatch, then):
+    def begin(**settings):
+        job = make_job(2, checkpoint_dir=str(tmp_path), checkpoint_every=1, min_workers=1, **settings)
+        job.parallel(lambda kv: (kv.set_optimizer("sgd"), kv.set_gradient_compression("2bit"), kv.init("w", ONES)))
+        return job
+
+    job = begin()
+    job.parallel(lambda kv: push(kv, "w", 3))
+    if then == "resumes":
+        job = begin(resume=resume_text(latest_whole(tmp_path)))
+    elif then == "loses its leader":
+        job.stores.pop(0).close()
+        while job.stores[0].workers != (1,):
+            job.stores[0].barrier()
+
+    with monkeypatch.context() as patch:
+        fill_disk(patch)
+        job.parallel(lambda kv: push(kv, "w", 8))
+    job.parallel(lambda kv: push(kv, "w", 2))
+    assert latest_whole(tmp_path).round == job.stores[0].round - 1
+
+
+def test_sums_before_the_optimizer_is_set_cost_no_later_checkpoint(start, tmp_path):
+    (kv,) = start().stores
+    kv.init("w", ONES)
+    push(kv, "w", 2)
+    kv.set_optimizer("sgd")
+    push(kv, "w", 4)
+    assert latest_whole(tmp_path).round == 5
+
+
+def test_the_launchers_temporary_directory_need_not_get_checkpoints(make_job, tmp_path, caplog):
+    (folder := tmp_path / f"{TEMPORARY_PREFIX}1").mkdir()
+    (kv,) = make_job(checkpoint_dir=str(folder), checkpoint_every=1).stores
+    kv.init("w", ONES)
+    push(kv, "w", 8)
+    assert "checkpoint" not in caplog.text and not list(folder.iterdir())
+
+
+@pytest.mark.parametrize("name", ["dist_async", "dist_device_async", "dist_gossip"])
+def test_a_store_that_writes_no_checkpoints_refuses_a_directory(name, monkeypatch):
+    monkeypatch.setenv("KVSTORE_CHECKPOINT_DIR", "saved")
+    with pytest.raises(ConfigError, match="writes no checkpoints to saved: omit --checkpoint-dir"):
+        kvstore.create(name)
+
+
+def test_an_asynchronous_store_accepts_the_launchers_temporary_directory(tmp_path):
+    with contextlib.closing(Job()) as job:
+        settings = job.serve(1, 1, {"checkpoint_dir": str(tmp_path / f"{TEMPORARY_PREFIX}1")})
+        job.stores.append(kvstore.create("dist_async", **settings))
+        assert job.stores[0].rank == 0
 
 
 def test_a_model_is_not_serialized_again_while_it_is_being_written(start, monkeypatch):
@@ -106,22 +197,48 @@ def test_the_residual_of_an_aborted_round_is_not_saved(start, tmp_path):
     assert not np.any(file.read().arrays.get("w", {}).get("residual", 0))
 
 
-def test_local_steps_warn_once_if_an_earlier_key_keeps_the_round_constant(start, caplog):
-    (kv,) = start(every=100).stores
-    kv.init("earlier", ONES)
-    for _ in range(5):
-        kv.pushpull("earlier", ONES)
-    train(local_steps(kv), 6)
-    assert caplog.text.count("no checkpoints are written while kv.round does not advance") == 1
+@pytest.mark.parametrize("has_local_steps", [False, True])
+@pytest.mark.parametrize(
+    ("earlier_rounds", "optimizer", "outcome"), [(40, False, "fails"), (40, True, "warns"), (8, False, "trains")]
+)
+def test_a_round_that_stands_still(
+    make_job, tmp_path, monkeypatch, caplog, has_local_steps, earlier_rounds, optimizer, outcome
+):
+    """Only with the optimizer is a checkpoint written before the training begins."""
+    module = "kvstore.distributed.checkpoint.periodic"
+    monkeypatch.setattr(f"{module}.MIN_STALL_SECONDS", 0.0)
+    monkeypatch.setattr(f"{module}.interval_for", lambda size: 0.0)
+    (kv,) = make_job(checkpoint_dir=str(tmp_path), checkpoint_every=25).stores
+    if optimizer:
+        kv.set_optimizer("sgd")
+    kv.init(["earlier", "w"], [ONES, ONES])
+    push(kv, "earlier", earlier_rounds)
+    caplog.clear()
+
+    failure = pytest.raises(CheckpointError, match=r"cannot write checkpoints: kv\.round does not advance")
+    with failure if outcome == "fails" else contextlib.nullcontext():
+        train(local_steps(kv), 10) if has_local_steps else push(kv, "w", 5)
+    assert caplog.text.count("kv.round does not advance") == (outcome != "trains")
 
 
-def test_servers_without_a_directory_are_asked_only_once(tmp_path, caplog):
+def test_a_long_evaluation_is_no_stall(start, monkeypatch, caplog):
+    monkeypatch.setattr("kvstore.distributed.checkpoint.periodic.MIN_STALL_SECONDS", 0.0)
+    monkeypatch.setattr("kvstore.distributed.checkpoint.periodic.interval_for", lambda size: 0.0)
+    (kv,) = start(every=20).stores
+    kv.set_optimizer("sgd")
+    kv.init("w", ONES)
+    kv.init("accuracy", ONES, trainable=False)
+    push(kv, "w", 30)
+    push(kv, "accuracy", 5)
+    assert "checkpoint" not in caplog.text
+
+
+def test_servers_without_a_directory_fail_the_job(tmp_path):
     with contextlib.closing(Job()) as job:
         config = read_config({}, checkpoint_dir=str(tmp_path), checkpoint_every=1, **job.serve(1, 1, {}))
         job.stores.append(kv := DistStore("dist_sync", config))
-        register(kv, lambda: STATE, replicated=False)
-        train(local_steps(kv), 7)
-    assert caplog.text.count("skipping the checkpoint") == 1
+        with pytest.raises(CheckpointError, match="cannot write checkpoints: server 0 has no checkpoint directory"):
+            train(local_steps(kv), 12)
 
 
 @pytest.mark.parametrize(("workers", "saved"), [(2, set()), (3, {0, 1})], ids=["aborted", "left out"])
@@ -152,7 +269,7 @@ def test_a_full_disk_at_sigterm_is_reported(start, monkeypatch, caplog, has_stat
     if has_state:
         register(kv, lambda: STATE, replicated=False)
     train(local_steps(kv), 3)
-    monkeypatch.setattr("kvstore.checkpoint.format._write", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+    fill_disk(monkeypatch)
     kv.checkpoints.on_stop.save(SigtermState())
     (warning,) = [message for message in caplog.messages if "got SIGTERM" in message]
     assert "the checkpoint of round 1 is incomplete" in warning and text in warning

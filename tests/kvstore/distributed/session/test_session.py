@@ -324,8 +324,8 @@ def test_what_is_unanswered_goes_again_when_its_connection_was_lost_and_only_the
     assert not any(harness.tick(second) for second in range(1, 59))
     assert harness.unreachable("server-0") == [
         ("server-0", "reconnect"),
-        ("server-0", "push c#0@1"),
         ("server-0", "pull a#0@1"),
+        ("server-0", "push c#0@1"),
     ]
     assert harness.unreachable("server-1") == [("server-1", "reconnect"), ("server-1", "push b#0@1")]
 
@@ -335,6 +335,7 @@ def test_a_peer_that_breaks_every_connection_does_not_get_all_the_time() -> None
     harness.submit("push", push("a", 1))
     again = [("server-0", "reconnect"), ("server-0", "push a#0@1")]
     assert harness.unreachable("server-0") == again
+    assert harness.unreachable("server-0") == [("server-0", "reconnect")], "only to drop the transport's queue"
     assert harness.unreachable("server-0") == harness.unreachable("server-0") == []
     assert harness.tick(MIN_RECONNECT_SECONDS) == again
     assert harness.tick(2 * MIN_RECONNECT_SECONDS) == []
