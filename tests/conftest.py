@@ -57,6 +57,7 @@ def pytest_configure(config: pytest.Config) -> None:
     sys.dont_write_bytecode = False
     if "PYTEST_XDIST_WORKER" not in os.environ:
         os.environ[SEED] = str(choose_seed(os.environ.pop("KVSTORE_TEST_SEED", "")))  # workers would warn of that name
+        os.environ["KVSTORE_ALLOW_SAME_BATCHES"] = "1"  # many tests give all workers one dataset
         # The tests' programs import from `tests` too.
         path = str(config.rootpath), str(config.rootpath / "tests/preloaded/site"), os.environ.get("PYTHONPATH")
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, path))

@@ -125,7 +125,7 @@ def run(*command: str, timeout: float = 300, kernels: str = "numba", folder: Pat
     `kernels`: with "auto", tensors on a GPU are encoded there.
     """
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("DMLC_", "KVSTORE_"))}
-    environment |= variables
+    environment |= {"KVSTORE_ALLOW_SAME_BATCHES": "1"} | variables
     process = subprocess.Popen(
         [sys.executable, *command], cwd=folder, text=True,
         env={**environment, "OMP_NUM_THREADS": "1", "KVSTORE_KERNELS": kernels, "KVSTORE_JOIN_TIMEOUT": "200"},

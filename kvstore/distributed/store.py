@@ -45,6 +45,7 @@ from kvstore.distributed.update_counts import UpdateCounts
 from kvstore.distributed.worker import WorkerThread
 from kvstore.errors import ConfigError, KVStoreError, NotSupportedError
 from kvstore.group.group import Group
+from kvstore.group.identical_batches import may_refuse
 from kvstore.optimizer.spec import OptimizerSpec, check_rates
 from kvstore.optimizer.theory import make_bounded_spec, refuse_staleness
 from kvstore.runtime.handle import Handle
@@ -57,6 +58,7 @@ from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
 from kvstore.timings import Timings, parse_timings
 from kvstore.validation import convert_timeout
 from kvstore.values.dtypes import DType
+from kvstore.values.feedback import Feedback
 from kvstore.values.keys import (
     KeyTable,
     check_priority,
@@ -97,6 +99,8 @@ class DistStore(KVStore):
         self._process = os.getpid()
 
         # Join the job, which gives this worker its rank.
+        self.expects_identical_pushes = False
+        self._float16_means: frozenset[Key] = frozenset()
         self._thread = WorkerThread(config)
         self._thread.start()
         self._keys: KeyTable[DistKey] = KeyTable(self.rank)
@@ -140,7 +144,14 @@ class DistStore(KVStore):
         assert state_machine.session is not None
         state_machine.session.watch_links(remote_ranks, None if lossless is None else lossless.costs)
 
-        key_settings = KeySettings(self.rank, self._sync, average, lossless, lambda key: key in self._extrapolated)
+        key_settings = KeySettings(
+            rank=self.rank,
+            sync=self._sync,
+            average=average,
+            lossless=lossless,
+            is_extrapolated=lambda key: key in self._extrapolated,
+            is_float16_mean=lambda key: key in self._float16_means,
+        )
         self._definitions = KeyCreator(
             config=config,
             common=key_settings,
@@ -394,8 +405,7 @@ class DistStore(KVStore):
                 self._settings.set_optimizer(spec, table)
                 if table is None:
                     self._rescale_grad = None
-                if self._resumption is not None:
-                    self._resumption.set_optimizer(spec, table)
+                self._checkpoints.set_optimizer(spec, table)
             self._pattern_check.expect_optimizer(spec.lr_mult, spec.wd_mult, of_tables=keys is not None)
 
     def _tables(self, keys: Keys | None, what: str) -> Sequence[Key | None]:
@@ -504,8 +514,13 @@ class DistStore(KVStore):
         return self._group.at_round(self.round if self._sync else None, deadline)
 
     def expect_identical_pushes(self) -> None:
-        """Turn off the warning that this worker pushes the same values as another. Call it before the first push."""
+        """Declare that this worker is meant to push the same values as another. Call it before the first push."""
+        self.expects_identical_pushes = True
         self._traffic.first_pushes.stop()
+
+    def refuse_identical_pushes(self) -> None:
+        """Have the job fail if its first pushes show that workers train on the same batches. This is for bindings."""
+        self._member.refuses_identical = may_refuse()
 
     @property
     def chunk_elements(self) -> int:
@@ -589,6 +604,9 @@ class DistStore(KVStore):
         It is the store's timeout after `started` or after the job's latest progress, whichever is later.
         """
         return max(started + self.timeout, self._calls.extended_until())
+
+    def feedback_of(self, key: Key) -> Feedback | None:
+        return self._keys[key].feedback(self._settings.compression)
 
     def compression_of(self, key: Key) -> Params | None:
         """Return the codec settings of a key's pushes, or None if the store does not compress."""

@@ -1,24 +1,29 @@
-"""Warns of workers that train on the same batches, and so compute the same gradients.
+"""Finds workers that train on the same batches, and so compute the same gradients.
 
 A *fingerprint* of an uncompressed push is the sums of its blocks. It is not a digest, because GPUs do not reproduce
 every bit. Two workers count as identical if their fingerprints are nearly equal, and change from one round to the next.
 A single round proves nothing: all workers may begin with the same dummy batch.
 
-`identical_batches_warning` is the decision. The fingerprints reach it in two ways:
+`describe_identical` is the decision. The fingerprints reach it in three ways:
 
 - A store takes them (`fingerprints.py`) and sends them with a heartbeat, so no worker waits. The scheduler
-  collects them in `IdenticalBatchDetector`.
+  collects them in `IdenticalBatchDetector`. It ends the job of a training binding, and only warns a program that uses
+  the store directly, which may have a reason to push equal values.
+- PyTorch's `LocalSteps` sends those of its gradients with a round (`bindings/torch/local_steps/data/own_data.py`).
 - The DDP hook has no scheduler, and all-gathers them (`bindings/torch/ddp/reduce/checks.py`).
 """
 
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TypeAlias
 
+from kvstore.config import ALLOW_SAME_BATCHES
 from kvstore.errors import listed_ranks
 from kvstore.shared_types import Key
+from kvstore.validation import convert_value
 from kvstore.wording import remedy, setting
 
 Fingerprints: TypeAlias = dict[str, list[float]]
@@ -39,8 +44,13 @@ def push_name(key: Key, round: int) -> str:
     return f"{key!r}@{round}"
 
 
-def identical_batches_warning(workers: Mapping[int, Fingerprints]) -> str:
-    """Return a warning, with advice, about the ranks whose fingerprints are identical, or '' if there are none."""
+def may_refuse() -> bool:
+    """Return False if `ALLOW_SAME_BATCHES` is set to true. Raises ParameterError if its value is no boolean."""
+    return not convert_value(os.environ.get(ALLOW_SAME_BATCHES) or False, bool, ALLOW_SAME_BATCHES, "the environment")
+
+
+def describe_identical(workers: Mapping[int, Fingerprints], is_refusal: bool = False) -> str:
+    """Return a message, with advice, about the ranks whose fingerprints are identical, or '' if there are none."""
     groups = _groups(workers, _are_identical)
     names = [f"workers {listed_ranks(ranks)}" for ranks in groups[:_GROUPS_SHOWN]]
     if not names:
@@ -52,10 +62,15 @@ def identical_batches_warning(workers: Mapping[int, Fingerprints]) -> str:
         "store, use kv.rank and kv.num_workers: `gradkv launch` and `join` do not set RANK",
         command=f"Use {setting('share_data', True)}, or give each machine data or a data_seed of its own",
     )
+    if is_refusal:
+        advice += f". If the same batches are intended, as in a benchmark, set {ALLOW_SAME_BATCHES}=1"
     return (
-        f"{'; '.join(names)} sent identical updates: they probably train on the same batches, and together do the work "
-        f"of one. {advice}"
+        f"{'; '.join(names)} sent identical updates: they train on the same batches, and together do the work of one. "
+        f"{advice}"
     )
+
+
+identical_batches_warning = describe_identical
 
 
 def may_be_identical(workers: Mapping[int, Fingerprints]) -> bool:
@@ -134,7 +149,10 @@ def names_by_key(names: Iterable[str]) -> Collection[list[str]]:
 class IdenticalBatchDetector:
     """The scheduler's detector of workers that train on the same batches.
 
-    It collects the fingerprints that arrive with heartbeats, and produces at most one warning for a job.
+    It collects the fingerprints that arrive with heartbeats, and produces at most one message for a job.
+
+    Attributes:
+        refuses: Whether a worker has asked to end the job, if it has identical workers.
     """
 
     def __init__(self) -> None:
@@ -142,6 +160,7 @@ class IdenticalBatchDetector:
         self._workers: dict[int, Fingerprints] = {}
         self._compare_at = math.inf  # Infinite while no comparison is pending.
         self._warned = False
+        self.refuses = False
 
     def add(self, rank: int, fingerprints: Fingerprints, now: float) -> None:
         """Store a worker's fingerprints and set a deadline for their comparison, unless the job was warned.
@@ -155,8 +174,8 @@ class IdenticalBatchDetector:
             self._workers[rank] = fingerprints
             self._compare_at = now + FINGERPRINT_TIMEOUT_SECONDS
 
-    def warning(self, ranks: Collection[int], now: float) -> str:
-        """Compare the fingerprints if that is due, and return the warning about identical workers, or else ''.
+    def finding(self, ranks: Collection[int], now: float) -> str:
+        """Compare the fingerprints if that is due, and return the message about identical workers, or else ''.
 
         A comparison is due once all `ranks`, the workers in the job, have sent fingerprints, or
         `FINGERPRINT_TIMEOUT_SECONDS` after the latest ones. It is not repeated until new fingerprints arrive.
@@ -167,6 +186,6 @@ class IdenticalBatchDetector:
             return ""
 
         self._compare_at = math.inf
-        text = identical_batches_warning(self._workers)
+        text = describe_identical(self._workers, self.refuses)
         self._warned = bool(text)
         return text

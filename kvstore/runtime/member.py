@@ -113,6 +113,7 @@ class Member:
         incarnation: The number of processes that held this rank before.
         trains: Whether this worker has begun to push.
         holds_model: Whether this worker has weights that the servers lack.
+        refuses_identical: Whether the job must fail if this worker's first pushes equal those of another.
         report: Returns the statistics to send with each heartbeat.
         step: Returns `Participation.step`.
         raised_at: Returns `Participation.raised_at`.
@@ -140,6 +141,7 @@ class Member:
     incarnation: int = 0
     trains: bool = False
     holds_model: bool = False
+    refuses_identical: bool = False
     report: Callable[[], Report | None] = lambda: None
     step: Callable[[], int | None] = lambda: None
     raised_at: Callable[[], float | None] = lambda: None
@@ -295,6 +297,7 @@ class Member:
             holds_model=self.holds_model,
             activity=self.peer_wait.activity(now),
             fingerprints=self._take_fingerprints(),
+            refuses_identical=self.refuses_identical,
             report=self.report(),
             step=self.step(),
             since_exception=None if (raised_at := self.raised_at()) is None else now - raised_at,
@@ -351,7 +354,12 @@ class Member:
         if self.state not in (JOINING, ACTIVE):
             return []
         self.state = LEAVING if self.state is ACTIVE else LEFT  # Nobody waits for a process that has not joined yet.
-        self._leave = Leave(sequence=LEAVE_SEQUENCE, fingerprints=self._take_fingerprints(), report=self.report())
+        self._leave = Leave(
+            sequence=LEAVE_SEQUENCE,
+            fingerprints=self._take_fingerprints(),
+            refuses_identical=self.refuses_identical,
+            report=self.report(),
+        )
         self._sent = now
         return [Send(SCHEDULER, self._leave)]
 

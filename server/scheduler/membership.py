@@ -450,8 +450,10 @@ class Membership:
         # Heartbeats and departures both carry the process's latest report, and fingerprints of its batches.
         slot.report = message.report or slot.report
         if message.fingerprints:
+            self._identical.refuses |= message.refuses_identical
             self._identical.add(slot.rank, message.fingerprints, now)
-            self._warn_of_identical(now)
+            if dismissals := self._check_identical(now):
+                return dismissals
 
         if isinstance(message, Beat):
             return self.beat(slot, message, now)
@@ -499,14 +501,25 @@ class Membership:
         actions += self.remove(self._detector.find_dead(self.table.live(), now), SlotEvent.LOSE, now)
         actions += self._send_progress(now)
         actions += self._answer(self._collective.tick(now))
-        self._warn_of_identical(now)
+        actions += self._check_identical(now)
         self.finished |= now >= self._ending.exit_at()
         return actions
 
-    def _warn_of_identical(self, now: float) -> None:
-        """Log a warning if the fingerprints of live workers show that they train on identical batches."""
-        if text := self._identical.warning([slot.rank for slot in self.table.live_workers()], now):
+    def _check_identical(self, now: float) -> list[Action]:
+        """Dismiss all workers of a training whose fingerprints show identical batches, and return the messages to send.
+
+        A program that uses the store directly only gets a warning.
+        """
+        workers = self.table.live_workers()
+        text = self._identical.finding([slot.rank for slot in workers], now)
+        if not text:
+            return []
+        if not self._identical.refuses:
             log.warning("%s", text)
+            return []
+
+        log.error("%s", text)
+        return self._dismiss(workers, SlotEvent.LOSE, text, now)
 
     def _send_progress(self, now: float) -> list[Action]:
         """If a progress notice is due, extend the scheduler's own deadlines and send it to all active processes.

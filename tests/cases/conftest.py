@@ -42,6 +42,7 @@ ENVIRONMENT: Mapping[str, str] = {
     "KVSTORE_HEARTBEAT": "0.5",
     "KVSTORE_DEAD_AFTER": "15",
     "KVSTORE_KERNELS": "numpy",
+    "KVSTORE_ALLOW_SAME_BATCHES": "1",
     "NUMBA_NUM_THREADS": "1",
     "OMP_NUM_THREADS": "1",
 }

@@ -10,8 +10,10 @@ from typing import Literal
 
 import msgspec
 
+from kvstore.config import ALLOW_MISMATCH
 from kvstore.errors import CheckpointError
 from kvstore.group.description import DATASET_LENGTH, STREAM_SHARDS
+from kvstore.group.mismatch import accepts_mismatch
 from kvstore.local_steps.auto_scale.division import batches_per_step
 from kvstore.local_steps.sampling import plan
 from kvstore.local_steps.sampling.ledger import MAX_WORKERS, SHARDS, BatchCount, Goal, Ledger
@@ -24,6 +26,7 @@ from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.piggyback import Piggyback
 from kvstore.shared_types import SETTINGS_TOPIC
 from kvstore.store import KVStore
+from kvstore.terminal import inform
 from kvstore.validation import wrong_parameter
 from kvstore.values.dtypes import NDArray
 from kvstore.values.tally import Tally
@@ -311,13 +314,18 @@ class LedgerPiggyback(Piggyback):
     def continue_run(self, step: int, epoch: float, keeps_order: bool) -> None:
         """Advance the ledger to the `step` and `epoch` that a single machine has reached before this job.
 
-        `plan_start` has to follow. `keeps_order` keeps that run's shuffling. A stream only gets a warning, and starts
-        from its beginning. Before `start_planning`, this does nothing.
+        `plan_start` has to follow. `keeps_order` keeps that run's shuffling. Before `start_planning`, this does
+        nothing. A stream raises `CheckpointError`, or starts from its beginning if mismatches are accepted.
         """
         if self._planner is None:
             return
         if isinstance(self._size, ShardCount):
-            log.warning("the stream starts from its beginning: the checkpoint has no position in it")
+            if not accepts_mismatch():
+                raise CheckpointError(
+                    f"the checkpoint of step {step} has no position in the shared stream, so the job would repeat its "
+                    f"first samples: begin a new training from the checkpoint's weights, or set {ALLOW_MISMATCH}=1 to "
+                    "read the stream from its beginning"
+                )
             return
 
         ledger = msgspec.structs.replace(self.reader.ledger, keeps_order=keeps_order)
@@ -517,8 +525,9 @@ class LedgerPiggyback(Piggyback):
     def load_state(self, state: str | None) -> None:
         """Restore the reader and the ledger from `state`, or else from the ledger in the store's checkpoint.
 
-        The data starts from the beginning, with a warning, if no state matches its type, size and seed. The shards are
-        dealt again if the number of workers has changed. A saved reader is used only by its own rank.
+        Other data than the checkpoint's starts from its beginning. Another seed for as many samples raises
+        `CheckpointError`, unless `--resume` or `ALLOW_MISMATCH` accepts it. The shards are dealt again if the number of
+        workers has changed. A saved reader is used only by its own rank.
         """
         kv = self._kv
         current = self.reader.ledger
@@ -535,10 +544,17 @@ class LedgerPiggyback(Piggyback):
             )
             saved = _saved((saved.arrived or saved.ledger).resized(current.size))
         if saved is None or _data_of(saved.ledger) != _data_of(current):
+            is_meant = kv.checkpoints.is_named or accepts_mismatch()
             data = f"{current.size} samples and seed {current.seed}"
             if isinstance(current, StreamLedger):
                 data = f"a stream of {current.size} shards with these file names and seeds"
-            log.warning("the data and its epochs start from the beginning: the checkpoint has no state for %s", data)
+            elif saved is not None and _data_of(saved.ledger)[:2] == _data_of(current)[:2] and not is_meant:
+                raise CheckpointError(
+                    f"the checkpoint's data was shuffled with the seed {saved.ledger.seed}, not {current.seed}, so the "
+                    f"job cannot tell which samples are left: use that seed, or set {ALLOW_MISMATCH}=1 to start the "
+                    "data and its epochs from the beginning"
+                )
+            inform("the data and its epochs start from the beginning: the checkpoint has no state for %s", data)
             saved = _saved(current.new(current.size, current.seed, kv.num_workers))
         if saved.ledger.workers != kv.num_workers:
             saved = _saved((saved.arrived or saved.ledger).dealt_evenly(kv.num_workers))

@@ -153,6 +153,7 @@ class Beat(Tagged, frozen=True, kw_only=True, tag="beat"):
         holds_model: Whether it has weights that the servers lack, which a replacement could get only from a checkpoint.
         since_exception: The time since an exception ended its training loop, if one has.
         fingerprints: The fingerprints of its first pushes, sent once. See `group/identical_batches.py`.
+        refuses_identical: Whether the job must fail if the fingerprints show workers that train on the same batches.
     """
 
     trains: bool = False
@@ -161,6 +162,7 @@ class Beat(Tagged, frozen=True, kw_only=True, tag="beat"):
     activity: Activity = Activity.BUSY
     since_exception: Seconds | None = None
     fingerprints: dict[str, list[float]] = {}
+    refuses_identical: bool = False
     report: Report | None = None
 
 
@@ -193,6 +195,7 @@ class Leave(Tagged, frozen=True, kw_only=True, tag="leave"):
 
     sequence: Count
     fingerprints: dict[str, list[float]] = {}
+    refuses_identical: bool = False
     report: Report | None = None
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.compression.copies import LazyDifference
 from kvstore.group.fingerprints import ATTEMPTS, KEYS, PushFingerprinter
-from kvstore.group.identical_batches import identical_batches_warning
+from kvstore.group.identical_batches import describe_identical
 from kvstore.values.dtypes import DTYPES
 
 NOISE = np.random.default_rng(0).standard_normal(100_000).astype(np.float32)
@@ -75,13 +75,13 @@ A, B, C, D = NOISE.reshape(4, -1)
     ],
 )
 def test_which_workers_are_identical(one, other, warns):
-    warning = identical_batches_warning({0: published(*one)[0], 3: published(*other)[0]})
+    warning = describe_identical({0: published(*one)[0], 3: published(*other)[0]})
     assert warning.startswith("workers 0, 3 sent identical updates") == warns
     assert ("share_data=True" in warning) == warns
 
 
 def test_fingerprints_of_different_lengths_do_not_match():
-    assert identical_batches_warning({0: {"w@1": [0.5], "w@2": [1.5]}, 1: {"w@1": [0.5], "w@2": []}}) == ""
+    assert describe_identical({0: {"w@1": [0.5], "w@2": [1.5]}, 1: {"w@1": [0.5], "w@2": []}}) == ""
 
 
 @pytest.mark.gpu

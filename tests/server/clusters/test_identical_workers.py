@@ -36,3 +36,18 @@ def test_a_job_that_ends_before_the_next_heartbeat_is_warned_too(make_cluster, c
         worker.leave()
     cluster.run_until(lambda: cluster.simulator.machine("scheduler").finished)
     assert caplog.text.count("workers 0, 1 sent identical updates") == 1
+
+
+@pytest.mark.parametrize("other", [A, B], ids=["same batches", "own batches"])
+def test_a_training_with_identical_workers_fails(make_cluster, caplog, other):
+    cluster = make_cluster(servers=1)
+    simulator = cluster.simulator
+    members = [simulator.machine(worker.name).member for worker in cluster.workers]
+    for member, own in zip(members, (A, other), strict=True):
+        member.refuses_identical = True
+        member.send_fingerprints(own)
+    cluster.run_until(lambda until=simulator.now + 15: simulator.now > until)
+
+    failure = "the job has failed: it lost worker 0, worker 1" if other is A else ""
+    assert simulator.machine("scheduler").failure == failure
+    assert ("set KVSTORE_ALLOW_SAME_BATCHES=1" in caplog.text) == (other is A)

@@ -11,7 +11,6 @@ This is everything that the bindings read privately from `datasets`. Other strea
 from __future__ import annotations
 
 import inspect
-import logging
 import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -20,8 +19,6 @@ from typing import Any
 from kvstore.errors import ParameterError
 from kvstore.validation import wrong_parameter
 from kvstore.wording import remedy, setting
-
-log = logging.getLogger("kvstore")
 
 _SPLIT_BY_FILES = "select samples by their files, or with filter"
 _BY_NODE = "split_dataset_by_node, which leaves each process only a part: remove it, since the job divides the data"
@@ -110,11 +107,6 @@ def _check_interleaving(dataset: Any) -> None:
                 f"interleave_datasets with stopping_strategy={iterable.stopping_strategy!r}, which would drop or "
                 f"repeat samples in each shard: use the strategy {_WHOLE_SOURCES!r}, or concatenate the sources"
             )
-    if interleaving:
-        log.warning(
-            "the sources of interleave_datasets alternate within each shard. If they differ in length, the rest of the "
-            "longer one follows in each shard, and not at the end of the epoch"
-        )
 
 
 def _shuffle_groups_files() -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Generator, Iterator
 from itertools import cycle, islice
@@ -16,18 +15,15 @@ from kvstore.errors import ConfigError
 if TYPE_CHECKING:
     from kvstore.bindings.torch.local_steps.data.shared_loader import DataSettings, SharedLoader
 
-log = logging.getLogger("kvstore")
 
 MAX_IDLE_ITERATIONS = 10**6
 """The number of skipped batches, or of empty passes, beyond which a loop is taken to be endless."""
 _CHECKED_STEPS = 4
 """The number of initial steps whose batches are counted against `accumulation_steps`."""
-_READ_UNTIL_THE_END = (
-    "Instead of calling next() a fixed number of times, read each step's batches with "
-    "`while batches := list(itertools.islice(iterator, accumulation_steps)):`"
-)
 END_OF_PASS = (
-    f"this pass over the shared data has ended, which can happen before len(loader) batches. {_READ_UNTIL_THE_END}"
+    "this pass over the shared data has ended, which can happen before len(loader) batches. Instead of calling next() "
+    "a fixed number of times, read each step's batches with "
+    "`while batches := list(itertools.islice(iterator, accumulation_steps)):`"
 )
 """The message of the `StopIteration`, which only a loop with a bare `next` sees."""
 
@@ -55,8 +51,6 @@ class PassTracker:
         self.drives_schedule = self.may_skip = False
         self._announced: int | None = None
         """The steps of a pass, according to a length that the script has read before training."""
-        self._estimates: set[int] = set()
-        """The lengths that the script has read before or during a pass."""
 
         self._until_epoch = math.inf  # The epoch at which the current pass ends.
         self._last_epoch_of_script: int | None = None
@@ -64,11 +58,10 @@ class PassTracker:
         # `_in_step` and `_in_pass` count the batches of the current step, and of the pass's completed steps.
         self._in_step = self._in_pass = self._empty_passes = 0
         self._first_sizes: list[int] = []  # The batches that each of the first steps had.
-        self._has_warned = self._has_warned_of_length = self._is_rest_of_pass = False
         samples.before_count = self._count_step
 
     def length(self) -> int:
-        """Return `len(loader)`: an estimate of the batches in one pass, which is recorded for later warnings.
+        """Return `len(loader)`: an estimate of the batches in one pass.
 
         Normally it is the job's steps per epoch, times the accumulation. Before training, a job whose length may vary
         and that drives the schedule returns at least one machine's whole epoch. At the end of a pass of varying length,
@@ -86,7 +79,6 @@ class PassTracker:
         elif self._may_vary and self._in_pass and (loader.is_done or loader.epoch >= self._until_epoch):
             return self._in_pass
 
-        self._estimates.add(steps * self._settings.accumulation_steps)
         return steps * self._settings.accumulation_steps
 
     @property
@@ -115,7 +107,7 @@ class PassTracker:
         """Yield the batches of one pass, up to the end of the current epoch or of the job, and return `END_OF_PASS`.
 
         A finished job gives an empty pass. After a checkpoint, the first step's batches are repeated for a script that
-        skips ahead. At its end, the pass warns if its length differs from one that the script has read.
+        skips ahead.
         """
         loader = self._loader
         if loader.is_done:
@@ -125,8 +117,6 @@ class PassTracker:
         self._until_epoch = self._end_of_pass()
         self._in_pass = 0
         self._in_step = 0
-        # With fixed shares, a resumed pass is shorter only as it would be without gradkv.
-        self._is_rest_of_pass = self._link.steps > 0 and not (loader.steps_taken or self._may_vary)
 
         batches = loader.batches(self._until_epoch)
         try:
@@ -137,7 +127,6 @@ class PassTracker:
                 yield batch
         finally:
             self._in_step = 0  # A script may look at some batches before it trains.
-            self._warn_of_other_length()
         return END_OF_PASS
 
     def _end_of_pass(self) -> float:
@@ -208,19 +197,8 @@ class PassTracker:
                 "`while not loader.is_done:` instead of its own count of steps"
             )
 
-    def before_first_backward(self) -> None:
-        """Warn if the loop has read several batches ahead, and passes may be shorter than the `len` that it has read.
-
-        Such a loop is not refused, since it may handle the end of a pass.
-        """
-        if self._in_step < 2 or self._announced is None:
-            return
-        if self._may_vary or self._steps_in_passes_of(self._announced) != self._loader.total_steps:
-            message = "this loop reads its batches ahead, but passes of this job may have fewer than len(loader)=%d. %s"
-            log.warning(message, self._announced * self._settings.accumulation_steps, _READ_UNTIL_THE_END)
-
     def _count_step(self) -> None:
-        """Add a completed step to the pass, check the batch count of the first steps, and warn if the job has grown.
+        """Add a completed step to the pass, and check the batch count of the first steps.
 
         In the last pass that the script is expected to make, each step count is also added to `limits`.
         """
@@ -232,7 +210,6 @@ class PassTracker:
 
         if self._until_epoch == self._last_epoch_of_script:
             self.limits.add(self._link.status.next_step)
-        self._warn_of_longer_job()
 
     def _check_size(self, size: int) -> None:
         """Raise `ConfigError` if a step of `size` batches shows that the loop does not use the declared accumulation.
@@ -255,34 +232,4 @@ class PassTracker:
                 f"the loop takes an optimizer step after every {size} batches, but the job expects {declared}: pass "
                 f"accumulation_steps={size} to share_data. Under accelerate, its default is the accelerator's "
                 "gradient_accumulation_steps"
-            )
-
-    def _warn_of_other_length(self) -> None:
-        """Warn once if a pass has run to its end, and its length differs from one that the script has read."""
-        loader = self._loader
-        other_lengths = self._estimates - {self._in_pass}
-        if self._has_warned_of_length or not (other_lengths and self._in_pass) or self._is_rest_of_pass:
-            return
-
-        if self._link.steps >= loader.total_steps or loader.epoch >= self._until_epoch:
-            self._has_warned_of_length = True
-            log.warning(
-                "this pass over the shared data had %d batches, but the script has read len(loader)=%d. If it uses "
-                "that for a mean, change `total / length` to `total / (index + 1)`. If it acts on the last batch, "
-                "move the body of `if index == length - 1:` after the loop. A progress bar needs no change",
-                self._in_pass,
-                max(other_lengths),
-            )
-
-    def _warn_of_longer_job(self) -> None:
-        """Warn once if the job now needs more steps than the `len(loader)` read before training implied."""
-        if self._has_warned or self._announced is None:
-            return
-        if (limit := self._steps_in_passes_of(self._announced)) < self._loader.total_steps:
-            self._has_warned = True
-            log.warning(
-                "len(loader) implied %d steps, but the job now needs %d. If the loop derives its last step or its "
-                "first epoch from that length, count the epochs from 0, and end with `if loader.is_done: break`",
-                limit,
-                self._loader.total_steps,
             )

@@ -6,7 +6,6 @@ a checkpoint changes the leader's reader in another way, and the other processes
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -20,10 +19,6 @@ from kvstore.errors import ConfigError
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.sampling.progress import ProgressPlan
 from kvstore.local_steps.sampling.reader import Order, SampleReader
-from kvstore.store import KVStore
-from kvstore.wording import remedy, setting
-
-log = logging.getLogger("kvstore")
 
 MAX_GROWING_STEPS = 20
 """The number of consecutive steps with a growing lead that shows a wrong `samples_per_step`.
@@ -253,20 +248,3 @@ class Samples:
             if self._ledger is None:
                 self._reader = msgspec.json.decode(reader_json, type=self._reader_type)
                 self.share = Fraction(share)
-
-
-def warn_if_elastic(store: KVStore) -> None:
-    """Warn that the job does not share its data, if it is elastic.
-
-    Call this at the first step of a script without an `ElasticSampler`. Only the lowest live rank warns, and only if it
-    began the job.
-    """
-    if store.checkpoints.elastic and store.rank == store.workers[0] and not store.replaces:
-        advice = remedy(
-            script="Pass share_data=True to a framework's LocalStepsCallback, or call local.share_data(loader), unless "
-            "each worker samples from all of the data with a seed of its own. Do not shard the data by rank and "
-            f"num_workers: num_workers counts all {store.num_workers} slots (--max-workers), so the shares of vacant "
-            "slots would stay unread",
-            command=f"Give each machine data or a data_seed of its own, or use {setting('share_data', True)}",
-        )
-        log.warning("this elastic job does not share its data. %s", advice)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Iterable, Iterator, Sized
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.data.stream import Stream, StreamSamples
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.local_steps.sampling.reader import Order
+from kvstore.terminal import inform
 from kvstore.validation import convert_value, wrong_parameter
 from torch.utils.data import (
     BatchSampler,
@@ -27,8 +27,6 @@ from torch.utils.data import (
     RandomSampler,
     SequentialSampler,
 )
-
-log = logging.getLogger("kvstore")
 
 _OWNER = "share_data"
 _DEFAULT_PREFETCH = 2
@@ -279,8 +277,8 @@ class SharedLoader:
     def batches(self, until_epoch: float = math.inf) -> Iterator[Any]:
         """Yield the batches of whole steps, until the job ends or reaches `until_epoch`.
 
-        If the loop takes no step after a divided accumulation, this yields the rest of the full one, warns, and stops
-        the division.
+        If the loop takes no step after a divided accumulation, this yields the rest of the full one, and stops the
+        division.
 
         The end is checked when the first batch of a step is requested, so `local.step()` must have been called by then.
         """
@@ -303,9 +301,9 @@ class SharedLoader:
                     yield next(batches)
 
     def _keep_accumulation(self, count: int) -> None:
-        """Stop dividing the accumulation, and warn that the loop took no step after `count` batches."""
+        """Stop dividing the accumulation, and tell the user that the loop took no step after `count` batches."""
         self._samples.keep_accumulation()
-        log.warning(
+        inform(
             "the training loop takes no optimizer step after %d of its %d accumulated batches, where the job expects "
             "one, so the machines do not divide the accumulation, and gain less. Step after loader.accumulation_steps "
             "batches, or use accelerator.accumulate",

@@ -28,12 +28,12 @@ _BATCH_SIZE = "the job's batch size"
 def job_batch_size(replica: Replica, link: WorkerLink, own: int) -> int:
     """Return the batch size by which the job counts batches: its checkpoint's, or else its first worker's.
 
-    This is a collective of all processes. The replica's leader warns if the result differs from `own`, this process's
+    This is a collective of all processes. The replica's leader logs if the result differs from `own`, this process's
     batch size.
     """
     size: int = replica.leader_value(link.run(lambda worker: _agree_on_batch_size(worker.kvstore, own)))
     if size != own and replica.position == 0:
-        log.warning(
+        log.debug(
             "the job reads its data in order, in batches of %d samples, which this machine regroups into batches of "
             "%d. If it matters which samples share a batch, give all machines the same batch size",
             size,

@@ -155,11 +155,11 @@ class StreamSamples(Samples):
     def loader_like(self, loader: DataLoader[Any]) -> DataLoader[Any]:
         """Return a loader of this process's items that batches and collates them as `loader` does.
 
-        It has no worker processes, and warns if `loader` has some.
+        It has no worker processes, even if `loader` has some.
         """
         if loader.num_workers and self._replica.position == 0:
             text = "share_data reads a stream in the training process, so the loader's num_workers=%d has no effect"
-            log.warning(text, loader.num_workers)
+            log.debug(text, loader.num_workers)
         return DataLoader(_Items(self), loader.batch_size, collate_fn=loader.collate_fn, pin_memory=loader.pin_memory)
 
     def items(self) -> Iterator[Any]:

@@ -187,6 +187,8 @@ def divisible(batch_size):
 
 @pytest.mark.parametrize("sizes", [(4, 8), (8, 3), (7, 1)])
 def test_a_sequential_order_allows_other_batch_sizes(make_job, caplog, sizes):
+    caplog.set_level("DEBUG", "kvstore")
+
     def work(store):
         local, loader = start(divisible(sizes[store.rank]), store, delay=1)
         return train(local, loader, 7) + train(local, loader)  # the second iterator begins within a batch

@@ -1,6 +1,5 @@
 """A shared loader in loops that count batches, steps and epochs themselves, in jobs of threads."""
 
-import re
 from collections import Counter
 from itertools import islice
 
@@ -82,18 +81,16 @@ def test_the_length_is_an_upper_bound_before_training_and_exact_after_a_pass(mak
         assert (loop.length, loop.lengths) == (length, [(ALONE // 2, ALONE // 2)] * 2)
 
 
-def test_a_limit_from_the_length_leaves_room_for_the_data_of_a_lost_worker(make_job, caplog):
+def test_a_limit_from_the_length_leaves_room_for_the_data_of_a_lost_worker(make_job):
     left, lost = with_lost_worker(make_job)
     assert left.seen + lost.seen == dict.fromkeys(range(SIZE), EPOCHS)
     assert [logged for logged, _ in left.lengths] == [true for _, true in left.lengths]
     assert str(left.store.participation.tally) == "192 samples trained, 192 asked for"
-    assert "len(loader) implied" not in caplog.text
-    assert caplog.text.count("had 36 batches, but the script has read len(loader)=48") == 1
 
 
-@pytest.mark.parametrize(("workers", "min_workers", "acted", "warned"), [(2, 0, 2, 0), (1, 1, 2, 0), (2, 1, 0, 2)])
+@pytest.mark.parametrize(("workers", "min_workers", "acted"), [(2, 0, 2), (1, 1, 2), (2, 1, 0)])
 @pytest.mark.costly
-def test_a_loop_that_reads_the_length_once_is_right_or_warned(make_job, caplog, workers, min_workers, acted, warned):
+def test_a_loop_that_reads_the_length_once_trains_on_all_data(make_job, workers, min_workers, acted):
     def train(store):
         loop = Loop(store, accumulation=1)
         last_batches = 0
@@ -105,8 +102,6 @@ def test_a_loop_that_reads_the_length_once_is_right_or_warned(make_job, caplog, 
         return loop.count, last_batches
 
     assert make_job(workers, min_workers=min_workers).parallel(train) == [(EPOCHS * ALONE // workers, acted)] * workers
-    assert caplog.text.count("len(loader)") == warned
-    assert len(re.findall(r"had 24 batches.*len\(loader\)=48.*`total / \(index \+ 1\)`", caplog.text)) == warned
 
 
 def test_a_loop_that_calls_next_for_the_length_is_told_what_to_write(make_job):
@@ -122,17 +117,10 @@ def test_a_loop_that_calls_next_for_the_length_is_told_what_to_write(make_job):
     assert make_job(2, min_workers=1).parallel(train) == [ALONE // 2] * 2
 
 
-def test_a_pass_that_the_script_leaves_or_resumes_gets_no_warning(make_job, caplog):
-    Loop(make_job(min_workers=1).stores[0]).train(until=5)
-    Loop(make_job().stores[0]).continuing(5).train()
-    assert "len(loader)" not in caplog.text
-
-
 def test_a_stop_at_a_limit_that_has_become_too_low_is_a_shortfall(make_job, caplog):
     left, _ = with_lost_worker(make_job, has_schedule=False)
     assert left.length == ALONE // 2, "the script may have derived a schedule from it"
     assert left.store.participation.tally.falls_short
-    assert caplog.text.count("len(loader) implied 24 steps, but the job now needs 44") == 1
     assert "the job has fallen short: its script stopped it early, with 112 samples trained" in caplog.text
 
 

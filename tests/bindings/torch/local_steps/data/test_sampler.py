@@ -156,6 +156,18 @@ def test_a_checkpoint_of_another_dataset_starts_the_sampler_anew(tmp_path, caplo
     assert "its epochs start from the beginning" in caplog.text
 
 
+def test_a_checkpoint_with_another_seed_is_refused(tmp_path):
+    def start(seed):
+        local = LocalSteps(torch.nn.Linear(1, 1), 4, kvstore.create("device"), optimizer=())
+        ElasticSampler(range(40), local, samples_per_step=1, seed=seed)
+        return local
+
+    start(1).save_checkpoint(tmp_path)
+    start(1).load_checkpoint(tmp_path)
+    with pytest.raises(kvstore.CheckpointError, match="shuffled with the seed 1, not 2"):
+        start(2).load_checkpoint(tmp_path)
+
+
 def test_a_new_iterator_continues_after_the_last_step():
     whole, interrupted = (Script(kvstore.create("device")) for _ in range(2))
     old, interrupted.batches = interrupted.train(6).batches, None

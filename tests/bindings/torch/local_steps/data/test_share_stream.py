@@ -236,12 +236,11 @@ def test_an_epoch_has_the_samples_of_the_whole_stream(make, tmp_path):
     assert Counter(script.ids()) == expected
 
 
-def test_interleaved_sources_of_equal_length_alternate(caplog):
+def test_interleaved_sources_of_equal_length_alternate():
     sources = [datasets.Dataset.from_dict({"id": range(first, 80, 2)}).to_iterable_dataset(4) for first in (0, 1)]
     stream = datasets.interleave_datasets(sources, stopping_strategy="all_exhausted_without_replacement")
     seen = alone(stream, batch_size=2, steps=40).train().seen
     assert sorted(seen.values()) == [batch["id"].tolist() for batch in DataLoader(stream, 2)]
-    assert caplog.text.count("alternate within each shard") == 1
 
 
 class WithoutShards(IterableDataset):
@@ -313,7 +312,21 @@ def test_machines_may_have_the_files_in_different_directories(make_job, tmp_path
     assert len(set(one.ids() + other.ids())) == 16
 
 
-def test_loader_workers_are_not_silently_ignored(caplog):
+def test_a_run_without_a_position_in_the_stream_continues_only_on_request(monkeypatch):
+    def restart():
+        local = LocalSteps(torch.nn.Linear(1, 1), EVERY, kvstore.create("device"), optimizer=())
+        local.share_data(DataLoader(plain(), 3, collate_fn=len), steps=5)
+        local.restart(2)
+        return local.steps
+
+    with pytest.raises(kvstore.CheckpointError, match="step 2 has no position in the shared stream"):
+        restart()
+    monkeypatch.setenv("KVSTORE_ALLOW_MISMATCH", "1")
+    assert restart() == 2
+
+
+def test_a_stream_is_read_without_loader_workers(caplog):
+    caplog.set_level("DEBUG", "kvstore")
     local = LocalSteps(torch.nn.Linear(1, 1), EVERY, kvstore.create("device"), optimizer=())
     loader = local.share_data(DataLoader(plain(), 3, num_workers=1, collate_fn=len), steps=5)
     assert next(iter(loader)) == 3 and caplog.text.count("num_workers=1 has no effect") == 1
