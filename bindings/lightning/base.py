@@ -6,7 +6,6 @@ It checks the strategy, counts steps, logs metrics, and keeps the callback's sta
 from __future__ import annotations
 
 import copy
-import logging
 import os
 import time
 import weakref
@@ -21,8 +20,6 @@ from kvstore.bindings.lightning.packages import Callback, is_instance
 from kvstore.bindings.torch.checkpoint.serialize import check_version
 from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.runtime.interrupts import count_as_uncaught
-
-log = logging.getLogger("kvstore")
 
 VERSION = 1
 """The format version of a callback's entry in `checkpoint['callbacks']`.
@@ -71,11 +68,10 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
         self._loaded: dict[str, Any] | None = None
         """The entry of a checkpoint that Lightning has read, until it is applied."""
         self._global_step = 0
-        self._frozen: list[tuple[str, Any]] = []
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state for a copy, as `ddp_spawn` makes one. A copy has the settings, but no part in a run."""
-        return vars(self) | {"_cycle": copy.copy(self._cycle), "_module": None, "_metrics": None, "_frozen": []}
+        return vars(self) | {"_cycle": copy.copy(self._cycle), "_module": None, "_metrics": None}
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Replace DDP's initial broadcast. Before `fit`, also reset the callback and check the Trainer.
@@ -124,10 +120,6 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
         if internals.has_comm_hook(trainer):
             raise ConfigError(f"{name} cannot be combined with DDPStrategy(ddp_comm_hook=...): remove one of them")
 
-    def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
-        """Record the parameters that are frozen when Lightning wraps the model, for `_warn_of_unfrozen`."""
-        self._frozen = [(name, tensor) for name, tensor in pl_module.named_parameters() if not tensor.requires_grad]
-
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Start the life cycle, apply the state of a loaded checkpoint, and begin measuring the metrics.
 
@@ -153,10 +145,9 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
         self._metrics = IntervalMetrics(self._cycle, time.monotonic())
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
-        """Apply any newly loaded checkpoint, and warn if a parameter has been unfrozen."""
+        """Apply any newly loaded checkpoint."""
         if self._module is not None:
             self._apply_loaded(trainer)  # A LearningRateFinder may restore a checkpoint in the middle of a run.
-            self._warn_of_unfrozen(trainer)
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         """Count a step if the batch ended with an optimizer step, and log the metrics if Lightning logs now."""
@@ -236,25 +227,6 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
             # Use the same step as `self.log` and Lightning's own monitors.
             for logger in trainer.loggers:
                 logger.log_metrics(metrics, step=internals.logging_step(trainer))
-
-    def _warn_of_unfrozen(self, trainer: Any) -> None:
-        """Warn once if a parameter was unfrozen after DDP wrapped the model, so that DDP does not average it.
-
-        The warning needs a DDP group of several processes. The record of frozen parameters is cleared in any case once
-        one is found unfrozen.
-        """
-        name = next((name for name, tensor in self._frozen if tensor.requires_grad), None)
-        if name is None:
-            return
-
-        self._frozen = []
-        if trainer.world_size > 1 and trainer.strategy.model.process_group.size() > 1:
-            log.warning(
-                "parameter %r was frozen when Lightning wrapped the model, so DDP does not average its gradient: "
-                "unfreeze it before a new call of fit(), or freeze it only in on_train_start and use "
-                "strategy='ddp_find_unused_parameters_true'",
-                name,
-            )
 
 
 def _own_tensors(trainer: Any, module: Any) -> set[int]:

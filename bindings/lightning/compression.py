@@ -9,12 +9,15 @@ from typing import Any
 from weakref import WeakSet
 
 from kvstore.bindings.frameworks.compressor import Compressor
+from kvstore.bindings.frameworks.data_default import check_default_dataset, explain_default
 from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
 from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.base import CommunicationCallback
+from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.torch.ddp.job.data import shard_loader
-from kvstore.bindings.torch.ddp.job.job import find_job, has_other_workers
+from kvstore.bindings.torch.ddp.job.job import find_job, has_other_workers, job_to_average_over
 from kvstore.compression.policy import AUTO
+from kvstore.errors import ConfigError
 
 _SHARDING_TRAINERS: WeakSet[Any] = WeakSet()
 """The Trainers whose loaders come from `_loader_of_job`."""
@@ -32,14 +35,17 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         exempt: One shell pattern or several, such as `"head.*"`. Parameters of the LightningModule whose names match
             are sent uncompressed. Default: ().
         share_data: Under `gradkv launch`, shard the training data over the processes of all machines. Lightning shards
-            it only within each machine. It changes nothing without `gradkv launch`. Default: False.
+            it only within each machine. Pass False if the script gives each machine its own data. It changes nothing
+            without `gradkv launch`. Default: None, which means True unless the Trainer resumes a training that did
+            not shard its data.
 
     Raises:
         ParameterError: A parameter of the codec is invalid, the codec needs servers, or (from `fit`) a pattern matches
             no parameter.
         UnknownNameError: The codec is not registered.
         NotSupportedError: (from `fit`) The strategy is not DDP.
-        ConfigError: (from `fit`) DDP has another communication hook.
+        ConfigError: (from `fit`) DDP has another communication hook, or a parameter is unfrozen after DDP has
+            wrapped the model.
 
     Example:
         import lightning.pytorch as pl
@@ -66,7 +72,7 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         compression_params: Mapping[str, Any] | str = AUTO,
         *,
         exempt: Sequence[str] | str = (),
-        share_data: bool = False,
+        share_data: bool | None = None,
     ) -> None:
         """Validate the codec and keep the settings. The hook is registered only when training starts."""
         super().__init__(Compressor(compression_params, exempt))
@@ -77,12 +83,42 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         """The name of this callback's entry in Lightning's checkpoints."""
         return "gradkv.CompressionCallback"
 
+    def _reset(self) -> None:
+        """Forget the current run, including how its data was sharded and which parameters were frozen."""
+        super()._reset()
+        self._has_sharded = False
+        self._frozen: list[tuple[str, Any]] = []
+        """The parameters that were frozen when Lightning wrapped the model in DDP, with their names."""
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the state for a copy, which has the settings but no parameters."""
+        return super().__getstate__() | {"_frozen": []}
+
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
-        """Check the Trainer. With `share_data` under `gradkv launch`, have its train loader sharded over the job."""
+        """Check the Trainer. Under `gradkv launch`, have its train loader sharded over the job, unless that is off."""
         super().setup(trainer, pl_module, stage)
-        if stage == "fit" and self._share_data and find_job() is not None and trainer not in _SHARDING_TRAINERS:
+        may_shard = stage == "fit" and self._share_data is not False
+        if may_shard and find_job() is not None and trainer not in _SHARDING_TRAINERS:
             internals.wrap_loader_preparation(trainer, partial(_loader_of_job, trainer))
             _SHARDING_TRAINERS.add(trainer)
+
+    def _shards_data(self) -> bool:
+        """Return whether the train loader is to be sharded over the job. Every process calls it."""
+        if self._share_data is not None or self._has_sharded:
+            return self._share_data is not False
+        saved = None if self._loaded is None else self._loaded["state"]
+        return job_to_average_over() is not None and not self._cycle.was_saved_unshared(saved)
+
+    def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
+        """Record the parameters that DDP leaves out, and refuse a `BackboneFinetuning` that would unfreeze them."""
+        if trainer.world_size == 1:
+            return
+
+        self._frozen = [(name, tensor) for name, tensor in pl_module.named_parameters() if not tensor.requires_grad]
+        for callback in trainer.callbacks if self._frozen else ():
+            is_finetuning = is_instance(callback, "BackboneFinetuning")
+            if is_finetuning and not 0 <= trainer.max_epochs <= callback.unfreeze_backbone_at_epoch:
+                raise _unfrozen_error("the backbone of BackboneFinetuning")
 
     def _trains_alone(self, trainer: Any) -> bool:
         """Return whether the Trainer has one process, and `gradkv launch` has no other workers."""
@@ -98,12 +134,16 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         if find_job() is not None:
             steps = trainer.estimated_stepping_batches
             accumulation_steps = trainer.accumulate_grad_batches
-            self._cycle.expect_run(trainer.global_step, steps, accumulation_steps, self._share_data)
+            self._cycle.expect_run(trainer.global_step, steps, accumulation_steps, self._has_sharded)
         return True
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
-        """On a machine without DDP, also give all machines the same weights before the first forward pass."""
+        """Refuse a newly unfrozen parameter. On a machine without DDP, first give all machines the same weights."""
         super().on_train_batch_start(trainer, pl_module, batch, batch_idx)
+        for name, tensor in self._frozen:
+            if tensor.requires_grad:
+                raise _unfrozen_error(f"parameter {name!r}")
+
         if self._stands_in_for_ddp:
             self._cycle.before_forward()
 
@@ -121,12 +161,27 @@ class CompressionCallback(CommunicationCallback[Compressor]):
 def _loader_of_job(trainer: Any, prepare: Callable[..., Any], loader: Any, shuffle: bool, mode: Any) -> Any:
     """Return `loader` as Lightning's `prepare` returns it, or sharded over the job.
 
-    It is sharded only for training under `gradkv launch`, and only if a `CompressionCallback` has `share_data`.
+    It is sharded only for training under `gradkv launch`, and only if a `CompressionCallback` shards the data.
     """
-    is_wanted = any(isinstance(each, CompressionCallback) and each._share_data for each in trainer.callbacks)
+    callback = next((each for each in trainer.callbacks if isinstance(each, CompressionCallback)), None)
     job = find_job()
-    if job is None or not is_wanted or mode != "train":
+    if job is None or callback is None or mode != "train" or not callback._shards_data():
         return prepare(loader, shuffle=shuffle, mode=mode)
+
     # As under DDP, the training data is always shuffled, with the seed of `seed_everything`.
     seed = int(os.environ.get("PL_GLOBAL_SEED", "0"))
-    return shard_loader(job, loader, seed, shuffle=not trainer.overfit_batches)
+    is_default = callback._share_data is None
+    callback._has_sharded = True
+    with explain_default(is_default):
+        if is_default:
+            check_default_dataset(getattr(loader, "dataset", None))
+        return shard_loader(job, loader, seed, shuffle=not trainer.overfit_batches)
+
+
+def _unfrozen_error(what: str) -> ConfigError:
+    """Return the error that DDP would not average the gradients of `what`, which is unfrozen too late."""
+    return ConfigError(
+        f"{what} was frozen when Lightning wrapped the model, so DDP would not average its gradient, and the ranks' "
+        "models would diverge: unfreeze it before a new call of fit(), or freeze it only in on_train_start and use "
+        "strategy='ddp_find_unused_parameters_true'"
+    )

@@ -7,8 +7,7 @@
 | `_sync_module_states` | replaced during `strategy.setup` | each evaluation broadcasts the model, and has no switch |
 | `_logger_connector.should_update_logs` | read | no hook says when Lightning logs |
 | `epoch_loop._batches_that_stepped` | read | it is the step of `self.log`, which `global_step` is not |
-| `Timer._interval`, `ModelCheckpoint._train_time_interval` | read | they do not show their arguments |
-| `ModelCheckpoint._every_n_train_steps` | read and set, if it exists | it does not show that argument either |
+| `ModelCheckpoint._every_n_train_steps` | read and set, if it exists | it does not show that argument |
 | `_signal_connector._slurm_sigusr_handler_fn` | wrapped | nothing else says that a signal has caused a save |
 | `fit_loop._should_accumulate` | read, on a machine with one device | no hook precedes unscaling and clipping |
 | `_data_connector._prepare_dataloader` | wrapped, to shard for compression | no hook changes the sampler |
@@ -19,6 +18,7 @@
 | `fit_loop.run` | wrapped | no hook runs if a checkpoint leaves nothing to train |
 | the loops' progress and restart flags | set | the step and the epoch have no setter |
 | `_data_connector._prepare_dataloader` | wrapped | `use_distributed_sampler=False` would affect validation too |
+| `epoch_loop.on_run_start` | wrapped, to resume within an epoch | Lightning restores no position in a loader |
 | `fit_loop._data_fetcher` | replaced | it reads ahead, or ends an epoch after a fixed number of batches |
 | `epoch_loop._num_ready_batches_reached` | wrapped | it also ends an epoch after that number |
 | the class `_DataLoaderIterDataFetcher` | recognized | nothing else says that `training_step` draws its batches |
@@ -66,8 +66,6 @@ _OF_TRAINER = (
     f"_signal_connector.{_SLURM_HANDLER}",
 )
 """The private members that `check` requires of the Trainer."""
-_OF_CALLBACKS = {"Timer": "_interval", "ModelCheckpoint": "_train_time_interval"}
-"""The private member that `check` requires of Lightning's own callbacks, by class name."""
 
 _in_slurm_handler: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
 """For each Trainer that `watch_slurm_signal` has patched: whether its handler is running."""
@@ -81,8 +79,6 @@ def check(trainer: Any) -> None:
     require(package, trainer, *_OF_TRAINER)
     if _is_ddp(trainer):
         require(package, trainer, *(f"strategy.{member}" for member in _OF_DDP))
-    for callback in trainer.callbacks:
-        require(package, callback, *(member for name, member in _OF_CALLBACKS.items() if is_instance(callback, name)))
 
 
 def check_version(trainer: Any, oldest: str, use: str) -> None:
@@ -182,19 +178,6 @@ def logs_now(trainer: Any) -> bool:
 def logging_step(trainer: Any) -> int:
     """Return the step under which `self.log` records values, which may differ from `global_step`."""
     return int(trainer.fit_loop.epoch_loop._batches_that_stepped)
-
-
-def stops_by_clock(callback: Any) -> bool:
-    """Return whether `callback` is a `Timer` with a duration that broadcasts its decision after every step."""
-    return is_instance(callback, "Timer") and callback.time_remaining() is not None and callback._interval == "step"
-
-
-def saves_by_clock(callback: Any) -> bool:
-    """Return whether `callback` is a `ModelCheckpoint` with a `train_time_interval`.
-
-    Such a callback broadcasts its decision after every step.
-    """
-    return is_instance(callback, "ModelCheckpoint") and callback._train_time_interval is not None
 
 
 def watch_slurm_signal(trainer: Any) -> None:
@@ -309,14 +292,32 @@ def has_nothing_to_train(trainer: Any) -> bool:
     return bool(trainer.fit_loop.skip)
 
 
-def keep_train_loader_whole(patches: Patches, trainer: Any) -> None:
-    """Keep Lightning's DistributedSampler out of the train loader. It then counts batches as in a single process."""
+def keep_train_loader_whole(patches: Patches, trainer: Any, condition: Callable[[Any], bool]) -> None:
+    """Keep Lightning's DistributedSampler out of a train loader for which `condition` holds.
+
+    Lightning then counts batches as in a single process.
+    """
 
     def prepare(method: Callable[..., Any], dataloader: Any, shuffle: bool, mode: Any) -> Any:
-        """Return a train loader unchanged, and any other loader as Lightning prepares it."""
-        return dataloader if mode == "train" else method(dataloader, shuffle=shuffle, mode=mode)
+        """Return such a train loader unchanged, and any other loader as Lightning prepares it."""
+        is_whole = mode == "train" and condition(dataloader)
+        return dataloader if is_whole else method(dataloader, shuffle=shuffle, mode=mode)
 
     patches.wrap(trainer._data_connector, "_prepare_dataloader", prepare)
+
+
+def skip_first_batches(patches: Patches, trainer: Any, count: int) -> None:
+    """Make the next epoch read `count` batches of the train loader, and discard them, before it trains."""
+
+    def on_run_start(method: Callable[[Any], None], fetcher: Any) -> None:
+        """Begin the epoch as Lightning does, and then skip the batches, once."""
+        nonlocal count
+        method(fetcher)
+        for _ in range(count):
+            next(fetcher, None)
+        count = 0
+
+    patches.wrap(trainer.fit_loop.epoch_loop, "on_run_start", on_run_start)
 
 
 def steps_take_iterator(trainer: Any) -> bool:

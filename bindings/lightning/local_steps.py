@@ -8,9 +8,10 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
+from kvstore.bindings.frameworks.data_default import explain_default
 from kvstore.bindings.frameworks.incomplete import first_checkpoint_loads
-from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
-from kvstore.bindings.frameworks.local_training import LocalTraining, warn_of_single_process
+from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec, warn_of_single_process
+from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.lightning import internals, shared_data
 from kvstore.bindings.lightning.base import CommunicationCallback, stateful_objects
@@ -22,6 +23,7 @@ from kvstore.bindings.lightning.stopping import check_same_end, last_step_of
 from kvstore.bindings.torch.checkpoint.gather import equalize
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps import LocalSteps
+from kvstore.bindings.torch.local_steps.data.fixed_shards import refuse_fixed_shards
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.compression.policy import AUTO
@@ -49,10 +51,12 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         sync_every: The number of optimizer steps between rounds, or "auto" for the shortest round whose communication
             can overlap with training. With manual optimization, each batch counts as one step. Default: 100.
         share_data: True divides the train loader's data among the workers that are present. `max_epochs` or `max_steps`
-            then ends the whole job, and the schedulers follow its progress. Default: False.
+            then ends the whole job, and the schedulers follow its progress. Pass False if the script gives each machine
+            its own data. Default: None, which means True if the job has several workers with a Trainer each, as under
+            `gradkv launch`.
         divide_accumulation: True lets the machines divide `accumulate_grad_batches` among them, and `max_steps` then
-            measures one machine's data. It needs `share_data`. Default: None, which means True with `share_data`,
-            `sync_every="auto"` and `max_epochs`.
+            measures one machine's data. It needs `share_data=True`. Default: None, which means True with shared
+            data, `sync_every="auto"` and `max_epochs`.
         replica_size: The number of processes in a replica. Default: None, which makes each machine a replica, or each
             process if the job has a single machine.
         compression_params: The codec for the rounds: its name, or a mapping with its `type` and parameters. None sends
@@ -107,7 +111,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         self,
         sync_every: Interval = 100,
         *,
-        share_data: bool = False,
+        share_data: bool | None = None,
         divide_accumulation: bool | None = None,
         replica_size: int | None = None,
         compression_params: Mapping[str, Any] | str | None = AUTO,
@@ -122,7 +126,6 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         if "kvstore" in settings:
             raise refused("kvstore", repr(settings["kvstore"]), "no value under Lightning: the callback joins the job")
         super().__init__(LocalTraining(settings_among(locals()) | settings, Interface.LIGHTNING))
-        self._shares_data = self._cycle.settings.share_data
         self._divides = self._cycle.settings.divide_accumulation
 
     @property
@@ -144,6 +147,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         """Forget the current run, including its patches, its progress and the state of its checkpoint."""
         super()._reset()
         self._patches = Patches()
+        self._shares_data = self._cycle.settings.share_data
+        """Whether this run divides its data among the workers, or None until the job has decided."""
         self._progress: JobProgress | None = None
         self._initial_state: OptimizerState | None = None
         """The optimizers' state from before Lightning restored a checkpoint.
@@ -171,16 +176,26 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
         if self._shares_data:
             shared_data.check(trainer)
-            internals.keep_train_loader_whole(self._patches, trainer)
+        if self._shares_data or (self._shares_data is None and _has_scheduler()):
+            internals.keep_train_loader_whole(self._patches, trainer, partial(self._decide_on_data, trainer))
         if _has_scheduler():
             internals.if_nothing_to_train(
                 self._patches, trainer, lambda: self._join_after_finished_checkpoint(trainer, pl_module)
             )
             internals.skip_truncated_checkpoint(self._patches, trainer, partial(setattr, self, "_truncated"))
 
+    def _decide_on_data(self, trainer: Any, loader: Any) -> bool:
+        """Return whether this run divides its data. Without a setting, the first call in a `fit` is a collective."""
+        if self._shares_data is None:
+            saved = None if self._loaded is None else self._loaded["state"]
+            self._shares_data = _has_scheduler() and shared_data.is_default(self._cycle, trainer, loader, saved)
+            if self._shares_data:
+                with explain_default(True):
+                    shared_data.check(trainer)
+        return self._shares_data
+
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         """If a checkpoint is being loaded, copy the optimizers' state before Lightning overwrites it."""
-        super().on_fit_start(trainer, pl_module)
         if self._loaded is not None:
             self._initial_state = OptimizerState(trainer)
 
@@ -210,9 +225,9 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             return False
 
         _check(trainer)
-        if self._shares_data and trainer.global_step and self._loaded is None:
+        if self._decide_on_data(trainer, trainer.train_dataloader) and trainer.global_step and self._loaded is None:
             raise ConfigError(
-                f"this Trainer is at step {trainer.global_step}, but with share_data=True only a checkpoint tells "
+                f"this Trainer is at step {trainer.global_step}, but with shared data only a checkpoint tells "
                 "which samples are left: pass ckpt_path, or create a new Trainer"
             )
 
@@ -228,6 +243,9 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
         cycle.handle.add_hyperparameters({"gradient_clip_val": trainer.gradient_clip_val or 0})
         if self._has_separate_replicas and not self._shares_data:
+            # Lightning has begun its pass over the loader already, so `LocalSteps` would not see that.
+            size = cycle.local.replica_size
+            cycle.handle.in_leader(lambda store: refuse_fixed_shards(trainer.train_dataloader, store, size))
             check_same_end(trainer, cycle)
 
         self._enter_job(trainer)
@@ -264,7 +282,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
         cycle.register(stateful_objects(trainer))
         if self._shares_data:
-            shared_data.share(cycle, trainer, self._patches, batch_steps(trainer), self._divides)
+            with explain_default(cycle.settings.share_data is None):
+                shared_data.share(cycle, trainer, self._patches, batch_steps(trainer), self._divides)
 
         # A periodic checkpoint has this callback's state already.
         saved_state = cycle.include_framework_state(partial(internals.without_callback, self, save_state, trainer))
@@ -284,7 +303,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             if is_at_jobs_step:
                 restored_state.restore()
             # A checkpoint without our state restarts the count of rounds, unless the job's step is all that is shared.
-            needs_step = self._shares_data or self._has_separate_replicas
+            needs_step = bool(self._shares_data) or self._has_separate_replicas
             cycle.restore_dict(None if loaded is None else loaded["state"], step if needs_step else 0)
 
             # The optimizers have the first replica's rates now, but the schedulers do not.
@@ -308,7 +327,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
                 self._progress.take_over()
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
-        """Apply a newly loaded checkpoint and warn of unfrozen parameters, as the base class does, then begin the step.
+        """Apply a newly loaded checkpoint, as the base class does, then begin the step.
 
         During a run, it calls the life cycle's `begin_step`, which updates the state for periodic checkpoints and seeds
         the generators.
@@ -441,10 +460,7 @@ def _is_last_epoch(trainer: Any) -> bool:
 
 
 def _check(trainer: Any) -> None:
-    """Refuse or warn of Trainer options that would make replicas communicate in every step.
-
-    `sync_batchnorm` and communicating optimizers raise errors. Callbacks that stop or save by the clock get a warning.
-    """
+    """Refuse `sync_batchnorm` and communicating optimizers, which would make replicas communicate in every step."""
     if internals.syncs_batchnorm(trainer):
         raise ConfigError(
             "Trainer(sync_batchnorm=True) exchanges statistics among all ranks in every step, which defeats local "
@@ -457,19 +473,3 @@ def _check(trainer: Any) -> None:
                 f"{type(optimizer).__name__} communicates among all ranks, but LocalStepsCallback needs an "
                 f"independent optimizer for each replica: return a plain optimizer from configure_optimizers"
             )
-
-    for callback in trainer.callbacks if trainer.is_global_zero else ():
-        if internals.stops_by_clock(callback):
-            _warn_of_clock("max_time", "max_steps, or Timer(duration, interval='epoch')")
-        if internals.saves_by_clock(callback):
-            _warn_of_clock("train_time_interval", "every_n_train_steps")
-
-
-def _warn_of_clock(option: str, alternative: str) -> None:
-    """Warn that the time-based `option` needs a broadcast in every step, and suggest `alternative`."""
-    log.warning(
-        "with %s, Lightning broadcasts from rank 0 after every step, so each local step waits for the network's "
-        "latency: on a slow network use %s",
-        option,
-        alternative,
-    )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable
 from typing import Any
@@ -16,7 +15,8 @@ from kvstore.bindings.torch.local_steps.binding import handle_of
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.errors import ConfigError
 
-log = logging.getLogger("kvstore")
+_OBSERVED_STEPS = 2
+"""A scheduler that advances in this many first steps is taken to step in every batch."""
 
 
 class JobProgress:
@@ -46,6 +46,8 @@ class JobProgress:
         self._accumulation: int = trainer.accumulate_grad_batches
         self._positions: dict[Any, Callable[[], int]] = {}
         """For each scheduler that the job sets, a function that returns the steps it should have taken."""
+        self._manual_positions: dict[Any, list[int]] = {}
+        """For each scheduler that the script steps itself, its position before and after each of the first steps."""
 
         # Keep stragglers from skipping the steps at which Lightning saves or validates.
         if loader is not None and loader.divides_accumulation:
@@ -78,7 +80,7 @@ class JobProgress:
     def begin_at_jobs_count(self) -> None:
         """Begin the run at the job's step and epoch, whatever Lightning has restored.
 
-        Without shared data, it warns if that step is in the middle of an epoch.
+        Without shared data, the first epoch skips the batches that precede that step.
         """
         self.take_over()
         internals.forget_restart(self._trainer)
@@ -87,12 +89,7 @@ class JobProgress:
         internals.set_epoch(self._trainer, self._epoch(), is_in_epoch=False)
 
         if self._loader is None and (steps_into_epoch := self._step % (steps_per_epoch(self._trainer) or math.inf)):
-            log.warning(
-                "the job continues %d steps into an epoch, but Lightning starts the train loader from its beginning, "
-                "so this epoch repeats some samples and misses others. With share_data=True, the job keeps its "
-                "position in the data",
-                steps_into_epoch,
-            )
+            internals.skip_first_batches(self._patches, self._trainer, int(steps_into_epoch) * self._accumulation)
 
     def take_over(self) -> None:
         """Let the job's count drive the Trainer from now on, and set the schedulers to the job's position.
@@ -138,6 +135,7 @@ class JobProgress:
             if trainer.check_val_every_n_epoch is not None and trainer.val_check_batch is not None:
                 # Validate now, although Lightning has counted fewer batches.
                 internals.validate_every(trainer, math.inf)
+        self._check_manual_schedulers()
 
     def before_epoch(self) -> None:
         """Restore the validation interval, and with shared data and `max_epochs` install the job's estimates once."""
@@ -229,13 +227,23 @@ class JobProgress:
             return lambda: self._epoch() // config.frequency
 
         # 'epoch' is the default interval, so it does not say when the script steps the scheduler.
-        if stretches:
-            log.warning(
-                "the script steps its %s itself, so that schedule may not end with the job: if it steps in every "
-                "batch, return it from configure_optimizers with 'interval': 'step'",
-                type(config.scheduler).__name__,
-            )
+        if stretches and self._local.num_replicas > 1:
+            self._manual_positions[config.scheduler] = [config.scheduler.last_epoch]
         return None
+
+    def _check_manual_schedulers(self) -> None:
+        """Raise ConfigError if the script has stepped a scheduler in each of its first steps within an epoch.
+
+        Such a schedule counts one machine's steps, of which the job takes only a part.
+        """
+        for scheduler, positions in self._manual_positions.items():
+            if len(positions) <= _OBSERVED_STEPS and not self._trainer.is_last_batch:
+                positions.append(scheduler.last_epoch)
+                if len(set(positions)) > _OBSERVED_STEPS:
+                    raise ConfigError(
+                        f"the script steps its {type(scheduler).__name__} in every batch, so that schedule would not "
+                        "end with the job: return it from configure_optimizers with 'interval': 'step'"
+                    )
 
     def _set_schedulers(self) -> None:
         """Set each scheduler whose position is known to that position, and have `LocalSteps` keep it there."""

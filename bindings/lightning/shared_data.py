@@ -1,13 +1,17 @@
-"""`share_data=True`: Lightning's training loop reads the job's batches, and not those of its own loader."""
+"""Shared data: Lightning's training loop reads the job's batches, and not those of its own loader."""
 
 from __future__ import annotations
 
+import fnmatch
 import math
-from collections.abc import Iterator
+import tempfile
+from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 from torch.utils.data import DataLoader, DistributedSampler
 
+from kvstore.bindings.frameworks.data_default import check_default_dataset, shares_by_default
 from kvstore.bindings.frameworks.intervals import counted_from
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.patches import Patches
@@ -15,6 +19,9 @@ from kvstore.bindings.frameworks.step_limit import explain_step_limit
 from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
+from kvstore.bindings.torch.communication.launched import worker_name
+from kvstore.bindings.torch.communication.store import open_store
+from kvstore.bindings.torch.local_steps.checkpoint.file_names import file_of
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.errors import ConfigError
 
@@ -58,6 +65,32 @@ class Fetcher:
     def teardown(self) -> None:
         """Drop the iterator, which ends the loader's worker processes."""
         self._batches = iter(())
+
+
+def is_default(cycle: LocalTraining, trainer: Any, loader: Any, saved: Mapping[str, Any] | None) -> bool:
+    """Return whether a launched job divides the data of a Trainer with `share_data=None`. All its processes call it.
+
+    It does not if the Trainer spans the job, or if the script shards `loader` over the job itself. Otherwise this joins
+    the job to decide. `saved` is the state of local steps in the checkpoint that Lightning has read, if any.
+    """
+    strategy = trainer.strategy
+    worker = worker_name()
+    is_one_worker = strategy.reduce_boolean_decision(strategy.broadcast(worker) == worker and worker is not None)
+    if trainer.world_size > 1 and not is_one_worker:
+        return False
+
+    shares = False
+    if trainer.is_global_zero:
+        with tempfile.TemporaryDirectory(prefix="framework_checkpoint.") as folder:
+            # One process's file tells how the checkpoint's job has read its data.
+            files = {} if saved is None else saved.get("files", {})
+            for name in fnmatch.filter(sorted(files), file_of(Path(), "[0-9]*", 0).name)[:1]:
+                files[name].cpu().numpy().tofile(Path(folder, Path(name).name))
+            shares = shares_by_default(open_store(cycle.settings.kvstore), Path(folder))
+
+    sampler = getattr(loader, "sampler", None)
+    has_own_shards = isinstance(sampler, DistributedSampler) and sampler.num_replicas > trainer.world_size
+    return bool(strategy.broadcast(shares and not has_own_shards))
 
 
 def check(trainer: Any) -> None:
@@ -105,6 +138,8 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
     if not isinstance(loader, DataLoader):
         remedy = "train on one torch.utils.data.DataLoader; ConcatDataset and StackDataset combine datasets"
         raise _refused(f"a train loader of type {type(loader).__name__}", remedy)
+    if cycle.settings.share_data is None:
+        check_default_dataset(loader.dataset)
 
     # With a `DistributedSampler`, `estimated_stepping_batches` would depend on the machine.
     if isinstance(loader.sampler, DistributedSampler):
@@ -133,5 +168,5 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
 
 
 def _refused(what: str, remedy: str) -> ConfigError:
-    """Return the error that `share_data=True` cannot be combined with `what`."""
-    return ConfigError(f"LocalStepsCallback(share_data=True) cannot be combined with {what}: {remedy}")
+    """Return the error that shared data cannot be combined with `what`."""
+    return ConfigError(f"shared data (share_data=True) cannot be combined with {what}: {remedy}")

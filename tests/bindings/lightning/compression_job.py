@@ -7,7 +7,7 @@ import torch
 from harness import FOLDER, Net, Recorder, check_one_trained_model, fit, held_out_loss, run_checks, warns
 
 from kvstore.bindings.lightning import CompressionCallback
-from kvstore.errors import ParameterError
+from kvstore.errors import ConfigError, ParameterError
 
 
 def with_error_feedback():
@@ -54,8 +54,19 @@ def check_resuming_is_exact_with_other_optimizers_and_precisions():
 
 def check_unusual_models_end_equal_on_all_ranks():
     life_cycles.models(CompressionCallback)
-    with warns("'backbone.0.weight' was frozen when Lightning wrapped the model"):
+
+
+def check_a_parameter_that_ddp_would_not_average_is_refused():
+    with pytest.raises(ConfigError, match="the backbone of BackboneFinetuning was frozen when Lightning wrapped"):
         fit(CompressionCallback(), pl.callbacks.BackboneFinetuning(1), max_epochs=2, batches=2)
+    check_one_trained_model(fit(CompressionCallback(), pl.callbacks.BackboneFinetuning(2), max_epochs=2, batches=2))
+
+    toggle = pl.callbacks.LambdaCallback(
+        setup=lambda trainer, net, stage: net.backbone.requires_grad_(False),
+        on_train_epoch_end=lambda trainer, net: net.backbone.requires_grad_(True),
+    )
+    with pytest.raises(ConfigError, match=r"parameter 'backbone\.0\.weight' was frozen"):
+        fit(CompressionCallback(), toggle, max_epochs=2, batches=2)
 
 
 def check_other_stages_leave_training_unchanged():

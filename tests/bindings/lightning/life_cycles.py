@@ -249,7 +249,7 @@ def refusals(make):
 
 
 def changed_lightning(make):
-    trainer = make_trainer([checkpoints := saver("changed")], max_steps=1)
+    trainer = make_trainer([saver("changed")], max_steps=1)
     members = [
         (type(trainer.fit_loop.epoch_loop), "_num_ready_batches_reached"),
         (type(trainer._signal_connector), "_slurm_sigusr_handler_fn"),
@@ -261,9 +261,6 @@ def changed_lightning(make):
             patch.delattr(owner, member)
             with pytest.raises(NotSupportedError, match=rf"Trainer\..*\.{member}, which is {version}"):
                 make().setup(trainer, Net(), "fit")
-    del checkpoints._train_time_interval
-    with pytest.raises(NotSupportedError, match=rf"ModelCheckpoint\._train_time_interval, which is {version}"):
-        make().setup(trainer, Net(), "fit")
 
 
 def a_deleted_trainer_is_freed(make):

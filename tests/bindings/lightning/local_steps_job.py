@@ -209,11 +209,6 @@ def check_an_earlier_trainer_still_saves_its_model():
     assert torch.equal(saved_weights(FOLDER / "earlier.ckpt"), earlier.weights)
 
 
-def check_a_broadcast_in_every_step_is_reported():
-    with warns("with max_time"):
-        fit(make(), max_steps=1, max_time=timedelta(hours=1))
-
-
 def check_the_tuner_and_weight_averaging_work():
     life_cycles.tuner(uncompressed)
     life_cycles.weight_averaging(make)

@@ -16,6 +16,7 @@ pytestmark = [
 SCRIPT = str(Path(__file__).with_name("machine.py"))
 SIZE = 120
 SHARED = {"callback": {"share_data": True}}
+OWN = {"callback": {"share_data": False}}
 TWO = "-n 2 --remote-workers 1"
 
 
@@ -100,8 +101,16 @@ def test_a_larger_machine_joins_and_the_job_ends_with_its_epochs(job):
     assert Path("other", f"{first['end'][1]}.ckpt").exists()
 
 
+def test_the_data_is_divided_by_default(job):
+    job.launch(TWO, 1, trainer={"max_epochs": 1})
+    job.join(2, trainer={"max_epochs": 1})
+    first, other = job.finish()
+    seen = [sample for report in first + other for row in report["steps"] for sample in row["samples"]]
+    assert sorted(seen) == list(range(SIZE))
+
+
 def test_a_joiner_without_shared_data_takes_the_jobs_step_and_epoch(job):
-    options = {"trainer": {"max_epochs": 4}, "interval": "epoch"}
+    options = OWN | {"trainer": {"max_epochs": 4}, "interval": "epoch"}
     job.launch("-n 1 --max-workers 2", 1, waits_at=34, **options)
     job.launcher.expect("waits for a joiner")
     job.join(1, joins=True, **options)
@@ -136,7 +145,7 @@ def test_the_first_machines_checkpoint_decides_where_all_resume(job):
 
 
 def test_manual_optimization_and_weight_averaging_resume_on_a_machine_without_a_checkpoint(job):
-    options = {"manual": True, "averages": True, "trainer": {"max_epochs": 2}}
+    options = OWN | {"manual": True, "averages": True, "trainer": {"max_epochs": 2}}
     job.launch(TWO, 1, **options)
     job.join(1, **options)
     job.finish()
@@ -169,7 +178,7 @@ def test_a_periodic_checkpoint_resumes(job, share_data):
 
 @pytest.mark.parametrize("flags", [TWO, f"{TWO} --max-workers 3"])
 def test_early_stopping_on_one_machine_stops_all_at_the_next_round(job, flags):
-    options = {"trainer": {"max_steps": 60, "val_check_interval": 5}}
+    options = OWN | {"trainer": {"max_steps": 60, "val_check_interval": 5}}
     job.launch(flags, 1, improves=True, **options)
     job.join(2, improves=False, **options)
     (first,), _ = job.finish()
@@ -187,8 +196,8 @@ def test_replicas_may_take_different_numbers_of_steps(job, monkeypatch):
 
 
 def test_epochs_of_different_lengths_are_refused(job):
-    job.launch(TWO, 1, trainer={"max_epochs": 1})
-    job.join(2, trainer={"max_epochs": 1})
+    job.launch(TWO, 1, trainer={"max_epochs": 1}, **OWN)
+    job.join(2, trainer={"max_epochs": 1}, **OWN)
     job.launcher.expect("would stop at step 30, .* pass share_data=True")
     job.fail()
     assert not Path("started").exists()

@@ -3,7 +3,6 @@
 import dataclasses
 import signal
 import sys
-from datetime import timedelta
 from importlib.util import find_spec
 from types import SimpleNamespace
 
@@ -19,7 +18,7 @@ from tests.kvstore.conftest import wait_for_snapshot
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from torch.optim.lr_scheduler import ExponentialLR, ReduceLROnPlateau  # noqa: E402
-from torch.utils.data import BatchSampler, DataLoader, SequentialSampler  # noqa: E402
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, SequentialSampler  # noqa: E402
 
 pytestmark = [
     pytest.mark.slow,
@@ -28,6 +27,7 @@ pytestmark = [
 ]
 DATA = range(8)
 LOADER = DataLoader(DATA, 2)
+ELASTIC = {"workers": 2, "max_workers": 2, "initial_workers": 1, "min_workers": 1}
 
 
 @pytest.fixture
@@ -154,18 +154,28 @@ def test_a_plateau_scheduler_follows_its_metric_with_shared_data(fit, make_callb
     assert net.sgd.param_groups[0]["lr"] == 0.25
 
 
-def test_a_script_that_steps_its_scheduler_is_told_to_give_the_interval(fit, make_callback, net_class, caplog):
-    net = net_class()
+@pytest.mark.parametrize("in_every_batch", [False, True])
+def test_a_script_may_step_its_scheduler_only_by_epochs(fit, make_callback, net_class, in_every_batch):
+    class Manual(net_class):
+        def training_step(self, batch, batch_idx):
+            if in_every_batch or batch_idx == 3:
+                self.lr_schedulers().step()
+
+    net, callback = Manual(), make_callback(ELASTIC, share_data=True)
     net.automatic_optimization = False
-    fit(net, make_callback(share_data=True), max_epochs=2)
-    assert "the script steps its ExponentialLR itself" in caplog.text
-    assert net.sgd.param_groups[0]["lr"] == 1
+    if in_every_batch:
+        with pytest.raises(ConfigError, match=r"steps its ExponentialLR in every batch.*'interval': 'step'"):
+            fit(net, callback, max_epochs=2)
+    else:
+        fit(net, callback, max_epochs=2)
+        assert net.sgd.param_groups[0]["lr"] == 0.25
 
 
-def test_checkpoints_by_the_clock_get_a_warning(pl, fit, make_callback, net_class, caplog):
-    hourly = pl.callbacks.ModelCheckpoint(train_time_interval=timedelta(hours=1))
-    fit(net_class(), make_callback(), hourly, max_steps=1, enable_checkpointing=True)
-    assert "with train_time_interval, Lightning broadcasts from rank 0 after every step" in caplog.text
+def test_an_elastic_job_refuses_a_sampler_for_all_its_slots(fit, make_callback, net_class):
+    net, loader = net_class(), DataLoader(DATA, 2, sampler=DistributedSampler(DATA, 2, 0))
+    with pytest.raises(ConfigError, match="one of 2 fixed shards"):
+        fit(net, make_callback(ELASTIC), loader=loader, max_epochs=1)
+    assert net.batches == []
 
 
 def test_uneven_steps_need_max_steps_if_the_loader_has_no_length(fit, make_callback, net_class):
@@ -247,10 +257,10 @@ def test_a_periodic_checkpoint_serves_only_its_own_fit(fit, make_callback, net_c
     assert (second.batches, second.weight.item()) == (plain.batches, plain.weight.item())
 
 
-@pytest.mark.parametrize(("step", "warns"), [(4, False), (6, True)])
+@pytest.mark.parametrize("step", [4, 6])
 @pytest.mark.costly
-def test_an_exception_is_noted_and_a_resume_within_an_epoch_of_own_data_warns(
-    step, warns, fit, make_callback, net_class, tmp_path, caplog
+def test_an_exception_is_noted_and_a_resume_within_an_epoch_of_own_data_skips_the_trained_batches(
+    step, fit, make_callback, net_class, tmp_path
 ):
     class Failing(net_class):
         def training_step(self, batch):
@@ -263,5 +273,5 @@ def test_an_exception_is_noted_and_a_resume_within_an_epoch_of_own_data_warns(
     with pytest.raises(ZeroDivisionError):
         fit(Failing(), callback, max_epochs=3)
     assert callback.local.kvstore.participation.raised_at is not None
-    fit(net_class(), make_callback({"resume": resume_text(latest_whole(tmp_path))}), max_epochs=3)
-    assert ("steps into an epoch, but Lightning starts the train loader from its beginning" in caplog.text) == warns
+    fit(resumed := net_class(), make_callback({"resume": resume_text(latest_whole(tmp_path))}), max_epochs=3)
+    assert resumed.batches == (3 * [batch.tolist() for batch in LOADER])[step:]

@@ -132,3 +132,12 @@ def test_a_machine_returns_to_the_running_job(fit, make_job, tmp_path, rank):
     results = in_threads(machine, list(job.stores))
     steps, weight = results[rank]
     assert (steps[0], weight) == (6, results[1 - rank][1])
+
+
+@pytest.mark.parametrize("share_data", [True, False])
+def test_by_default_a_resumed_job_reads_its_data_as_it_did(fit, make_job, share_data):
+    in_threads(lambda store: fit(store, action=fail_at(5), share_data=share_data), make_job(2).stores)
+    stores = make_job(2).stores
+    first, second = in_threads(lambda store: fit(store, share_data=None), stores)
+    assert first == second and first[0] == list(range(4, STEPS))
+    assert bool(stores[0].checkpoints.library_state.ledger) == share_data
