@@ -125,8 +125,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         checkpoint_every: the rounds between checkpoints; 0 chooses an interval by the model's size.
         checkpoint_upload_rate: the MB/s at which the checkpoint directory uploads files in the background, or 0 if it
             has stored a file once that is closed. Default: 5 on a FUSE mount that may have a write cache, else 0.
-        resume: a checkpoint directory or saved file to resume from. The supervisor replaces it by the checkpoint it
-            chose.
+        resume: a checkpoint directory or saved file to resume from, even with other initial weights or data. The
+            supervisor replaces it by the checkpoint it chose.
         local_checkpoints: with local steps, a worker of `gradkv join` keeps a copy of the job's checkpoints on its own
             disk, from which its machine can take over the job.
         max_restarts: how many failures the supervisor recovers from. Default: 0, but 10 under Ray.
@@ -266,9 +266,21 @@ STATE_DIR = "KVSTORE_STATE_DIR"
 """The variable that names a machine's state directory. No launcher passes it on to another machine."""
 ALLOW_MISMATCH = "KVSTORE_ALLOW_MISMATCH"
 """The variable that turns the error about a worker's different model or data into a warning."""
-OTHER_VARIABLES = ("KVSTORE_KERNELS", "KVSTORE_THREADS", "KVSTORE_TOKEN", STATE_DIR, ALLOW_MISMATCH)
+ALLOW_SAME_BATCHES = "KVSTORE_ALLOW_SAME_BATCHES"
+"""The variable that lets workers train on the same batches, as a benchmark or a test may."""
+OTHER_VARIABLES = (
+    "KVSTORE_KERNELS",
+    "KVSTORE_THREADS",
+    "KVSTORE_TOKEN",
+    "KVSTORE_DASHBOARD_TOKEN",
+    STATE_DIR,
+    ALLOW_MISMATCH,
+    ALLOW_SAME_BATCHES,
+)
 """The valid `KVSTORE_` variables that are not fields of `Config`."""
 GOSSIP_PREFIX = "KVSTORE_GOSSIP_"
+_OF_KUBERNETES = re.compile(r"_SERVICE_(HOST|PORT)|_PORT(_[0-9]|$)")
+"""Matches the variables that Kubernetes sets for each service, whose name may begin with kvstore."""
 REQUIRED = ("root_uri", "root_port", "num_workers", "num_servers")
 """The settings without which a process cannot join a job with servers."""
 REQUIRED_FOR_GOSSIP = REQUIRED[:3]
@@ -324,12 +336,11 @@ def read_config(
 
     Raises:
         ConfigError: Required settings are missing. The message lists each with its variable, and the launch command.
-            Or `refuse_snapshot_variables` has found a variable.
+            Or a variable is misspelled.
         ParameterError: A value is malformed or out of range.
     """
     environment = os.environ if environment is None else environment
-    refuse_snapshot_variables(environment)
-    _warn_of_unknown(environment)
+    refuse_misspelled_variables(environment)
 
     # A blank variable counts as unset, except that a secret may consist of whitespace.
     values: dict[str, object] = {
@@ -383,27 +394,26 @@ def role_in(environment: Mapping[str, str]) -> str:
     return environment.get(ENVIRONMENT["role"], "").strip().lower()
 
 
-def refuse_snapshot_variables(environment: Mapping[str, str]) -> None:
-    """Raise ConfigError if a checkpoint variable is set with SNAPSHOT in place of CHECKPOINT.
+def refuse_misspelled_variables(environment: Mapping[str, str]) -> None:
+    """Raise ConfigError for an unknown KVSTORE_ variable that resembles a known one, or is about checkpoints.
 
-    The job would otherwise train without its checkpoints. Other unknown variables get only a warning, because
-    Kubernetes sets many whose names begin with KVSTORE_ for a service called kvstore.
+    The job would otherwise train without that setting. Other unknown variables may belong to another program.
     """
-    for variable in (ENVIRONMENT["checkpoint_dir"], ENVIRONMENT["checkpoint_every"]):
-        misnamed = variable.replace("CHECKPOINT", "SNAPSHOT")
-        if environment.get(misnamed, "").strip():
-            raise ConfigError(f"{misnamed} is set, but gradkv does not read it: rename it to {variable}")
-
-
-def _warn_of_unknown(environment: Mapping[str, str]) -> None:
-    """Warn of misspelled KVSTORE_* variables. Only workers do so, because users read the workers' output."""
-    if role_in(environment) not in ("", Role.WORKER):
-        return
-
     known = (*ENVIRONMENT.values(), *OTHER_VARIABLES)
-    for name in environment:
-        if name.startswith("KVSTORE_") and name not in known and not name.startswith(GOSSIP_PREFIX):
-            log.warning("%s is not a known variable and is ignored%s", name, did_you_mean(name, known, "KVSTORE_"))
+    for name, value in environment.items():
+        is_unknown = name.startswith("KVSTORE_") and name not in known and not name.startswith(GOSSIP_PREFIX)
+        if not (is_unknown and value.strip()) or _OF_KUBERNETES.search(name):
+            continue
+
+        spelled = re.sub("SNAPSHOT|CKPT", "CHECKPOINT", name)
+        suggestion = did_you_mean(spelled, known, "KVSTORE_")
+        if suggestion or "CHECKPOINT" in spelled or "RESUME" in spelled:
+            remedy = f"rename it to {spelled}" if spelled in known else f"rename or unset it{suggestion}"
+            raise ConfigError(f"{name} is set, but gradkv does not read it: {remedy}")
+        log.debug("%s is not a known variable and is ignored", name)
+
+
+refuse_snapshot_variables = refuse_misspelled_variables
 
 
 def _check(config: Config, gossip: bool) -> None:

@@ -411,8 +411,9 @@ def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> i
 @click.option(
     "--resume",
     metavar="PATH",
-    help="Resume from a file saved by kv.save, or from the last checkpoint in a directory; fail if there is none. New "
-    "checkpoints go to that directory too, unless --checkpoint-dir is given [KVSTORE_RESUME].",
+    help="Resume from a file saved by kv.save, or from the last checkpoint in a directory; fail if there is none. "
+    "The script may have other initial weights or data than that checkpoint, which is never deleted. New checkpoints "
+    "go to that directory too, unless --checkpoint-dir is given [KVSTORE_RESUME].",
 )
 @click.option(
     "--dashboard",

@@ -11,9 +11,11 @@
 | `_make_per_tensor_quantized_tensor`, `_make_per_channel_quantized_tensor` | called | quantizing again would round |
 | `torch.embedding_renorm_` | wrapped, given bare parameters | a table does not know its layer's `max_norm` |
 | `GradScaler.unscale_` | wrapped in the class | it neither calls the optimizer nor raises a gradient's version |
+| a parameter's `_is_hf_initialized` | read, if it exists | transformers does not list the weights that it has loaded |
 | `_orig_mod` | read | `torch.compile` has no inverse |
 | `_optimizer_step_pre_hooks`, `_optimizer_step_post_hooks` | read, reordered | hooks cannot be given a place |
 | `_schedulers` | read, if it exists | `SequentialLR` and `ChainedScheduler` do not list their parts |
+| `_wrapped_by_lr_sched` of an optimizer's `step` | read | an optimizer does not know its schedulers |
 | a scheduler's `_last_lr` | set in its state | its base rates have no setter |
 | gloo's `_Options`, `_devices`; `_timeout` | set | a backend without a process group takes them in no other way |
 | `_world`, `_get_sequence_number_for_group` | read, if they exist | nothing else counts collectives without a patch |
@@ -210,6 +212,11 @@ def make_innermost(optimizer: Any, pre_hook: Any, post_hook: Any) -> None:
     """
     optimizer._optimizer_step_pre_hooks.move_to_end(pre_hook.id)
     optimizer._optimizer_step_post_hooks.move_to_end(post_hook.id, last=False)
+
+
+def has_scheduler(optimizer: Any) -> bool:
+    """Return whether a scheduler of `torch.optim` was created for this very object, as opposed to a wrapper of it."""
+    return hasattr(optimizer.step, "_wrapped_by_lr_sched")
 
 
 def inner_schedulers(scheduler: object) -> list[Any]:
@@ -479,3 +486,8 @@ class ParameterGroup:
 def has_added_adapter(model: nn.Module) -> bool:
     """Return whether a transformers model got an adapter through its own `add_adapter` or `load_adapter`."""
     return bool(getattr(model, "_hf_peft_config_loaded", False))
+
+
+def is_pretrained(tensor: torch.Tensor) -> bool:
+    """Return whether transformers' `from_pretrained` has read this parameter from a file. False if that is unknown."""
+    return bool(getattr(tensor, "_is_hf_initialized", False))

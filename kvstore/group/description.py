@@ -36,6 +36,9 @@ _DECODING = 0.02
 _PRECOMPUTED = re.compile(r"sample\['(ref|reference)_(chosen_|rejected_|KL_)?logps'\]")
 """The columns that TRL's `precompute_ref_log_probs` adds, with each machine's own model. No tolerance would do for
 them, since that model may have any precision or quantization. The columns that they come from are compared."""
+_UNEVEN_SHARDS = 0.1
+"""The fraction by which step counts, and factors of the learning rate, may differ, as the sizes of shards do."""
+_NUMBER = re.compile(r"-?[0-9]+(?:\.[0-9]+)?(?:e[-+]?[0-9]+)?")
 _DIFFERENCES_SHOWN = 4
 _CHARACTERS_KEPT = 120
 
@@ -47,7 +50,7 @@ class Subject(StrEnum):
     WEIGHTS = "frozen model"
     DATA = "data"
     OPTIMIZER = "optimizer"
-    """Differences in this subject are only reported, so no worker waits for another's part."""
+    """It is known only at a worker's first step, so each is compared with the first that took one, without waiting."""
 
     @property
     def topic(self) -> str:
@@ -59,6 +62,7 @@ _REMEDIES = {
     Subject.CONFIGURATION: "Use the same model and adapter settings, and number the labels in a sorted order",
     Subject.WEIGHTS: "Load the same base model, and seed it and its adapters, by the tool's seed or torch.manual_seed",
     Subject.DATA: "Use the same files and tokenizer, seed every split and shuffle, and number labels in a sorted order",
+    Subject.OPTIMIZER: "Use the same optimizer, schedule and gradient clipping",
 }
 """The advice in the error about a difference in each subject."""
 
@@ -127,20 +131,11 @@ def differences(own: Part, other: Part) -> list[str]:
     """
     phrases = _different_settings(own.settings, other.settings)
     for size in own.by_size.keys() & other.by_size.keys():
-        phrases += _different_settings(own.by_size[size], other.by_size[size])
+        phrases += _different_settings(own.by_size[size], other.by_size[size], are_in_steps=True)
     for name, values in own.weights.items():
         if not _are_same_weights(values, other.weights.get(name, [])):
             phrases.append(f"other values in {name!r}")
     return phrases + [text for name, text in _different_samples(own, other).items() if not _PRECOMPUTED.fullmatch(name)]
-
-
-def has_grown(data: Part, earlier: Part) -> bool:
-    """Return whether `data` describes a longer dataset, or more stream shards, than `earlier`.
-
-    The two have then read other samples, so nothing else can be compared.
-    """
-    sizes = {DATASET_LENGTH, STREAM_SHARDS} & data.settings.keys() & earlier.settings.keys()
-    return any(int(data.settings[name]) > int(earlier.settings[name]) for name in sizes)
 
 
 def report(subject: Subject, who: str, own: Part, whose: str, other: Part) -> str:
@@ -168,12 +163,11 @@ def report(subject: Subject, who: str, own: Part, whose: str, other: Part) -> st
 def refuse_or_warn(subject: Subject, text: str, is_accepted: bool, alternative: str = "") -> None:
     """Raise MismatchError with the `report` in `text` and a remedy, or do nothing if `text` is empty.
 
-    It only logs a warning if `is_accepted`, or if the subject is the optimizer. `alternative` is appended to the
-    message.
+    It only logs a warning if `is_accepted`. `alternative` is appended to the message.
     """
     if not text:
         return
-    if is_accepted or subject is Subject.OPTIMIZER:
+    if is_accepted:
         log.warning("%s%s", text, alternative)
         return
     raise MismatchError(f"{text}. {_REMEDIES[subject]}{alternative}. {ALLOW_MISMATCH}=1 accepts the difference")
@@ -182,9 +176,9 @@ def refuse_or_warn(subject: Subject, text: str, is_accepted: bool, alternative: 
 def compare_in(group: Group, subject: Subject, own: Part, member: str = "") -> Gathered[Part]:
     """All-gather the ranks' parts for `subject`, compare each with the root's, and return them.
 
-    A difference raises MismatchError on all ranks, but only warns if any rank accepts mismatches or the subject is the
-    optimizer. A worker that has joined a running job compares its own part with the job's, and raises alone. `member`
-    overrides the group's word for a rank in messages.
+    A difference raises MismatchError on all ranks, but only warns if any rank accepts mismatches. A worker that has
+    joined a running job compares its own part with the job's, and raises alone. So does any worker of a store for its
+    optimizer. `member` overrides the group's word for a rank in messages.
     """
     member = member or group.member
     parts: Gathered[Part] = group.all_gather(own, subject.topic, Part)
@@ -192,7 +186,8 @@ def compare_in(group: Group, subject: Subject, own: Part, member: str = "") -> G
     # This rank joined after the others had compared, so `parts` holds the job's recorded part.
     if parts.is_late:
         for job_part in parts.values():
-            refuse_or_warn(subject, report(subject, f"{member} {group.rank}", own, "the job", job_part), own.accepts)
+            text = report(subject, f"{member} {group.rank}", own, "the job", job_part)
+            refuse_or_warn(subject, text, admits(subject, own, job_part))
             _warn_of_precomputed(f"{member} {group.rank}", own, "the job", job_part)
         return parts
 
@@ -204,6 +199,14 @@ def compare_in(group: Group, subject: Subject, own: Part, member: str = "") -> G
     if parts:
         _warn_of_precomputed(f"{member} {group.rank}", own, f"{member} {parts.root}", parts[parts.root])
     return parts
+
+
+def admits(subject: Subject, own: Part, job_part: Part) -> bool:
+    """Return whether a worker whose part differs from the job's recorded one may take part anyway.
+
+    The recorded optimizer is that of the fastest worker, which may be the very one that accepts being different.
+    """
+    return own.accepts or (subject is Subject.OPTIMIZER and job_part.accepts)
 
 
 def _warn_of_precomputed(who: str, own: Part, whose: str, other: Part) -> None:
@@ -228,9 +231,25 @@ def _different_samples(own: Part, other: Part) -> dict[str, str]:
     return phrases
 
 
-def _different_settings(own: Mapping[str, str], other: Mapping[str, str]) -> list[str]:
-    """Return a phrase such as 'lr=1, not 2' for each setting that both sides have with different values."""
-    return [f"{name}={value}, not {other[name]}" for name, value in own.items() if other.get(name, value) != value]
+def _different_settings(own: Mapping[str, str], other: Mapping[str, str], are_in_steps: bool = False) -> list[str]:
+    """Return a phrase such as 'lr=1, not 2' for each setting that both sides have with different values.
+
+    `LAST_STEP`, and all settings if they `are_in_steps`, may differ by `_UNEVEN_SHARDS`.
+    """
+    phrases = []
+    for name, value in own.items():
+        other_value = other.get(name, value)
+        if value != other_value and not ((are_in_steps or name == LAST_STEP) and _are_close(value, other_value)):
+            phrases.append(f"{name}={value}, not {other_value}")
+    return phrases
+
+
+def _are_close(own: str, other: str) -> bool:
+    """Return whether two texts differ only in their numbers, and these by at most `_UNEVEN_SHARDS`."""
+    if _NUMBER.sub("", own) != _NUMBER.sub("", other):
+        return False
+    pairs = zip(_NUMBER.findall(own), _NUMBER.findall(other), strict=False)
+    return all(math.isclose(float(a), float(b), rel_tol=_UNEVEN_SHARDS, abs_tol=_UNEVEN_SHARDS) for a, b in pairs)
 
 
 def _are_same_weights(own: Sequence[float], other: Sequence[float]) -> bool:

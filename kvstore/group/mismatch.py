@@ -12,6 +12,12 @@ from kvstore.config import ALLOW_MISMATCH
 from kvstore.errors import MismatchError, listed_ranks
 from kvstore.validation import convert_value
 
+NEW_TRAINING_ADVICE = ". For a new training, choose an empty checkpoint directory"
+RESUME_ADVICE = (
+    f"{NEW_TRAINING_ADVICE}. To continue from the checkpoint despite the "
+    "difference, name its directory with --resume or KVSTORE_RESUME"
+)
+"""The end of every error about a run that differs from the job whose checkpoint it has found."""
 _CHARACTERS_COMPARED = 10_000
 _CHARACTERS_SHOWN = 300
 _VALUES_SHOWN = 8

@@ -5,9 +5,19 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
+from kvstore.checkpoint.drafts import try_folder
 from kvstore.checkpoint.format import remove_drafts
 from kvstore.checkpoint.layouts import SavedFile, Source, find_checkpoint, resume_text_of
-from kvstore.checkpoint.periodic import complete, jobs_resumed, latest_whole, parts_in, resume_text, run_of
+from kvstore.checkpoint.periodic import (
+    complete,
+    jobs_resumed,
+    keep_marker,
+    latest_whole,
+    named,
+    parts_in,
+    resume_text,
+    run_of,
+)
 from kvstore.errors import CheckpointError, ConfigError
 
 
@@ -25,11 +35,14 @@ class StartingPoint(NamedTuple):
     description: str = ""
 
 
-def find_starting_point(directory: str, resume: str) -> StartingPoint:
+def find_starting_point(directory: str, resume: str, is_restart: bool = False) -> StartingPoint:
     """Create the checkpoint directory, remove its drafts, and find the latest usable checkpoint.
 
     A checkpoint in `directory` takes precedence over `resume`, which it must continue. With neither argument, the
     result is an empty `StartingPoint`.
+
+    If the job resumes from the very checkpoint that `resume` names, its processes are told, and accept a script that
+    differs from the checkpoint's. If it writes into that directory, the checkpoints there are marked to be kept.
 
     No process of the job may be running.
 
@@ -37,6 +50,7 @@ def find_starting_point(directory: str, resume: str) -> StartingPoint:
         directory: The user's `--checkpoint-dir`, or ''. The job resumes from it if it holds a checkpoint.
         resume: The user's `--resume`, or ''. It is a file from `kv.save`, or a directory that holds a checkpoint. Such
             a directory is the default for `directory`.
+        is_restart: Whether the launcher has started this job before. The job's own checkpoints are then not marked.
 
     Raises:
         CheckpointError: A directory cannot be used, `resume` has no checkpoint, or all checkpoints are damaged.
@@ -47,7 +61,7 @@ def find_starting_point(directory: str, resume: str) -> StartingPoint:
 
     # Find the checkpoint that `resume` names. A saved file alone gives the job no checkpoint directory.
     source = find_checkpoint(Path(resume).resolve()) if resume else None
-    resume_value = "" if source is None else _resume_text(source)
+    resume_value = "" if source is None else named(_resume_text(source))
     if isinstance(source, SavedFile) and not directory:
         return StartingPoint("", resume_value, str(source))
 
@@ -56,12 +70,21 @@ def find_starting_point(directory: str, resume: str) -> StartingPoint:
     try:
         path.mkdir(parents=True, exist_ok=True)
         remove_drafts(path)
-        has_checkpoint = bool(complete(parts_in(path)))
+        checkpoints = complete(parts_in(path))
+        if not checkpoints:
+            try_folder(path)
+
+        is_source = source is not None and not isinstance(source, SavedFile) and source.folder.samefile(path)
+        if is_source and not is_restart:
+            for checkpoint in checkpoints:
+                marker = keep_marker(path, checkpoint.round, checkpoint.job)
+                if not marker.exists():  # A mounted bucket may be unable to open a file again.
+                    marker.write_bytes(b"")
     except OSError as error:
         raise CheckpointError(f"the checkpoint directory {path} cannot be used: {error}", path=str(path)) from error
 
     # The directory's own checkpoint wins over `resume`, but it must continue that one.
-    if has_checkpoint and (source is None or isinstance(source, SavedFile) or source.folder != path):
+    if checkpoints and not is_source:
         latest = latest_whole(path)
         if source is not None and (run_of(latest) != jobs_resumed(resume_value)[0] or latest.round < source.round):
             raise ConfigError(

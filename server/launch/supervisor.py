@@ -153,7 +153,7 @@ def _place_of_model(plan: LaunchPlan) -> str:
     return ""
 
 
-def _with_checkpoint(plan: LaunchPlan, err: Sink) -> LaunchPlan:
+def _with_checkpoint(plan: LaunchPlan, err: Sink, is_restart: bool = False) -> LaunchPlan:
     """Return the plan with the checkpoint directory and the checkpoint to resume from set in its `env`.
 
     If there is such a checkpoint, this says so on `err`, and claims this machine's checkpoints for the job
@@ -166,7 +166,7 @@ def _with_checkpoint(plan: LaunchPlan, err: Sink) -> LaunchPlan:
     from kvstore.checkpoint.local_disk import disk_of
     from kvstore.launchers.resume import find_starting_point
 
-    start = find_starting_point(plan.checkpoint_dir, plan.resume)
+    start = find_starting_point(plan.checkpoint_dir, plan.resume, is_restart)
     if start.resume:
         disk_of(start.directory, plan.job, start.resume).claim()
         say(err, f"resuming from {start.description}; later rounds will be repeated")
@@ -179,7 +179,7 @@ def _plan_of_restart(plan: LaunchPlan, remote: RemoteWorkers, err: Sink) -> Laun
     An elastic job restarts with the workers that are present, but waits for at least `min_workers`.
     """
     plan = replace(plan, job=new_job())  # A new id keeps the checkpoint files of the two jobs apart.
-    plan = _with_checkpoint(plan, err)
+    plan = _with_checkpoint(plan, err, is_restart=True)
     if not plan.env.get(ENVIRONMENT["resume"]):
         say(err, "there is no checkpoint yet; starting from scratch")
 

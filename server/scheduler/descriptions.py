@@ -10,7 +10,7 @@ import logging
 import msgspec
 
 from kvstore.errors import ProtocolError
-from kvstore.group.description import Part, Subject, differences, report
+from kvstore.group.description import Part, Subject, admits, differences, report
 from kvstore.network.messages import AllGather
 
 log = logging.getLogger("kvstore.server")
@@ -59,7 +59,7 @@ class Descriptions:
 
         subject = SUBJECTS[request.topic]
         text = report(subject, f"worker {request.rank}", worker_part, "the job", parts[-1])
-        verdict = "It is admitted anyway" if worker_part.accepts or subject is Subject.OPTIMIZER else "It is refused"
+        verdict = "It is admitted anyway" if admits(subject, worker_part, parts[-1]) else "It is refused"
 
         # The text comes from a worker, so limit its length and drop control characters.
         log.warning("%s. %s", "".join(filter(str.isprintable, text[:_MAX_REPORT_CHARS])), verdict)

@@ -5,20 +5,18 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from kvstore.bindings.torch.description.optimizer import as_saved, has_other_class
-from kvstore.config import ALLOW_MISMATCH
-from kvstore.errors import MismatchError
-from kvstore.group.description import Part, Subject, compare_in, decode, encode, has_grown, refuse_or_warn, report
-from kvstore.group.mismatch import accepts_mismatch
+from kvstore.group.description import Part, Subject, compare_in, decode, differences, encode, refuse_or_warn, report
+from kvstore.group.mismatch import NEW_TRAINING_ADVICE, RESUME_ADVICE, accepts_mismatch
 from kvstore.store import KVStore
 
-_NEW_TRAINING = ". For a new training, choose an empty checkpoint directory"
-_GROWN = (
-    ". The data has grown, so training continues from the checkpoint's model, which may have seen samples of a new "
-    "test split"
-)
 _STATE_WINS = (
-    ". Settings that the optimizer and the scheduler have saved, such as the base learning rate, keep their saved "
-    "values on all machines. A schedule that is a function, like the Trainer's, uses this run's settings"
+    ". Settings that the optimizer and the scheduler have saved keep their saved values on all machines, except that "
+    "--resume applies this run's learning rate, betas and weight decay. A schedule that is a function, like the "
+    "Trainer's, uses this run's settings"
+)
+_FINISHED = (
+    ". That training has finished, so the result would be its model, not one of these settings. To train it further, "
+    "raise the epochs or steps"
 )
 _NEW_OPTIMIZER = ". The new optimizer starts without state, with this run's settings"
 
@@ -49,8 +47,8 @@ class JobDescription:
     def compare(self, subject: Subject, own: Part) -> None:
         """Compare this worker's description of `subject` with the other workers' and with the checkpoint's.
 
-        This is a collective. The job's description is the root's, except that an optimizer of the same class keeps the
-        checkpoint's.
+        This is a collective. The job's description is the root's. It describes the script, and not the settings that a
+        checkpoint has restored, so the same script matches it at the next resume.
 
         Raises MismatchError for a difference that is not accepted. Otherwise, the job's description is recorded for
         later checkpoints.
@@ -67,9 +65,9 @@ class JobDescription:
             is_accepted = any(part.accepts for part in (own, *parts.values()))
             self._compare_with_saved(subject, job_part, is_accepted)
 
-        # An optimizer of the same class keeps its saved settings, so those remain the job's.
-        if subject is Subject.OPTIMIZER and not has_other_class(job_part, self._saved.get(subject, job_part)):
-            job_part = self._saved.get(subject, job_part)
+        # A script that has loaded its optimizer's state cannot tell all settings, so the job keeps those that it has.
+        if subject is Subject.OPTIMIZER and not has_other_class(job_part, saved := self._saved.get(subject, Part())):
+            job_part = Part(settings=saved.settings | job_part.settings, by_size=job_part.by_size)
         self._job[subject] = job_part
         self._record()
 
@@ -80,12 +78,16 @@ class JobDescription:
         """
         saved = self._saved.get(Subject.OPTIMIZER, Part())
         text = report(Subject.OPTIMIZER, "this run", as_saved(own), "its checkpoint", saved)
-        if text and not accepts_mismatch():
-            raise MismatchError(
-                f"{text}. That training has finished, so the result would be its model, not one of these settings"
-                f"{_NEW_TRAINING}. To train it further, raise the epochs or steps. {ALLOW_MISMATCH}=1 accepts the "
-                "difference"
-            )
+        if not (accepts_mismatch() or self._store.checkpoints.is_named):
+            refuse_or_warn(Subject.OPTIMIZER, text, is_accepted=False, alternative=_FINISHED + RESUME_ADVICE)
+
+    def overrides_settings(self, own: Part) -> bool:
+        """Return whether the script's optimizer settings, `own`, take precedence over those that a checkpoint restores.
+
+        They do if `--resume` names the checkpoint, and the script that wrote it had other settings.
+        """
+        saved = self._saved.get(Subject.OPTIMIZER, Part())
+        return self._store.checkpoints.is_named and bool(differences(Part(settings=own.settings), saved))
 
     def forget_weights(self, names: Collection[str]) -> None:
         """Remove these parameters from the description of the frozen weights, since they are trained or modified.
@@ -117,24 +119,24 @@ class JobDescription:
     def _compare_with_saved(self, subject: Subject, part: Part, is_accepted: bool) -> None:
         """Compare `part` with the checkpoint's description, and raise MismatchError if they differ.
 
-        It is only a warning if the difference `is_accepted`, if the data has grown, or if the script loaded the
-        checkpoint.
+        It is only a warning if the difference `is_accepted`, or if the script has loaded the checkpoint. The same holds
+        if `--resume` names it, except for the configuration, without which the saved weights mean something else.
         """
         saved = self._saved.get(subject, Part())
+        is_overridable = subject is not Subject.CONFIGURATION
+        is_accepted |= self._is_loaded or (is_overridable and self._store.checkpoints.is_named)
 
         # The advice says what happens to the differing values.
         advice = ""
         if subject is Subject.OPTIMIZER:
             part, advice = as_saved(part), _NEW_OPTIMIZER if has_other_class(part, saved) else _STATE_WINS
-        text = report(subject, "this run", part, "its checkpoint", saved)
 
-        if subject is Subject.DATA and has_grown(part, saved):
-            advice = _GROWN
-            is_accepted = True
-        if not self._is_loaded:
-            advice += _NEW_TRAINING
+            # A longer run of the same job has other step counts in its schedule.
+            is_accepted |= not differences(Part(settings=part.settings), saved)
+        if not is_accepted:
+            advice = RESUME_ADVICE if is_overridable else NEW_TRAINING_ADVICE
 
-        refuse_or_warn(subject, text, is_accepted or self._is_loaded, advice)
+        refuse_or_warn(subject, report(subject, "this run", part, "its checkpoint", saved), is_accepted, advice)
 
     def _recorded(self) -> dict[Subject, Part]:
         """Return the description that is stored in the library's checkpoint state, by subject."""

@@ -12,7 +12,7 @@ from kvstore.checkpoint.finished import has_finished
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.interface import Checkpoints
 from kvstore.checkpoint.layouts import source_of
-from kvstore.checkpoint.periodic import resumed
+from kvstore.checkpoint.periodic import is_named, resumed
 from kvstore.checkpoint.placement import MachinePlacement
 from kvstore.checkpoint.registry import Entry
 from kvstore.config import Config
@@ -30,12 +30,16 @@ from kvstore.distributed.settings import JobSettings
 from kvstore.distributed.worker import WorkerStateMachine
 from kvstore.errors import (
     ConfigError,
+    KVStoreError,
     NotSupportedError,
     OperationTimeoutError,
     PeerLeftError,
     PeerLostError,
 )
+from kvstore.group.description import Subject, decode
+from kvstore.group.initial_weights import InitialWeights
 from kvstore.network.addresses import is_on_another_host
+from kvstore.optimizer.spec import OptimizerSpec
 from kvstore.runtime.state_machine import server_address
 from kvstore.runtime.termination import SigtermWatch
 from kvstore.shared_types import Key, Role
@@ -90,22 +94,26 @@ class DistCheckpoints(Checkpoints):
         if config.resume:
             checkpoint, self.user_state = resumed(config.resume)
             self.round_offset = checkpoint.round
-            if not is_replacement:
-                self.was_finished = self._member.rank == 0 and has_finished(checkpoint)
-                if self.was_finished:
-                    log.warning(
-                        "the training in %s has already finished, or was stopped early. This run continues from its "
-                        "last checkpoint to the script's last step. For a new training, choose an empty directory",
-                        checkpoint.folder,
-                    )
+            self.is_named = is_named(config.resume)
+        if (self.periodic or config.resume) and sync and not is_replacement:
+            self.initial_weights = InitialWeights(lambda: self.library_state, self._member.rank == 0, self.is_named)
 
-                # Find this worker's own file in the checkpoint, and prepare to restore the state as the script defines
-                # it.
-                own_file = self._own_files.match_resumed(self._group)
-                self.resuming = True
-                self.resumption = Resumption(self._worker(), source_of(checkpoint), own_file)
-                self.resumes_without_file = bool(self.resumption.restorer.own_file_problem)
-                self.lacks_own_checkpoint = self.elastic and self.resumes_without_file
+        if config.resume and not is_replacement:
+            # Other data is refused if the job has a description of it. Otherwise only the user can tell.
+            self.was_finished = self._member.rank == 0 and has_finished(checkpoint)
+            if self.was_finished and not (self.is_named or Subject.DATA in decode(self.library_state.description)):
+                log.warning(
+                    "the training in %s has already finished, and gradkv cannot see whether this run has the same "
+                    "data. It continues from the last checkpoint. For a new training, choose an empty directory",
+                    checkpoint.folder,
+                )
+
+            # Find this worker's own file in the checkpoint, and prepare to restore the state as the script defines it.
+            own_file = self._own_files.match_resumed(self._group)
+            self.resuming = True
+            self.resumption = Resumption(self._worker(), source_of(checkpoint), own_file, self.is_named)
+            self.resumes_without_file = bool(self.resumption.restorer.own_file_problem)
+            self.lacks_own_checkpoint = self.elastic and self.resumes_without_file
         if is_replacement:
             self.user_state = settings.status(server_address(0)).user_state
 
@@ -191,9 +199,23 @@ class DistCheckpoints(Checkpoints):
             self.resumption.restorer.warn_of_own_file()
         return state
 
+    def set_optimizer(self, spec: OptimizerSpec, table: Key | None) -> None:
+        """Record the learning rate of the optimizer that the script has just set, and restore its state if resuming.
+
+        `table` names a row-sparse key if `spec` is that key's own optimizer.
+        """
+        rate = (table, spec.params.get("learning_rate"), dict(spec.lr_mult))
+        is_new_rate = None if self.initial_weights is None else self.initial_weights.note_setting(rate)
+        if self.resumption is not None:
+            self.resumption.set_optimizer(spec, table, is_new_rate)
+
     def forget_earlier_run(self) -> None:
         """Discard the unrestored parts of the resumed checkpoint, and release the earlier run's entries."""
         super().forget_earlier_run()
+
+        # A later run may begin from an earlier one's result. Its name identifies it instead.
+        self.initial_weights = None
+        del self.library_state.initial_weights
         if self.resumption is not None:
             self.resumption = None
             self.registry.unclaimed = {}
@@ -224,6 +246,7 @@ class DistCheckpoints(Checkpoints):
         """Let a resumed job restore the state of the pushed keys, and take a periodic checkpoint if one is due."""
         if self.resumption is not None:
             self.resumption.before_push(pushed)
+        self.initial_weights = None  # The values of later keys may be results of the training.
         self._writer.before_push(pushed, dict(self.user_state))
 
     def close(self) -> None:
@@ -254,16 +277,22 @@ class DistCheckpoints(Checkpoints):
         self._writer.skip_missed()
 
     def save(self, path: str | os.PathLike[str]) -> None:
-        """Write a checkpoint to `path`, between two barriers. Every rank must call this."""
-        self._barrier()
-        Saver(self._worker()).save(Path(path), dict(self.user_state))
-        self._barrier()
+        """Write a checkpoint to `path`. Every rank must call this."""
+        self._saver().save(Path(path), dict(self.user_state))
 
     def save_optimizer(self, path: str | os.PathLike[str], dump_optimizer: bool) -> None:
-        """Write the optimizer's state to `path`, between two barriers. Every rank must call this."""
+        """Write the optimizer's state to `path`. Every rank must call this."""
+        self._saver().save_optimizer(os.fspath(path), dump_optimizer)
+
+    def _saver(self) -> Saver:
+        """Flush this worker's pushes, wait for all ranks, and return a `Saver` that reports a failed push to them."""
+        push_error = None
+        try:
+            self._calls.flush()
+        except KVStoreError as error:
+            push_error = error
         self._barrier()
-        Saver(self._worker()).save_optimizer(os.fspath(path), dump_optimizer)
-        self._barrier()
+        return Saver(self._worker(), push_error)
 
     def load(self, path: str | os.PathLike[str], values: bool) -> Checkpoint:
         """Wait for all ranks, discard the periodic checkpoints in memory, and load `path` with a `CheckpointLoader`.

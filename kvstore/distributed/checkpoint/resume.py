@@ -21,13 +21,15 @@ import numpy as np
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.layouts import SavedFile, Source, read_for_resume
 from kvstore.checkpoint.periodic import WorkerFile
-from kvstore.checkpoint.state import convert_global_weights, make_dense, own_optimizers, share_of
+from kvstore.checkpoint.state import check_trainable, convert_global_weights, make_dense, own_optimizers, share_of
 from kvstore.distributed.checkpoint.restore import Restorer, extents
 from kvstore.distributed.checkpoint.server_state import KeyState
 from kvstore.distributed.checkpoint.worker_state import WorkerState, codec_state
 from kvstore.distributed.key import DistKey
-from kvstore.errors import CheckpointError
+from kvstore.errors import CheckpointError, MismatchError
+from kvstore.group.mismatch import NEW_TRAINING_ADVICE, RESUME_ADVICE, accepts_mismatch
 from kvstore.optimizer.spec import Optimizer, OptimizerSpec, create_optimizer, with_learning_rate
+from kvstore.piggyback import is_piggyback_key
 from kvstore.shared_types import Key
 from kvstore.values.arrays import check_match, host_view
 from kvstore.values.state import OPTIMIZER, VALUE, Arrays, below, prefixed
@@ -51,12 +53,13 @@ class _Table:
 class Resumption:
     """Restores a resumed job's keys and optimizers as the script creates them, and holds the unrestored state."""
 
-    def __init__(self, worker: WorkerState, source: Source, own_file: WorkerFile | None = None) -> None:
+    def __init__(self, worker: WorkerState, source: Source, own_file: WorkerFile | None, is_named: bool) -> None:
         """Read the checkpoint: the servers' state on rank 0, and this rank's own file, or `own_file` in its place.
 
         Raise CheckpointError if the servers' state cannot be read. A problem with the own file only leads to a later
-        warning.
+        warning. `is_named` says that `--resume` names the checkpoint.
         """
+        self._is_named = is_named
         self.restorer = Restorer(worker, source)
         self._name = str(source)
         self._settings = worker.settings
@@ -83,6 +86,8 @@ class Resumption:
         """The restored optimizer state, kept until the first push, because a script may set the optimizer again."""
         self._tables: dict[Key, _Table] = {}
         """The row-sparse keys that had their own optimizer. They are kept until the first push."""
+        self._unsaved: set[Key] = set()
+        """The trainable keys that the script has created, but that the checkpoint lacks."""
         self._has_pushed = False
 
     def values(self, keys: Sequence[DistKey]) -> dict[DistKey, Any]:
@@ -99,6 +104,7 @@ class Resumption:
         for key in keys:
             if key.key in self._saved.tables and not key.template.row_sparse:
                 make_dense(self._name, self._saved, key.key)
+        check_trainable(self._name, self._saved, [key.key for key in keys if key.trainable])
         convert_global_weights(self._saved, extents(keys))
 
         saved_values = {key: saved[key.key][VALUE] for key in keys if VALUE in saved.get(key.key, ())}
@@ -127,6 +133,8 @@ class Resumption:
                 self._waiting[key.key] = key
                 if not key.template.row_sparse:
                     self._saved.arrays[key.key].setdefault(VALUE, host_view(value, key.key))
+            elif key.trainable and not is_piggyback_key(key.key):
+                self._unsaved.add(key.key)
 
         # If the checkpoint has an optimizer, `set_optimizer` calls this method again to send the waiting keys.
         if self._optimizer is None and self._saved.optimizer is not None:
@@ -159,17 +167,17 @@ class Resumption:
         )
         self.restorer.write_keys(keys, states)
 
-    def set_optimizer(self, spec: OptimizerSpec, table: Key | None = None) -> None:
+    def set_optimizer(self, spec: OptimizerSpec, table: Key | None = None, is_new_rate: bool | None = None) -> None:
         """Give the saved state and learning rate to the optimizer that the script has just set.
 
         `table` names a row-sparse key if `spec` is that key's own optimizer. An optimizer that is set again before the
-        first push gets the state again, if it has the same rule.
+        first push gets the state again, if it has the same rule. `is_new_rate` is for `_restore_rate`.
 
         Raises:
             CheckpointError: The checkpoint has the state of another optimizer.
         """
         if table is not None:
-            self._set_own_optimizer(spec, table)
+            self._set_own_optimizer(spec, table, is_new_rate)
         if table is not None or self._saved.optimizer is None:
             return
 
@@ -188,9 +196,9 @@ class Resumption:
         except CheckpointError:
             self._optimizer = None
             raise
-        self._restore_rate(spec, msgspec.convert(self._saved.optimizer, OptimizerSpec))
+        self._restore_rate(spec, msgspec.convert(self._saved.optimizer, OptimizerSpec), is_new_rate)
 
-    def _set_own_optimizer(self, spec: OptimizerSpec, key: Key) -> None:
+    def _set_own_optimizer(self, spec: OptimizerSpec, key: Key, is_new_rate: bool | None) -> None:
         """Give the saved state and learning rate of one row-sparse key to its own new optimizer, `spec`.
 
         This does nothing for a key without saved state, or if its state was already set and `spec` has another rule
@@ -207,7 +215,7 @@ class Resumption:
         table = self._tables.get(key)
         if table is not None and (not table.is_set or spec.name == table.optimizer.name):
             self._write_table(table, spec)
-            self._restore_rate(spec, table.optimizer, key)
+            self._restore_rate(spec, table.optimizer, is_new_rate, key)
 
     def _write_table(self, table: _Table, spec: OptimizerSpec) -> None:
         """Check a table's saved optimizer state against `spec`, send it to the servers, and mark the table as set."""
@@ -217,25 +225,27 @@ class Resumption:
         self._write([key], [state])
         table.is_set = True
 
-    def _restore_rate(self, spec: OptimizerSpec, saved: OptimizerSpec, key: Key | None = None) -> None:
-        """Set the saved learning rate and multipliers on the servers, with a warning, if they differ from `spec`.
+    def _restore_rate(
+        self, spec: OptimizerSpec, saved: OptimizerSpec, is_new: bool | None, key: Key | None = None
+    ) -> None:
+        """Set the saved learning rate and multipliers on the servers, since the training may have changed them.
 
-        The rate of an optimizer with a schedule is left alone.
+        The script's stay if they are new: if the checkpoint's script began with others. None means that the checkpoint
+        does not tell. The rate of an optimizer with a schedule is left alone.
         """
         rate = None if spec.schedule is not None else float(saved.params["learning_rate"])
-        if with_learning_rate(spec, rate, saved.lr_mult) != spec:
-            log.warning(
-                "resuming with the learning rate from %s: %s, with multipliers %s. Call set_learning_rate to change it",
-                self._name,
-                rate,
-                saved.lr_mult,
-            )
-            self._settings.set_learning_rate(rate, saved.lr_mult, key)
+        if is_new or with_learning_rate(spec, rate, saved.lr_mult) == spec:
+            return
+
+        text = "resuming with the learning rate from %s: %s, with multipliers %s. Call set_learning_rate to change it"
+        log_outcome = log.warning if is_new is None else log.info
+        log_outcome(text, self._name, rate, saved.lr_mult)
+        self._settings.set_learning_rate(rate, saved.lr_mult, key)
 
     def restore_optimizer_settings(self) -> None:
         """Install the saved optimizer in place of the script's, if both have the same rule. Call this before `init`.
 
-        It logs a warning when it does so. Nothing happens if the settings are equal, before the script has set an
+        Nothing happens if the settings are equal, before the script has set an
         optimizer, or after the first push.
         """
         if self._optimizer is None or self._has_pushed or self._optimizer.spec.name != self._saved.optimizer_name:
@@ -243,29 +253,40 @@ class Resumption:
 
         saved = create_optimizer(msgspec.convert(self._saved.optimizer, OptimizerSpec))
         if saved.spec != self._optimizer.spec:
-            log.warning("resuming with the optimizer settings from %s: %s", self._name, saved.spec.params)
+            log.info("resuming with the optimizer settings from %s: %s", self._name, saved.spec.params)
             self._settings.restore_optimizer(saved.spec)
             self._optimizer = saved
 
-    def before_push(self, pushed: Iterable[DistKey]) -> None:
-        """Finish resuming at the first push, and warn of saved state that the script has not claimed.
+    def before_push(self, pushed: Sequence[DistKey]) -> None:
+        """Finish resuming at the first push, and refuse a push that would lose the checkpoint's weights.
 
         Tables whose optimizer the script has not set get their saved one. At a key's second push, this warns if its
         residual was lost with this worker's file.
+
+        Raises:
+            CheckpointError: The script has set no optimizer for a key that was trained by one.
+            MismatchError: The script trains other keys than the checkpoint has.
         """
         if self.restorer.own_file_problem and any(key.round == 1 and codec_state(key, False) for key in pushed):
             self.restorer.warn_of_own_file()
+
+        # Without an optimizer, the servers store the sum of the pushes in place of the value.
+        if self._waiting and self._optimizer is None:
+            for key in pushed:
+                if key.trainable and key.key in self._waiting and self._saved.steps[key.key]:
+                    raise CheckpointError(
+                        f"{self._name} has trained key {key.key!r} with the optimizer {self._saved.optimizer_name!r}, "
+                        f"but no optimizer is set, so this push would overwrite it: call set_optimizer first"
+                        f"{NEW_TRAINING_ADVICE}",
+                        key=key.key,
+                    )
         if self._has_pushed:
             return
 
+        self._check_uninitialized()
         for name, table in self._tables.items():
             if not table.is_set:  # Without its optimizer, the first sum would overwrite the table.
-                log.warning(
-                    "the script has set no optimizer for key %r, so the saved optimizer %r is restored from %s",
-                    name,
-                    table.optimizer.name,
-                    self._name,
-                )
+                log.info("key %r gets its saved optimizer %r from %s", name, table.optimizer.name, self._name)
                 self._settings.restore_optimizer(table.optimizer, name)
                 self._write_table(table, table.optimizer)
 
@@ -273,18 +294,21 @@ class Resumption:
         self._has_pushed = True
         self._restored = []
         self._tables = {}
+        self._registry.report_unclaimed(self._name)
 
-        if self._optimizer is None and self._saved.optimizer is not None:
-            text = "%s contains the state of the optimizer %r, but no optimizer is set"
-            log.warning(text, self._name, self._saved.optimizer_name)
-        self._registry.warn_of_unclaimed(self._name)
+    def _check_uninitialized(self) -> None:
+        """Raise MismatchError if the script lacks saved weights and has others instead, and warn if it only lacks some.
 
-        # Keys that an earlier training run has emptied need no warning.
-        emptied = {key for key, arrays in self._saved.arrays.items() if VALUE in arrays and not arrays[VALUE].size}
-        if (
-            uninitialized := (self._saved.arrays.keys() | self.restorer.own.arrays.keys())
-            - self._waiting.keys()
-            - emptied
-        ):
-            text = "%s has %d keys that the script has not initialized: %s. Were they renamed?"
-            log.warning(text, self._name, len(uninitialized), ", ".join(sorted(map(repr, uninitialized))[:5]))
+        It may still initialize those, which restores them.
+        """
+        # An earlier training run leaves its keys empty.
+        saved = {key for key, arrays in self._saved.arrays.items() if VALUE in arrays and arrays[VALUE].size}
+        uninitialized = saved - self._waiting.keys()
+        if not uninitialized:
+            return
+
+        names = ", ".join(sorted(map(repr, uninitialized))[:5])
+        text = f"{self._name} has {len(uninitialized)} keys that the script has not initialized: {names}"
+        if self._unsaved and not (self._is_named or accepts_mismatch()):
+            raise MismatchError(f"{text}. It lacks the script's {min(map(repr, self._unsaved))}{RESUME_ADVICE}")
+        log.warning("%s. Later checkpoints lack them until it does", text)

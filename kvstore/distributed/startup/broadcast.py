@@ -50,11 +50,13 @@ class Comparison:
         digests: The digests of this rank's chunks, by key.
         shared: The keys that are equal on all ranks and are not sent.
         suppliers: By key and server, the rank that supplies the chunks in place of rank 0.
+        note: Rank 0's `note`, or '' without rank 0.
     """
 
     digests: dict[DistKey, list[str]]
     shared: set[DistKey] = field(default_factory=set)
     suppliers: dict[DistKey, dict[int, int]] = field(default_factory=dict)
+    note: str = ""
 
     def supplied(self) -> dict[tuple[DistKey, int], str]:
         """Return the digests of the chunks that rank 0 need not send, by key and chunk."""
@@ -75,6 +77,7 @@ class _Holdings(msgspec.Struct, array_like=True):
         needed: For each key, whether the servers must get the value.
         first: For each key, the server of its first chunk.
         beside: The servers on this rank's machine.
+        note: The `note` of `compare`.
     """
 
     names: str
@@ -82,6 +85,7 @@ class _Holdings(msgspec.Struct, array_like=True):
     needed: list[bool]
     first: list[int]
     beside: list[int]
+    note: str = ""
 
 
 class Broadcaster:
@@ -108,14 +112,14 @@ class Broadcaster:
         )
         return {key: all_dtypes[code] for key, code in zip(keys, codes[codes.root], strict=False)}
 
-    def compare(self, values: Mapping[DistKey, Any], needed: Collection[DistKey]) -> Comparison:
+    def compare(self, values: Mapping[DistKey, Any], needed: Collection[DistKey], note: str = "") -> Comparison:
         """Exchange digests of `values` with all ranks, and return which keys are shared and who supplies the others.
 
         The keys that are compared also adopt rank 0's placement. Row-sparse keys are not compared, and so are never
         shared.
 
         This is a collective. Keys in `needed` are sent to the servers even if all ranks have them. Raise MismatchError
-        if the ranks name different keys.
+        if the ranks name different keys. Rank 0's `note` reaches all ranks without a further round trip.
         """
         keys = sorted(values, key=lambda key: repr(key.key))
         names_and_types = [{"row-sparse": key.key} if key.template.row_sparse else key.key for key in keys]
@@ -133,6 +137,7 @@ class Broadcaster:
                 needed=[key in needed for key in batch],
                 first=[key.first for key in batch],
                 beside=self._beside,
+                note=note,
             )
             holdings = self._group.all_gather(own_holdings, "broadcast", _Holdings)
             if any(other.names != names for other in holdings.values()):
@@ -141,6 +146,7 @@ class Broadcaster:
             # Without rank 0, either it is gone, or this worker has joined later and pulls the job's values.
             if 0 in holdings:
                 _plan(batch, holdings, comparison)
+                comparison.note = holdings[0].note
         return comparison
 
     def supply(self, values: Mapping[DistKey, Any], comparison: Comparison, rank: int) -> None:

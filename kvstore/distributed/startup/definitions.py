@@ -16,6 +16,7 @@ from kvstore.distributed.settings import JobSettings
 from kvstore.distributed.startup.assign import Assigner
 from kvstore.distributed.startup.broadcast import Broadcaster, Comparison
 from kvstore.distributed.update_counts import UpdateCounts
+from kvstore.group.group import Group
 from kvstore.piggyback import is_piggyback_key
 from kvstore.runtime.attachment import check_attached
 from kvstore.shared_types import Key
@@ -68,7 +69,10 @@ class KeyCreator:
     def init(self, pairs: Iterable[tuple[Key, Any]], trainable: bool) -> None:
         """Create the keys in `pairs`, and wait until the servers have rank 0's values or the resumed ones."""
         values = {self._new_key(name, array, trainable): array for name, array in pairs}
-        self._assign(values | self._resumed_values(values))
+        self._observe_initial(values)
+
+        # Ranks may initialize their keys in different calls, so rank 0 refuses alone. The others' calls then fail.
+        self._assign(values | self._resumed_values(values, group=None))
 
     def broadcast(
         self,
@@ -86,12 +90,16 @@ class KeyCreator:
         """
         values = {self._new_key(name, array, trainable): array for name, array in pairs}
         check_outs(outs, {new_key.key: new_key.template for new_key in values})
-        resumed_values = self._resumed_values(values)
+        has_weights = self._observe_initial(values)
+        resumed_values = self._resumed_values(values, self._settings.group)
         values |= resumed_values
         self._assigner.place(values)
 
         # All ranks wait for each other here, because none may see the new value before its own call.
-        comparison = self._comparer.compare(values, values if needed else resumed_values)
+        record = self._checkpoints.library_state.initial_weights if has_weights else ""
+        comparison = self._comparer.compare(values, values if needed else resumed_values, note=record)
+        if (initial := self._checkpoints.initial_weights) is not None:
+            initial.adopt(comparison.note)
         self._comparer.supply(values, comparison, self._common.rank)
         self._assign(values, comparison)
 
@@ -113,10 +121,31 @@ class KeyCreator:
         floats = [key for key in dtypes if is_float(key.dtype) and is_float(dtypes[key])]
         return {key.key: dtypes[key] for key in floats if key.dtype != dtypes[key]}
 
-    def _resumed_values(self, keys: Iterable[DistKey]) -> dict[DistKey, Any]:
-        """Return the values that new keys get from the checkpoint of a resumed job, in place of the script's."""
-        resumption = self._checkpoints.resumption
-        return {} if resumption is None else resumption.values([key for key in keys if key.key not in self._keys])
+    def _observe_initial(self, values: Mapping[DistKey, Any]) -> bool:
+        """Show the script's values for new keys to `InitialWeights` if they may be weights. Return whether it took any."""
+        if (initial := self._checkpoints.initial_weights) is None:
+            return False
+
+        weights = {}
+        for key, value in values.items():
+            is_dense_float = is_float(key.dtype) and not key.template.row_sparse and key.nbytes > 0
+            if is_dense_float and key.trainable and key.key not in self._keys and not is_piggyback_key(key.key):
+                weights[key.key] = value
+        return initial.observe(weights)
+
+    def _resumed_values(self, keys: Iterable[DistKey], group: Group | None) -> dict[DistKey, Any]:
+        """Return the values that new keys get from the checkpoint of a resumed job, in place of the script's.
+
+        If the script's values belong to another job, this raises MismatchError on rank 0 and on the ranks of `group`.
+        """
+        if (resumption := self._checkpoints.resumption) is None:
+            return {}
+
+        new_keys = [key for key in keys if key.key not in self._keys]
+        saved = resumption.values(new_keys)
+        if (initial := self._checkpoints.initial_weights) is not None:
+            initial.check([key.key for key in new_keys], {key.key: value for key, value in saved.items()}, group)
+        return saved
 
     def _assign(self, values: dict[DistKey, Any], comparison: Comparison | None = None) -> None:
         """Give the keys their `values` on the servers, add them to the store, and restore the state of resumed keys.

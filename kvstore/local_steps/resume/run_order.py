@@ -7,7 +7,8 @@ that run's name shows that the script has skipped the earlier ones.
 
 from __future__ import annotations
 
-import logging
+import os
+import re
 from dataclasses import dataclass
 from typing import Literal
 from weakref import WeakKeyDictionary
@@ -16,12 +17,10 @@ import msgspec
 
 from kvstore.config import ALLOW_MISMATCH
 from kvstore.errors import CheckpointError, ConfigError, MismatchError
-from kvstore.group.mismatch import accepts_mismatch
+from kvstore.group.mismatch import RESUME_ADVICE, accepts_mismatch
 from kvstore.local_steps.resume.step_count import record_round
 from kvstore.shared_types import SETTINGS_TOPIC
 from kvstore.store import KVStore
-
-log = logging.getLogger("kvstore")
 
 _TOPIC = SETTINGS_TOPIC + "the training run"
 """The topic under which the run is announced. The scheduler repeats a settings topic's last value to a joiner."""
@@ -30,6 +29,8 @@ _FOR_JOINERS = (
     "--remote-workers 1`"
 )
 """The advice that ends the errors about a joiner in a script with several training runs."""
+_GENERATED = re.compile(r"tmp\w{8}|[0-9a-f]{8}(?:-?[0-9a-f]{4}){6}|(?:[0-9][-_.:T/]?){7,}[0-9]|[0-9]{6,}")
+"""Matches a part of a name that differs in each launch: a temporary directory, a UUID, a time or a job's number."""
 
 
 class RunRecord(msgspec.Struct, frozen=True):
@@ -63,7 +64,7 @@ class RunRecord(msgspec.Struct, frozen=True):
     def is_continued_by(self, name: str) -> bool:
         """Return whether a new process whose first run is called `name` may continue this run.
 
-        A later run needs the same, unique name. A first run accepts any name, since some tools put the time into it.
+        A later run needs the same, unique name. A first run accepts any, since paths differ between machines.
         """
         return self.number == 1 or (self.has_unique_name and name == self.name)
 
@@ -95,7 +96,7 @@ def begin_run(kv: KVStore, name: str | None) -> CurrentRun:
         MismatchError: The checkpoint belongs to another run.
         ConfigError: A joiner cannot take part in this run.
     """
-    name = name or ""
+    name = (name or "").encode(errors="backslashreplace").decode()  # JSON cannot hold an undecodable path.
 
     # A joiner takes no part in the collectives that begin a run.
     if kv.replaces and has_trained(kv):
@@ -146,21 +147,28 @@ def check_job_is_at(kv: KVStore, run: CurrentRun) -> None:
 def _resumed_run(kv: KVStore, name: str) -> RunRecord:
     """Return the record of the run that a resumed job continues. All workers must call this.
 
-    A checkpoint of a first run is continued under any name, with a warning if the name differs. A later run raises
-    `MismatchError`, unless at least one worker has its name or accepts mismatches.
+    This raises `MismatchError` unless at least one worker has the run's name or accepts mismatches. A first run is also
+    continued under any name if `--resume` names the checkpoint.
     """
     saved = _saved_run(kv)
-    if saved.number == 1:
-        if kv.rank == 0 and saved.name and name != saved.name:
-            message = (
-                "this run, %r, continues the checkpoint of %r. For a new training, choose an empty --checkpoint-dir"
-            )
-            log.warning(message, name, saved.name)
+    if saved.number == 1 and not saved.name:
         return RunRecord(name=name)
 
     # Paths may differ between machines, so one worker with the saved name is enough.
-    is_continued = saved.is_continued_by(name) or accepts_mismatch()
-    votes = kv.group.all_gather(is_continued, "the checkpoint's training run", bool)
+    if saved.number == 1:
+        is_continued = kv.checkpoints.is_named or _may_be_same_name(name, saved.name)
+    else:
+        is_continued = saved.is_continued_by(name)
+    votes = kv.group.all_gather(is_continued or accepts_mismatch(), "the checkpoint's training run", bool)
+
+    if saved.number == 1:
+        if not any(votes.values()):
+            raise MismatchError(
+                f"this run is called {name!r}, but the checkpoint belongs to the run {saved.name!r}. The name is the "
+                f"setting run_name, or else the framework's output directory{RESUME_ADVICE}"
+            )
+        return RunRecord(name=name)
+
     if not any(votes.values()):
         hint = "" if saved.has_unique_name else f", and set {ALLOW_MISMATCH}=1, since that run has no unique name"
         raise MismatchError(
@@ -169,6 +177,21 @@ def _resumed_run(kv: KVStore, name: str) -> RunRecord:
             "To repeat all runs, choose an empty --checkpoint-dir"
         )
     return _announce(kv, saved)
+
+
+def _may_be_same_name(name: str, saved: str) -> bool:
+    """Return whether the command that has called a run `saved` may call it `name` when it is launched again.
+
+    The working directory, which is Lightning's default, is no name. Names with a `_GENERATED` part are compared without
+    it and without any numbers, since tools also count their launches.
+    """
+    if not name or os.path.realpath(name) in (os.path.realpath(saved), os.path.realpath(".")):
+        return True
+
+    # A time that both names have, such as that of a sweep, was not generated anew.
+    if _GENERATED.findall(name) == _GENERATED.findall(saved):
+        return False
+    return len({re.sub("[0-9]", "", _GENERATED.sub("", text)) for text in (name, saved)}) == 1
 
 
 def _joined_run(kv: KVStore, name: str) -> RunRecord:

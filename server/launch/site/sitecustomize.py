@@ -1,7 +1,7 @@
 """Activates `launch --local-steps` in each Python process of a worker's command, through PYTHONPATH.
 
-Many of those processes never train, and some may run under another Python. So gradkv is imported only after the Trainer
-or `datasets` has been.
+Many of those processes never train, and some may run under another Python. So gradkv is imported only after the Trainer,
+a model of transformers or `datasets` has been.
 """
 
 from __future__ import annotations
@@ -17,11 +17,12 @@ from typing import Any
 
 EXTENSIONS = {
     "transformers.trainer": "kvstore.bindings.huggingface.automatic",
+    "transformers.modeling_utils": "kvstore.group.seeds",
     "axolotl.train": "kvstore.bindings.huggingface.axolotl",
     "datasets.combine": "kvstore.bindings.datasets.seeds",
 }
 """Maps a module to its gradkv extension, whose `install` function is called after the module is imported."""
-OPTIONAL = {"datasets.combine"}
+OPTIONAL = {"datasets.combine", "transformers.modeling_utils"}
 """The modules whose extension may be missing: a step that only prepares data may run without gradkv."""
 
 

@@ -135,11 +135,18 @@ def test_the_secret_is_never_shown() -> None:
         assert str(wrong) not in f"{caught.value} {caught.value.facts}"
 
 
-def test_a_misspelt_variable_is_told_to_the_worker(caplog: pytest.LogCaptureFixture) -> None:
-    read_config({"KVSTORE_TIMOUT": "5", "KVSTORE_GOSSIP_C": "10", "DMLC_ROLE": "worker"}, ())
-    assert [record.getMessage() for record in caplog.records] == [
-        "KVSTORE_TIMOUT is not a known variable and is ignored; did you mean 'KVSTORE_TIMEOUT'?"
-    ]
+@pytest.mark.parametrize(
+    ("name", "meant"), [("KVSTORE_TIMOUT", "KVSTORE_TIMEOUT"), ("KVSTORE_CKPT_DIR", "KVSTORE_CHECKPOINT_DIR")]
+)
+def test_a_misspelt_variable_is_refused(name: str, meant: str) -> None:
+    with pytest.raises(ConfigError, match=f"{name} is set, but gradkv does not read it: rename .*{meant}"):
+        read_config({name: "5"}, ())
+
+
+def test_the_variables_of_other_programs_are_ignored(caplog: pytest.LogCaptureFixture) -> None:
+    names = ("URL", "GOSSIP_C", "SERVICE_HOST", "PORT_9000_TCP_ADDR", "CHECKPOINTS_SERVICE_PORT", "CHECKPOINTS_PORT")
+    read_config({f"KVSTORE_{name}": "10" for name in names}, ())
+    assert not caplog.records
 
 
 def written(code: str) -> list[str]:

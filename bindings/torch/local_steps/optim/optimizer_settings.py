@@ -1,7 +1,8 @@
 """Reads the inner optimizers' settings for comparison among workers, and makes them equal in a resumed job.
 
 As in PyTorch, a checkpoint's settings replace the script's. A machine that has loaded no optimizer state would train
-with the script's settings, so it takes those of a machine that has.
+with the script's settings, so it takes those of a machine that has. Only a script that has changed its settings, and is
+launched with `--resume`, keeps them.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from kvstore.bindings.torch.checkpoint.optimizer_kind import kind_of
+from kvstore.bindings.torch.description.optimizer import Hyperparameters
 from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.optim.scheduler_chain import set_setting
@@ -40,11 +42,12 @@ _MOMENTA = ("betas", "momentum")
 class _Loaded(msgspec.Struct):
     """The kind and per-group settings of an optimizer that has loaded a checkpoint.
 
-    'lr' is the rate before any schedule.
+    'lr' is the rate before any schedule. With `is_override`, they also replace the settings of any loaded state.
     """
 
     kind: str
     groups: list[dict[str, float | tuple[float, ...]]]
+    is_override: bool = False
 
 
 @dataclass
@@ -56,6 +59,7 @@ class _Watched:
     betas: list[Any]
     """The script's betas, by parameter group."""
     had_state: bool
+    script_settings: _Loaded
     has_adopted: bool = False
 
 
@@ -79,6 +83,7 @@ class OptimizerSettings:
         self._link = link
         self._schedules = schedules
         self._optimizers: WeakKeyDictionary[Optimizer, _Watched] = WeakKeyDictionary()
+        self._hyperparameters = Hyperparameters()
         self.lack_checkpoint = False
         store = None if link.worker is None else link.worker.kvstore
         self.are_due: bool = replica.leader_value(store is not None and (store.replaces or store.checkpoints.resuming))
@@ -93,7 +98,11 @@ class OptimizerSettings:
             with suppress(ParameterError):  # The object is not an optimizer.
                 if isinstance(stateful, Optimizer) and (optimizer := unwrap(stateful)) not in self._optimizers:
                     betas = [group.get("betas") for group in optimizer.param_groups]
-                    self._optimizers[optimizer] = _Watched(optimizer.param_groups, betas, bool(optimizer.state))
+                    settings = _Loaded(kind_of(optimizer), list(map(_read, optimizer.param_groups)), is_override=True)
+                    self._optimizers[optimizer] = _Watched(
+                        optimizer.param_groups, betas, bool(optimizer.state), settings
+                    )
+                    self._hyperparameters.add([optimizer])
 
     def values_to_compare(self) -> list[float]:
         """Return the learning rate, beta1, beta2 and weight decay of the first `GROUPS` groups, as one flat list.
@@ -118,6 +127,9 @@ class OptimizerSettings:
             return
         self.are_due = False
 
+        described = self._hyperparameters.describe(size="any")
+        overrides = self._replica.leader_value(self._link.run(lambda w: w.description.overrides_settings(described)))
+
         # Offer the settings of each optimizer that has loaded the checkpoint, and None for each that has not.
         offered: list[_Loaded | None] = []
         for optimizer, watched in self._optimizers.items():
@@ -125,7 +137,10 @@ class OptimizerSettings:
             if has_loaded:
                 self._repair(optimizer, watched.betas)
             settings = _Loaded(kind_of(optimizer), list(map(_read, optimizer.param_groups)))
-            offered.append(settings if has_loaded and not self.lack_checkpoint else None)
+            if overrides:
+                offered.append(watched.script_settings)
+            else:
+                offered.append(settings if has_loaded and not self.lack_checkpoint else None)
         self.lack_checkpoint = False
 
         # The worker asks the other workers, and the replica's leader passes the answer to its followers.
@@ -166,7 +181,7 @@ class OptimizerSettings:
             self._schedules.recompute(optimizer)
 
     def _adopt(self, optimizer: Optimizer, loaded: _Loaded) -> None:
-        """Overwrite the optimizer's settings that differ from `loaded`, and warn about them in the leader.
+        """Overwrite the optimizer's settings that differ from `loaded`, and log them in the leader.
 
         The learning rate is written to `initial_lr` if the group has that.
         """
@@ -179,11 +194,13 @@ class OptimizerSettings:
                     target = "initial_lr" if name == "lr" and "initial_lr" in group else name
                     set_setting(group, target, settings[name])
         if changes and self._replica.position == 0:
-            log.warning("this machine takes the settings of the job's checkpoint: %s", ", ".join(changes.values()))
+            log.info("this machine takes the settings of the job's checkpoint: %s", ", ".join(changes.values()))
 
 
 def _to_adopt(store: KVStore, offered: list[_Loaded | None]) -> list[_Loaded | None]:
     """Return the job's settings for each optimizer whose entry in `offered` is None, and None for the others.
+
+    Settings that are an override apply to every optimizer.
 
     The job's settings are those of the first worker that has loaded any. The list is empty if no worker has. All
     workers must call this, since it all-gathers.
@@ -193,7 +210,10 @@ def _to_adopt(store: KVStore, offered: list[_Loaded | None]) -> list[_Loaded | N
     # A worker that joins later has missed that call. The scheduler repeats agreed settings to it.
     if agreed := store.group.all_gather(job_settings, SETTINGS_TOPIC + _TOPIC, list[_Loaded | None]):
         job_settings = agreed[agreed.root]
-    return [None if offer else loaded for offer, loaded in zip(offered, job_settings, strict=False)]
+    return [
+        loaded if offer is None or (loaded and loaded.is_override) else None
+        for offer, loaded in zip(offered, job_settings, strict=False)
+    ]
 
 
 def _read(group: dict[str, Any]) -> dict[str, float | tuple[float, ...]]:

@@ -5,7 +5,7 @@ import re
 import msgspec
 import pytest
 
-from kvstore.checkpoint.periodic import latest_whole, resume_text
+from kvstore.checkpoint.periodic import latest_whole, named, resume_text
 from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError, MismatchError
 from tests.kvstore.conftest import wait_for_snapshot
@@ -22,6 +22,7 @@ REFUSED = pytest.mark.parametrize(
         ({"base": 2.0}, r"frozen model of .* other values in 'weight'.*manual_seed.*KVSTORE_ALLOW_MISMATCH=1"),
         ({"first": 1}, r"data of .* another sample in 32 of 32 compared samples.*seed every split"),
         ({"size": 396}, r"len\(dataset\)=396, not 400"),
+        ({"size": 440}, r"len\(dataset\)=440, not 400"),
     ],
 )
 
@@ -50,10 +51,11 @@ class Run:
 
 @pytest.fixture
 def resumed(make_job, tmp_path):
-    def start(**options):
+    def start(is_named=False, **options):
         settings = {"checkpoint_dir": str(tmp_path), "checkpoint_every": 2}
         make_job(**settings).parallel(lambda store: Run(store).train(**options))
-        return make_job(resume=resume_text(latest_whole(tmp_path)), **settings).stores[0]
+        resume = resume_text(latest_whole(tmp_path))
+        return make_job(resume=named(resume) if is_named else resume, **settings).stores[0]
 
     return start
 
@@ -89,13 +91,13 @@ def test_a_resume_is_refused_and_leaves_the_checkpoint(resumed, tmp_path, change
     assert before and before == {path: path.read_bytes() for path in tmp_path.glob("round-*")}
 
 
-def test_a_resume_with_a_grown_dataset_warns_and_reads_all_of_it(resumed, caplog):
-    run, seen = Run(resumed(), size=440, batch=20, steps=8 + 22), []
+def test_a_named_checkpoint_continues_with_all_of_a_grown_dataset(resumed, caplog):
+    run, seen = Run(resumed(is_named=True), size=440, batch=20, steps=8 + 22), []
     for batch in run.loader:
         seen += batch.tolist()
         run.local.step()
     assert sorted(seen) == list(range(440))
-    assert re.search(r"len\(dataset\)=440, not 400.*The data has grown", caplog.text)
+    assert re.search(r"len\(dataset\)=440, not 400", caplog.text)
 
 
 def test_a_resume_with_fewer_steps_than_the_checkpoint_has_is_refused(resumed):
@@ -111,13 +113,16 @@ def test_the_switch_accepts_a_difference(resumed, make_job, monkeypatch, caplog)
     assert "the data of this run differs" in caplog.text and "the frozen model of worker 1 differs" in caplog.text
 
 
-def test_another_rate_is_a_warning_with_both_values(resumed, make_job, caplog):
-    assert Run(resumed(), rate=0.5).train() == 12
-    assert re.search(r"its checkpoint: it has lr=0.5, not 0.1. .* keep their saved values", caplog.text)
-    caplog.clear()
-    assert make_job(2).parallel(lambda store: Run(store, rate=1 + store.rank).train()) == [12, 12]
-    told = [record.name for record in caplog.records if re.search(r"lr=(1, not 2|2, not 1)", record.message)]
-    assert sorted(told) == ["kvstore", "kvstore.server"]
+def test_another_rate_is_refused_on_a_resume(resumed):
+    with pytest.raises(MismatchError, match=r"its checkpoint: it has lr=0.5, not 0.1.*--resume"):
+        Run(resumed(), rate=0.5).train()
+
+
+def test_a_worker_with_another_rate_than_the_first_to_step_is_refused(make_job):
+    runs = make_job(2).parallel(lambda store: Run(store, rate=1 + store.rank))
+    runs[0].local.step()
+    with pytest.raises(MismatchError, match=r"optimizer of worker 1 differs .* lr=2, not 1.*KVSTORE_ALLOW_MISMATCH"):
+        runs[1].local.step()
 
 
 def test_more_steps_another_batch_and_a_teacher_from_the_checkpoint_are_no_difference(resumed, caplog):
@@ -142,8 +147,8 @@ def test_precomputed_log_probabilities_may_differ(make_job, caplog, column):
     assert caplog.text.count(f"log-probabilities of worker 1 differ from those of worker 0 (sample['{column}'])") == 1
 
 
-@pytest.mark.parametrize(("column", "shift", "named"), [("ref_chosen_logps", 1, "prompt_ids"), ("reward", 0, "reward")])
-def test_other_columns_may_not_differ(make_job, caplog, column, shift, named):
+@pytest.mark.parametrize(("column", "shift", "field"), [("ref_chosen_logps", 1, "prompt_ids"), ("reward", 0, "reward")])
+def test_other_columns_may_not_differ(make_job, caplog, column, shift, field):
     errors = make_job(2).errors(lambda store: Run(store, rows=scored(column, -1.0 - store.rank, shift * store.rank)))
-    assert [re.findall(r"another sample\['(\w+)'\]", str(error)) for error in errors] == [[named]] * 2
+    assert [re.findall(r"another sample\['(\w+)'\]", str(error)) for error in errors] == [[field]] * 2
     assert "log-probabilities" not in caplog.text

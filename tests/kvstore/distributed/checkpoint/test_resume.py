@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from kvstore.checkpoint.format import Checkpoint, write_checkpoint
-from kvstore.checkpoint.periodic import CapturedChunk, PeriodicCheckpoint, latest_whole, resume_text, write_part
+from kvstore.checkpoint.periodic import CapturedChunk, PeriodicCheckpoint, latest_whole, named, resume_text, write_part
 from kvstore.config import Config
 from kvstore.distributed.store import DistStore
 from kvstore.errors import ArrayError, CheckpointError, ConfigError
@@ -80,30 +80,15 @@ def test_another_optimizer_is_refused(make_job: MakeJob, saved: str) -> None:
     np.testing.assert_array_equal(store.pushpull("w", np.ones(4, np.float32)), [1, 2, 3, 4])
 
 
-def test_what_the_script_does_not_take_up_is_told_once(
+def test_a_key_that_the_script_does_not_take_up_is_told_once(
     make_job: MakeJob, saved: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    store = make_job(resume=saved).stores[0]
+    store = make_job(resume=named(saved)).stores[0]
     store.init("weight", np.zeros(4, np.float32))
     for _ in range(2):
         store.pushpull("weight", np.ones(4, np.float32))
-    optimizer, keys = caplog.messages
-    assert "the optimizer 'sgd', but no optimizer is set" in optimizer
+    [keys] = caplog.messages
     assert "1 keys that the script has not initialized: 'w'" in keys
-
-
-def test_without_an_optimizer_there_is_one_warning_and_training_goes_on(
-    make_job: MakeJob, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    store = make_job(checkpoint_dir=str(tmp_path), checkpoint_every=1).stores[0]
-    store.init("w", np.zeros(4, np.float32))
-    for _ in range(5):
-        store.pushpull("w", np.ones(4, np.float32))
-        if store._checkpoints._writer._writing is not None:
-            store._checkpoints._writer._writing.join(20)
-    (text,) = caplog.messages
-    assert "skipping the checkpoint of round 1: no optimizer is set on the servers" in text
-    assert list(tmp_path.iterdir()) == []
 
 
 def test_a_resumed_job_counts_on(make_job: MakeJob, saved: str, tmp_path: Path) -> None:
@@ -187,18 +172,6 @@ def test_a_snapshot_follows_where_its_round_is_left_out(make_job: MakeJob, tmp_p
 
     make_job(2, checkpoint_dir=str(tmp_path), checkpoint_every=3).parallel(work)
     assert latest_whole(tmp_path).round == 4
-
-
-def test_it_is_told_once_that_new_keys_hold_snapshots_up(
-    make_job: MakeJob, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    store = make_job(checkpoint_dir=str(tmp_path)).stores[0]
-    train("2bit")(store)
-    store.init("new", np.zeros(4, np.float32))
-    store._checkpoints._writer._step_began -= 61
-    for told in (0, 1, 1):  # the first push may belong to a slow step
-        store.pushpull("new", np.ones(4, np.float32))
-        assert caplog.text.count("no checkpoints are written while kv.round does not advance: key 'new'") == told
 
 
 def test_a_worker_that_has_sent_its_whole_residual_has_not_lost_its_file(make_job: MakeJob, tmp_path: Path) -> None:

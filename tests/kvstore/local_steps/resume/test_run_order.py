@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 import kvstore
-from kvstore.checkpoint.periodic import latest_whole, resume_text
+from kvstore.checkpoint.periodic import latest_whole, named, resume_text
 from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError, MismatchError
 from kvstore.local_steps.resume.run_order import RunRecord
@@ -46,10 +46,11 @@ RUNS = [("a", 1), ("b", 2), ("c", 3)]
 def resumed(make_job, tmp_path):
     """Runs a script in two workers, and returns the job that resumes from its last checkpoint."""
 
-    def start(run):
+    def start(run, is_named=False):
         settings = {"checkpoint_dir": str(tmp_path), "checkpoint_every": 1}
         make_job(2, **settings).parallel(run)
-        return make_job(2, resume=resume_text(latest_whole(tmp_path)), **settings)
+        resume = resume_text(latest_whole(tmp_path))
+        return make_job(2, resume=named(resume) if is_named else resume, **settings)
 
     return start
 
@@ -111,10 +112,32 @@ def test_a_run_that_loads_the_file_of_a_later_one_is_still_the_first(resumed, ma
     assert resumed(loads).parallel(lambda store: Fold(store, "a").local.steps) == [12, 12]
 
 
-def test_a_single_run_may_change_its_name(resumed, caplog):
-    job = resumed(lambda store: Fold(store, "monday").train(13))
-    assert job.parallel(lambda store: Fold(store, "tuesday").train()) == [(8, 20)] * 2
-    assert caplog.text.count("'tuesday', continues the checkpoint of 'monday'") == 1
+@pytest.mark.parametrize(
+    ("first", "second", "is_named"),
+    [
+        ("monday", "tuesday", True),
+        ("out", "./out/", False),
+        ("out/v0-20260105-093000", "out/v1-20260105-114512", False),
+        ("outputs/2026-01-05/09-30-00", "outputs/2026-01-06/11-45-12", False),
+        ("/scratch/tmpk3j_x9ab", "/scratch/tmp0zq81mmw", False),
+        ("/a/working/directory", ".", False),
+    ],
+)
+def test_a_name_may_change_if_it_is_generated_or_the_checkpoint_is_named(resumed, caplog, first, second, is_named):
+    job = resumed(lambda store: Fold(store, first).train(13), is_named)
+    assert job.parallel(lambda store: Fold(store, second).train()) == [(8, 20)] * 2
+    assert not caplog.records
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [("monday", "tuesday"), ("fold-0", "fold-1"), ("20260105/fold-0", "20260105/fold-1"), ("a-20260105", "b-20260106")],
+)
+def test_another_name_is_refused(resumed, first, second):
+    job = resumed(lambda store: Fold(store, first).train(13))
+    for error in job.errors(lambda store: Fold(store, second)):
+        assert isinstance(error, MismatchError)
+        assert f"called {second!r}, but the checkpoint belongs to the run {first!r}" in str(error)
 
 
 @pytest.fixture

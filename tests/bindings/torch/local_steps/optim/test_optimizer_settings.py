@@ -5,7 +5,7 @@ import re
 import pytest
 
 from kvstore.checkpoint.finished import mark_finished
-from kvstore.checkpoint.periodic import latest_whole, resume_text
+from kvstore.checkpoint.periodic import latest_whole, named, resume_text
 from kvstore.errors import MismatchError, ParameterError
 from tests.kvstore.conftest import wait_for_snapshot
 
@@ -53,9 +53,11 @@ class Script:
 
 @pytest.fixture
 def job(make_job, tmp_path):
-    def start(workers=2):
-        resume = {"resume": resume_text(latest_whole(tmp_path))} if list(tmp_path.glob("round-*")) else {}
-        return make_job(workers, 1, checkpoint_dir=str(tmp_path), checkpoint_every=1, **resume)
+    def start(workers=2, is_named=False):
+        resume = resume_text(latest_whole(tmp_path)) if list(tmp_path.glob("round-*")) else ""
+        return make_job(
+            workers, 1, checkpoint_dir=str(tmp_path), checkpoint_every=1, resume=named(resume) if is_named else resume
+        )
 
     return start
 
@@ -83,7 +85,19 @@ def test_the_scaled_values_in_a_checkpoint_of_0_6_0_are_repaired(job, monkeypatc
         script.assert_settings(0.01)
 
 
-def test_the_saved_rate_holds_on_a_new_machine_too(job, caplog):
+def test_the_scripts_new_rate_applies_on_all_machines_if_the_checkpoint_is_named(job, caplog):
+    job().parallel(lambda store: Script(store).train(10))
+    for until in (22, None):
+        for script in job(3, is_named=until == 22).parallel(
+            lambda store, until=until: Script(store, 0.03).train(until)
+        ):
+            script.assert_settings(0.03)
+    assert "differs between machines" not in caplog.text
+
+
+def test_the_saved_rate_holds_on_a_new_machine_too(job, caplog, monkeypatch):
+    monkeypatch.setenv("KVSTORE_ALLOW_MISMATCH", "1")
+    caplog.set_level("INFO", "kvstore")
     job().parallel(lambda store: Script(store).train(10))
     for script in job(3).parallel(lambda store: Script(store, rate=0.03).train()):
         script.assert_settings(0.01)
@@ -91,7 +105,8 @@ def test_the_saved_rate_holds_on_a_new_machine_too(job, caplog):
     assert "differs between machines" not in caplog.text
 
 
-def test_an_intended_difference_stays_and_is_named(job, caplog):
+def test_an_intended_difference_stays_and_is_named(job, caplog, monkeypatch):
+    monkeypatch.setenv("KVSTORE_ALLOW_MISMATCH", "1")
     for until in (14, None):
         scripts = job().parallel(lambda store, until=until: Script(store, rate=0.01 * (1 + store.rank)).train(until))
         scripts[0].assert_settings(0.01)
@@ -102,7 +117,7 @@ def test_an_intended_difference_stays_and_is_named(job, caplog):
 @pytest.mark.parametrize("kind", [other_package.AdamW, torch.optim.NAdam])
 def test_another_optimizer_starts_without_state_and_with_its_own_rate(job, caplog, kind):
     job().parallel(lambda store: Script(store).train(10))
-    for script in job().parallel(lambda store: Script(store, 0.03, kind).train()):
+    for script in job(is_named=True).parallel(lambda store: Script(store, 0.03, kind).train()):
         script.assert_settings(0.03)
         assert min(script.seen) > 0
     assert "which starts without state: the checkpoint of round" in caplog.text
@@ -122,13 +137,13 @@ def test_state_of_0_6_0_is_told_from_that_of_bitsandbytes(monkeypatch):
             assert other_optimizer(loading, old) == (None if loading is saving else "another optimizer")
 
 
-def test_a_finished_job_refuses_other_settings_unless_it_is_extended(job, tmp_path, caplog):
+def test_a_finished_job_refuses_other_settings_unless_its_checkpoint_is_named(job, tmp_path, caplog):
     job(1).parallel(lambda store: Script(store).train(STEPS - 2))
     mark_finished(tmp_path, [latest_whole(tmp_path).job])
     [error] = job(1).errors(lambda store: Script(store, rate=0.03).train())
     assert isinstance(error, MismatchError) and "lr=0.03, not 0.01. That training has finished" in str(error)
-    [extended] = job(1).parallel(lambda store: Script(store, rate=0.03, steps=2 * STEPS).train())
-    extended.assert_settings(0.01)
+    [extended] = job(1, is_named=True).parallel(lambda store: Script(store, rate=0.03, steps=2 * STEPS).train())
+    extended.assert_settings(0.03)
 
 
 def test_a_loss_that_rises_is_reported_and_a_wrong_one_is_refused(make_job, caplog):
