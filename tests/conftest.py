@@ -21,6 +21,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from kvstore.local_steps.unmerged import cancel_check
 from kvstore.runtime.thread import avoid_preempting
 from kvstore.server.process import MALLOC_ENVIRONMENT
 from scripts.tools.fake_cuda import counters
@@ -238,3 +239,10 @@ def _mark_further_seeds_as_slow(items: list[pytest.Item]) -> None:
             seen.add(item.callspec.params["seed"])
             if len(seen) > MANY_SEEDS:
                 item.add_marker(pytest.mark.slow)
+
+
+@pytest.fixture(autouse=True)
+def _excuse_unmerged_steps() -> Iterator[None]:
+    """Keep a `LocalSteps` of the main thread that a test has not finished from failing pytest's own exit."""
+    yield
+    cancel_check()
