@@ -129,6 +129,26 @@ def test_an_adapter_loads_with_the_running_statistics_of_its_base(make_job, tmp_
     assert torch.equal(logits(case.load(tmp_path / "model"), case), logits(case.model, case))
 
 
+@pytest.mark.parametrize("kind", ["LoRA", "experts"])
+@pytest.mark.parametrize("is_floor", [False, True])
+@pytest.mark.costly
+def test_a_parameter_of_the_loss_is_exported_beside_the_librarys_files(make_job, tmp_path, kind, is_floor):
+    case, scale = CASES[kind](tmp_path / "base"), torch.nn.Parameter(torch.ones(1))
+    [store] = make_job(1, checkpoint_dir=str(tmp_path)).stores
+    optimizer = torch.optim.SGD([*case.model.parameters(), scale], lr=0.01)
+    local = LocalSteps(case.model, 2, store, optimizer=optimizer, ddp=())
+    (scale * case.model(**case.batch(0)).loss).backward()
+    optimizer.step()
+    local.step()
+    if is_floor:
+        local.register_export(fail)
+    local.finish()
+
+    export(tmp_path, code=int(is_floor))
+    assert [value.item() for value in load_file(tmp_path / "model/trained.safetensors").values()] == [scale.item()]
+    assert torch.equal(logits(case.load(tmp_path / "model"), case), logits(case.model, case))
+
+
 @pytest.mark.costly
 def test_a_tensor_that_the_library_does_not_save_is_exported_beside_its_files(make_job, tmp_path):
     case = CASES["gpt_neox"](tmp_path / "base")
