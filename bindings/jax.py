@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.store import KVStore
 
@@ -96,13 +97,16 @@ def average(kv: KVStore, tree: Any, name: str = "") -> Any:
         key: jnp.zeros_like(leaf) for key, leaf in zip(keys, leaves, strict=True) if key not in known_keys
     }:
         kv.mark_averaged(*new_values)  # If workers are lost, the servers scale these sums up to `num_workers`.
+        kv.mark_float16_means(*new_values)
         kv.sync_initial_values(list(new_values), list(new_values.values()), in_place=False)
         known_keys.update(new_values)
+        if isinstance(kv, DistStore):
+            kv.refuse_identical_pushes()
 
-    # Unless the store averages, the servers only sum the pushes.
+    # Unless the store averages, the servers only sum the pushes. Float16 comes back as the mean.
     sums = kv.pushpull(keys, leaves) if keys else []
     divisor = 1 if kv.average else kv.num_workers
-    return structure.unflatten([total / divisor for total in sums])
+    return structure.unflatten([total if total.dtype == jnp.float16 else total / divisor for total in sums])
 
 
 def average_gradients(kv: KVStore, name: str = "") -> Any:

@@ -14,7 +14,6 @@ It has no operators, no `gluon` and no `Module`. docs/how_to/mxnet.md compares t
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, NamedTuple, cast
@@ -30,8 +29,6 @@ from kvstore.optimizer.spec import OptimizerSpec, make_spec, own_names
 from kvstore.shared_types import Key
 from kvstore.validation import wrong_parameter
 from kvstore.values.rows import RowSparse
-
-log = logging.getLogger("kvstore")
 
 _DEFAULT_BASE_LR = 0.01
 """The `base_lr` of an MXNet schedule that is given none."""
@@ -479,7 +476,7 @@ def _scheduled(name: str, scheduler: Scheduler, params: dict[str, Any]) -> Optim
 
     Cosine and polynomial decay, and every warm-up, keep the schedule's `base_lr`. Stepwise decay starts from the
     optimizer's `learning_rate`, unless none is given and the optimizer is in `_WITHOUT_DEFAULT_RATE`. Unlike in MXNet,
-    a default `base_lr` never replaces a rate that the script has given. Conflicting rates get a warning.
+    a default `base_lr` never replaces a rate that the script has given.
 
     Raises ParameterError if `scheduler` is not a `Scheduler`.
     """
@@ -494,32 +491,15 @@ def _scheduled(name: str, scheduler: Scheduler, params: dict[str, Any]) -> Optim
     is_smooth = isinstance(schedule, Cosine | Poly)
     has_warmup = schedule.warmup_steps > 0 and schedule.warmup_mode == "linear" and schedule.warmup_final_lr is UNSET
 
-    if optimizer_rate == base_rate:
-        return make_spec(spec, schedule=schedule)
-
-    # Only the optimizer was given a rate.
-    if has_given_rate and not scheduler.has_base_lr:
-        if is_smooth or has_warmup:
-            text = "the schedule uses learning_rate=%g, where MXNet would use its default base_lr=%g: pass base_lr too"
-            log.warning(text, optimizer_rate, base_rate)
+    # The rates agree, or only the optimizer was given one.
+    if optimizer_rate == base_rate or (has_given_rate and not scheduler.has_base_lr):
         return make_spec(spec, schedule=schedule)
 
     # The schedule's rate wins.
     if is_smooth or (not has_given_rate and spec.name in _WITHOUT_DEFAULT_RATE):
-        if has_given_rate:
-            text = "as in MXNet, the schedule's base_lr=%g replaces the optimizer's learning_rate=%g: make them equal"
-            log.warning(text, base_rate, optimizer_rate)
         return make_spec(spec, schedule=schedule, learning_rate=base_rate)
 
     # The optimizer's rate wins, except during the warm-up.
-    if has_warmup or scheduler.has_base_lr:
-        log.warning(
-            "as in MXNet, the optimizer's %slearning_rate=%g replaces the schedule's base_lr=%g%s: make them equal",
-            "" if has_given_rate else "default ",
-            optimizer_rate,
-            base_rate,
-            " after the warm-up" if has_warmup else "",
-        )
     return make_spec(spec, schedule=replace(schedule, warmup_final_lr=base_rate) if has_warmup else schedule)
 
 

@@ -17,6 +17,7 @@ from kvstore.runtime.handle import Handle, done_at_once
 from kvstore.shared_types import Key, Role
 from kvstore.timings import Timings, timings_in_environment
 from kvstore.validation import canonical, wrong_parameter
+from kvstore.values.feedback import Feedback
 from kvstore.values.participation import Participation
 from kvstore.values.patterns import PatternCheck
 from kvstore.values.progress import UserState, replaced_user_state, without_own
@@ -95,6 +96,7 @@ class KVStore(BaseStore):
     _on_change: Callable[[tuple[int, ...]], object] | None = None
     _rescale_grad: float | None = None
     _extrapolated: frozenset[Key] = frozenset()
+    _float16_means: frozenset[Key] = frozenset()
     _checkpoints: Checkpoints | None = None
     _participation = Participation()
 
@@ -243,6 +245,27 @@ class KVStore(BaseStore):
             *keys: The keys to mark, which must not have been initialized yet.
         """
         self._extrapolated = self._extrapolated.union(keys)
+
+    def mark_float16_means(self, *keys: Key) -> None:
+        """Have those of the keys that are float16 hold the workers' mean, as with `average=True`.
+
+        Their sum might overflow before a binding could divide it.
+
+        Args:
+            *keys: The keys to mark, which must not have been initialized yet.
+        """
+        self._float16_means = self._float16_means.union(keys)
+
+    def feedback_of(self, key: Key) -> Feedback | None:
+        """Give access to the codec's state of a key, so that a binding can take back a discarded gradient.
+
+        Args:
+            key: An initialized key.
+
+        Returns:
+            The key's `Feedback`, or None if its pushes leave no state.
+        """
+        return None
 
     @property
     def user_state(self) -> UserState:

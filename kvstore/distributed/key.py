@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -14,6 +14,7 @@ from kvstore.compression.codec import Params
 from kvstore.compression.copies import LazyDifference
 from kvstore.compression.encoder import KeyEncoder, PreparedGradient
 from kvstore.compression.policy import RAW, CompressionPolicy
+from kvstore.compression.registry import make_codec
 from kvstore.distributed.lossless import LosslessContext, LosslessReceiver, suits_lossless_pulls
 from kvstore.distributed.receiver import HeldCopy, Receiver
 from kvstore.network.messages import ChunkEntry, KeyEntry
@@ -23,6 +24,7 @@ from kvstore.values.chunks import chunk_count, chunk_range
 from kvstore.values.contribution import Contribution
 from kvstore.values.counters import Counters, stats_of
 from kvstore.values.dtypes import DType
+from kvstore.values.feedback import Feedback, has_feedback
 from kvstore.values.magnitude import LeftOut
 from kvstore.values.update_terms import UpdateTerms
 
@@ -42,6 +44,7 @@ class DistKey:
         aborts_raised_until: This worker has raised the errors of all aborted rounds up to this one. `exchange` has an
             example.
         has_aborted_residual: Whether the encoder still holds a part of the gradient of an aborted round.
+        follows_discard: Whether the next push must make the servers drop their part of a discarded gradient.
         entered: False while the servers do not wait for this worker's pushes yet (`startup/assign`). Its pulls then get
             the current values, without waiting for a round.
         extrapolated: Whether the servers scale a sum up to compensate for missing workers.
@@ -64,6 +67,7 @@ class DistKey:
     pulled_round: int = 0
     aborts_raised_until: int = 0
     has_aborted_residual: bool = False
+    follows_discard: bool = False
     first: int = 0
     entered: bool = True
     sync: bool = True
@@ -113,6 +117,19 @@ class DistKey:
         if self._params[0] is not policy:
             self._params = policy, policy.params_for(self.key, self.elements, self.dtype) if self.trainable else RAW
         return self._params[1]
+
+    def feedback(self, policy: CompressionPolicy | None) -> Feedback | None:
+        """Return access to the state that this key's pushes leave under `policy`, or None if they leave none."""
+        params = self.params(policy)
+        if params is RAW or not has_feedback(params):
+            return None
+
+        def roll_back(state: Mapping[str, Any]) -> None:
+            """Restore the encoder, and note for the next push whether the servers have state too."""
+            self.encoder.load_state(state)
+            self.follows_discard = params.pull != "none" or make_codec(params).accumulates
+
+        return Feedback(self.encoder.state, roll_back)
 
     def new_encoder(self) -> KeyEncoder:
         """Return a new encoder for this key, with no residual or other codec state."""

@@ -15,6 +15,7 @@ import numpy as np
 
 from kvstore.compression.concatenated import PreparedBucket
 from kvstore.compression.encoder import EncodedChunk, PreparedGradient
+from kvstore.compression.policy import RAW
 from kvstore.distributed.destination import Destination, Target, pull_parts
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import Part, PushPart
@@ -88,6 +89,10 @@ class DensePush(KeyPush):
         """Keep the validated gradient and the values that are sent with its chunks. Nothing is encoded yet."""
         flat = prepared.flat
 
+        # The servers' running sum of increments contains a discarded gradient. An uncompressed round restarts that sum.
+        if key.follows_discard and prepared.codec is not None and prepared.codec.accumulates:
+            prepared = key.encoder.prepare(flat, RAW, prepared.round)
+
         # For a gradient that was encoded on its GPU, the sample is fingerprinted, which needs no more kernel launches.
         if prepared.done is not None and is_cupy(flat):
             flat = prepared.done.samples[0] if prepared.done.samples else _NO_VALUES
@@ -141,6 +146,7 @@ class DensePush(KeyPush):
             yield parts, max(sent_bytes, chunk.raw_nbytes // 3)
             started = time.perf_counter()
 
+        key.follows_discard = False
         if destination is not None:
             key.pulled_round = self.round
 
@@ -164,6 +170,8 @@ class DensePush(KeyPush):
             self._work,
             key.terms,
             self._bits,
+            None,
+            key.follows_discard,
         )
         frame = frame_of(chunk.payload.data)
         return PushPart(key.server(chunk.index), entry, frame, priority, len(key.chunks) if chunk.whole else 1)
@@ -187,7 +195,7 @@ class BucketPush(KeyPush):
         """Concatenate and validate a bucket's gradients, and return their push.
 
         Return None if the keys have to be encoded one by one, for example because of their codec or different `terms`
-        (the optimizer's update count and gradient scale).
+        (the optimizer's update count and gradient scale), or because one `follows_discard`.
         """
         if not bucket.encoder.is_supported:
             return None
@@ -195,7 +203,7 @@ class BucketPush(KeyPush):
         # One entry has one set of terms for the optimizer. If a key has others, `rounds` comes out shorter than
         # `flats`.
         terms = bucket.keys[0].terms
-        rounds = [key.round + 1 for key in bucket.keys if key.terms is terms]
+        rounds = [key.round + 1 for key in bucket.keys if key.terms is terms and not key.follows_discard]
         flat = flats[0].copy() if len(flats) == 1 else np.concatenate(flats)
         prepared = bucket.encoder.prepare(flat, rounds) if len(rounds) == len(flats) else None
         return None if prepared is None else cls(bucket, prepared)

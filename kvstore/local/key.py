@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -35,6 +35,7 @@ from kvstore.values.arrays import (
 from kvstore.values.counters import Counters
 from kvstore.values.cupy_batches import WriteBatch
 from kvstore.values.dtypes import NDArray, accumulator, is_float
+from kvstore.values.feedback import Feedback, has_feedback
 from kvstore.values.state import (
     CODEC,
     LOCAL_INCREMENTS,
@@ -154,6 +155,20 @@ class LocalKey:
         is_raw = params.type == RAW.type and not params.momentum
         is_plain = not is_float(dtype) or (is_raw and all(encoder.residual is None for encoder in self.encoders))
         return None if is_plain else params
+
+    def feedback(self, policy: CompressionPolicy | None) -> Feedback | None:
+        """Return access to the state that pushes of single arrays leave under `policy`, or None if they leave none."""
+        params = self.params(policy)
+        if params is None or not has_feedback(params):
+            return None
+        (encoder,) = self.encoders_for(1)
+
+        def roll_back(state: Mapping[str, Any]) -> None:
+            """Restore the encoder, and restart the running sum of an accumulating codec."""
+            encoder.load_state(state)
+            self._forget_increments()
+
+        return Feedback(encoder.state, roll_back)
 
     def encoders_for(self, positions: int) -> list[KeyEncoder]:
         """Return the encoders of the first `positions` positions, creating the missing ones."""

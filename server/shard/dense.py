@@ -87,6 +87,11 @@ class DenseChunk(StoredChunk):
             if entry.work is not None:
                 open_round.work[rank] = entry.work
 
+        # The error of the previous pull is a part of the sum that the script has discarded.
+        if entry.follows_discard:
+            for chunk in rounds:
+                chunk.unsent = None
+
         stored.count_push(push.codec, push.payload, context)
 
     def _codec_of(self, entry: PushEntry, rank: int) -> Codec:

@@ -42,6 +42,15 @@ def test_any_tree_becomes_the_mean(jax: Any, make_job: Any) -> None:
         assert nothing == {"layers": ()}
 
 
+def test_a_float16_mean_does_not_overflow(jax: Any, make_job: Any) -> None:
+    from kvstore.bindings.jax import average
+
+    def work(kv: Any) -> Any:
+        return average(kv, jax.numpy.full(2, 40_000 + 64 * kv.rank, "float16")).tolist()
+
+    assert make_job(workers=2).parallel(work) == [[40_032] * 2] * 2
+
+
 def test_the_mean_is_that_of_the_workers_that_are_left(jax: Any, make_job: Any) -> None:
     from kvstore.bindings.jax import average
 

@@ -116,21 +116,20 @@ def test_schedules_are_given_as_in_mxnet() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "given", "schedule", "rate", "warning"),
+    ("name", "given", "schedule", "rate"),
     [
-        ("adam", None, mx.lr_scheduler.CosineScheduler(10, base_lr=2e-5), 2e-5, ""),
-        ("sgd", 0.3, mx.lr_scheduler.PolyScheduler(10, 0.3), 0.3, ""),
-        ("sgd", 0.3, mx.lr_scheduler.FactorScheduler(2), 0.3, ""),
-        ("adam", None, mx.lr_scheduler.CosineScheduler(10), 0.01, ""),
-        ("sgd", 0.3, mx.lr_scheduler.CosineScheduler(10), 0.3, "MXNet would use its default base_lr=0.01"),
-        ("sgd", 0.3, mx.lr_scheduler.CosineScheduler(10, 0.01), 0.01, "replaces the optimizer's learning_rate=0.3"),
-        ("adam", None, mx.lr_scheduler.FactorScheduler(2, base_lr=0.4), 0.001, "replaces the schedule's base_lr=0.4:"),
-        ("sgd", 0.3, mx.lr_scheduler.FactorScheduler(2, 1, 0, 0.1, 4), 0.3, "base_lr=0.1 after the warm-up"),
+        ("adam", None, mx.lr_scheduler.CosineScheduler(10, base_lr=2e-5), 2e-5),
+        ("sgd", 0.3, mx.lr_scheduler.PolyScheduler(10, 0.3), 0.3),
+        ("sgd", 0.3, mx.lr_scheduler.FactorScheduler(2), 0.3),
+        ("adam", None, mx.lr_scheduler.CosineScheduler(10), 0.01),
+        ("sgd", 0.3, mx.lr_scheduler.CosineScheduler(10), 0.3),
+        ("sgd", 0.3, mx.lr_scheduler.CosineScheduler(10, 0.01), 0.01),
+        ("adam", None, mx.lr_scheduler.FactorScheduler(2, base_lr=0.4), 0.001),
+        ("sgd", 0.3, mx.lr_scheduler.FactorScheduler(2, 1, 0, 0.1, 4), 0.3),
     ],
 )
-def test_of_two_rates_one_applies_and_a_surprising_choice_gets_a_warning(caplog, name, given, schedule, rate, warning):
+def test_of_two_rates_one_applies(name, given, schedule, rate):
     assert mx.optimizer.create(name, learning_rate=given, lr_scheduler=schedule).params["learning_rate"] == rate
-    assert warning in caplog.text and bool(warning) == bool(caplog.text)
 
 
 def test_a_warm_up_to_another_rate_continues_from_a_file(tmp_path):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -10,9 +9,8 @@ from typing import Any
 from kvstore.bindings.torch.checkpoint.serialize import check_version
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
 from kvstore.bindings.torch.model.parameters import as_stored, has_elements
+from kvstore.errors import CheckpointError
 from torch import Tensor, nn
-
-log = logging.getLogger("kvstore")
 
 VERSION = 1
 """The format version of `FrozenState.state_dict`.
@@ -72,7 +70,7 @@ class FrozenState:
         return {"version": VERSION, "tensors": tensors, "notes": self.notes}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Copy the saved tensors into the model and restore `notes`. Warn of saved tensors that do not fit.
+        """Copy the saved tensors into the model and restore `notes`. Raises CheckpointError if one does not fit.
 
         An empty state is ignored, and the format version of any other is checked. The tensors' names are added to
         `loaded`, and loaded parameters count as modified from then on.
@@ -84,11 +82,10 @@ class FrozenState:
         self.notes = dict(state["notes"])
         unloaded_names = [name for name, value in state["tensors"] if not self._load(name, value)]
         if unloaded_names:
-            log.warning(
-                "%d saved frozen tensors, such as %r, are not loaded: the model has no frozen tensor of that name and "
-                "shape. Build the whole model before its binding is created",
-                len(unloaded_names),
-                unloaded_names[0],
+            raise CheckpointError(
+                f"{len(unloaded_names)} saved frozen tensors, such as {unloaded_names[0]!r}, are not loaded, because "
+                "the model has no frozen tensor of that name and shape: build the whole model before its binding is "
+                "created"
             )
 
     @contextmanager

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import logging
-from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack
 from functools import cached_property, partial
-from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
 
 import torch
 from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState
@@ -24,6 +23,7 @@ from kvstore.bindings.torch.checkpoint.serialize import (
 )
 from kvstore.bindings.torch.communication.store import BindingKeys
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
+from kvstore.bindings.torch.internals import has_scheduler
 from kvstore.bindings.torch.model.parameters import (
     Parameters,
     Source,
@@ -36,6 +36,7 @@ from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.memory import ReusedMemory
 from kvstore.checkpoint.registry import Entry
 from kvstore.checkpoint.steps import StepCheckpoints
+from kvstore.errors import CheckpointError, ConfigError
 from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
 
@@ -43,6 +44,19 @@ log = logging.getLogger("kvstore")
 
 _BINDINGS: WeakKeyDictionary[KVStore, WeakSet[Parameters]] = WeakKeyDictionary()
 """The parameters of each store's bindings. A tensor that one binding trains and saves may be frozen to another."""
+_REGISTRIES: WeakKeyDictionary[KVStore, WeakSet[RegisteredState]] = WeakKeyDictionary()
+"""The registries of each store's bindings. A script may register one binding's scheduler with another."""
+
+_BUFFERS = "the model's buffers"
+"""The name of the entry of `add_buffers`, in checkpoints and in messages."""
+
+
+class _ModelBuffers(NamedTuple):
+    """A model, with its buffers as they are now, and as they were at the end of the last step."""
+
+    module: torch.nn.Module
+    current: NamedTensors
+    after_step: NamedTensors
 
 
 class _BindingEntry(Entry):
@@ -57,7 +71,7 @@ class _BindingEntry(Entry):
 class RegisteredState:
     """Registers one binding's stateful `objects` with its store, and restores them when a job resumes.
 
-    Checkpoints identify the objects by the order in which they were added.
+    Checkpoints identify the `objects` by the order in which they were added, and the `given` ones by name.
     """
 
     def __init__(self, keys: BindingKeys, parameters: Parameters, replicated: bool) -> None:
@@ -67,6 +81,7 @@ class RegisteredState:
         of a resumed job then get one rank's state. Otherwise, each rank gets its own.
         """
         self.objects: list[Any] = []
+        self.given: WeakValueDictionary[str, Any] = WeakValueDictionary()
         self._store = keys.store
         self._prefix = keys.prefix
         self._parameters = parameters
@@ -76,14 +91,14 @@ class RegisteredState:
         self._frozen: dict[str, FrozenState] = {}
         """The registered frozen tensors, by the name of their checkpoint entry."""
         self._bindings = _BINDINGS.setdefault(keys.store, WeakSet())
-        self._warned = False
+        _REGISTRIES.setdefault(keys.store, WeakSet()).add(self)
+        self._given_entries: WeakKeyDictionary[Any, Entry] = WeakKeyDictionary()
+        self._model_buffers: _ModelBuffers | None = None
         self._loaded_groups: WeakKeyDictionary[Any, list[dict[str, Any]] | None] = WeakKeyDictionary()
         """For each optimizer, the rates and betas that it loaded from a checkpoint of gradkv 0.6.0.
 
         None marks an optimizer whose entry was skipped, because it belongs to another kind of optimizer.
         """
-        self._memory: dict[int, ReusedMemory] = defaultdict(ReusedMemory)
-        """The buffers that periodic checkpoints reuse for their copies of `objects`, by index."""
 
         # With replicated state no server holds the weights, so checkpoints need them from the workers.
         if replicated:
@@ -105,6 +120,7 @@ class RegisteredState:
                 raise refused("register_state", type(stateful).__name__, "objects with state_dict and load_state_dict")
 
             # Choose the name by which messages refer to the object.
+            periodic = None
             label = getattr(stateful, "stands_for", type(stateful).__name__)  # See `PerProcess`.
             if isinstance(stateful, NamedTensors):
                 label = "the model"
@@ -120,24 +136,84 @@ class RegisteredState:
                 self._add_unknown_parameters(stateful)
                 if not _buffers(stateful, self._parameters):
                     continue
-                stateful = NamedTensors(partial(_buffers, stateful, self._parameters))
-                label = "the model's buffers"
+                module = stateful
+                stateful = NamedTensors(partial(_buffers, module, self._parameters))
+                label = _BUFFERS
 
-            # Registering may load the object's state, which must not overwrite the buffers that a frozen entry has
-            # loaded.
-            index = len(self.objects)
+                # Buffers that `add_buffers` has registered move to their place in the order.
+                if self._model_buffers is not None and self._model_buffers.module is module:
+                    self.drop_given(_BUFFERS)
+                    periodic = self._model_buffers.after_step
+
+            name = str(len(self.objects))
             self.objects.append(stateful)
-            with ExitStack() as stack:
-                for frozen in self._frozen.values():
-                    stack.enter_context(frozen.keeping_buffers())
-                self._register(str(index), stateful, label, self._replicated, partial(self._serialize_periodic, index))
+            self._entries.append(entry := self._new_entry(stateful, label, self._replicated, periodic))
+            self._register(name, stateful, entry)
+
+    def add_given(self, name: str, stateful: Any, periodic: Any = None) -> bool:
+        """Register an object that was passed to the binding itself, and return whether saved state was loaded into it.
+
+        It is held weakly, and replaces any earlier object of this `name`. It does not shift the order of the script's
+        `objects`. A checkpoint may lack it, as those of earlier releases do, and it then keeps its state. Periodic
+        checkpoints save the object `periodic` in its place, if there is one.
+        """
+        self.drop_given(name)
+        optimizer = optimizer_in(represented(stateful))
+        label = name if optimizer is None else type(optimizer).__name__
+        entry = self._new_entry(stateful, label, self._replicated, periodic, is_weak=True)
+        entry.is_optional = True
+
+        self.given[name] = stateful
+        self._given_entries[stateful] = entry
+        return self._register(name, stateful, entry)
+
+    def drop_given(self, name: str) -> None:
+        """Stop saving the object that `add_given` has registered under `name`, if there is one."""
+        if (stateful := self.given.pop(name, None)) is not None:
+            self._given_entries.pop(stateful, None)
+
+    def add_buffers(self, module: torch.nn.Module, after_step: Callable[[], Mapping[str, torch.Tensor]]) -> None:
+        """Register the persistent buffers of the binding's model as given, if it has any.
+
+        A periodic checkpoint is taken when the next step's forward pass has already updated some buffers. `after_step`
+        returns the values that these had at the end of the last step, by name.
+        """
+        current = partial(_buffers, module, self._parameters)
+        if current():
+            self._model_buffers = _ModelBuffers(
+                module, NamedTensors(current), NamedTensors(lambda: {**current(), **after_step()})
+            )
+            self.add_given(_BUFFERS, self._model_buffers.current, self._model_buffers.after_step)
+
+    def check_schedulers(self, optimizers: Iterable[Any]) -> None:
+        """Raise ConfigError if periodic checkpoints would lack a learning-rate scheduler of one of the `optimizers`.
+
+        Call it in the first step. It does not communicate. A scheduler counts as saved if any binding of the store has
+        registered it, or an object whose state contains a scheduler's. Rates that the script sets itself are accepted,
+        since it can compute them from the step count.
+        """
+        if not self._checkpoints.periodic:
+            return
+
+        registries = list(_REGISTRIES[self._store])
+        saved = [represented(item) for registry in registries for item in (*registry.objects, *registry.given.values())]
+        for optimizer in optimizers:
+            inner = optimizer_in(optimizer) or optimizer
+            is_scheduled = has_scheduler(optimizer) or has_scheduler(inner)
+            if is_scheduled and not any(_saves_schedule(stateful, optimizer) for stateful in saved):
+                raise ConfigError(
+                    f"the {type(inner).__name__} optimizer has a learning-rate scheduler that this job's checkpoints "
+                    "would lack, so a resumed job would restart the schedule: call register_state(scheduler) before "
+                    "the first step"
+                )
 
     def add_per_rank(self, name: str, stateful: Any) -> None:
         """Register an object whose state differs between ranks, and load its saved state if there is any.
 
         It is identified by `name`, not by its order, and is not added to `objects`.
         """
-        self._register(name, stateful, name, False, partial(serialize, stateful))
+        self._entries.append(entry := self._new_entry(stateful, name, replicated=False))
+        self._register(name, stateful, entry)
 
     def add_frozen(self, frozen: FrozenState | Mapping[str, torch.Tensor]) -> None:
         """Register the untrained tensors of the binding's model, and load them if a checkpoint has them.
@@ -214,50 +290,65 @@ class RegisteredState:
             if name in checkpoint.registered:
                 frozen.load_state_dict(deserialize(checkpoint.registered[name], "the entry for the frozen parameters"))
 
-    def _register(
-        self, name: str, stateful: Any, label: str, replicated: bool, periodic: Callable[[], NDArray]
-    ) -> None:
-        """Add a checkpoint entry for `stateful`, and load its saved state if there is any.
-
-        A replacement or joiner without a checkpoint of its own falls back to the job's latest files.
+    def _new_entry(
+        self, stateful: Any, label: str, replicated: bool, periodic: Any = None, is_weak: bool = False
+    ) -> Entry:
+        """Return a checkpoint entry for `stateful`, which the caller must hold.
 
         Args:
-            name: Identifies the entry within this binding.
             stateful: The object to save and restore.
             label: The object's name in messages.
             replicated: Whether all ranks get the same state. If so, the state is broadcast on a resume.
-            periodic: Serializes the object for periodic checkpoints.
+            periodic: The object that periodic checkpoints save in its place, if any.
+            is_weak: Whether the entry refers to `stateful` weakly. The caller must then drop it with that object.
+        """
+        held: Callable[[], Any] = ref(stateful) if is_weak else lambda: stateful
+        saved = held if periodic is None else lambda: periodic
+        entry = _BindingEntry(
+            label, replicated, lambda: serialize(held()), lambda data, source: deserialize_into(held(), data, source)
+        )
+        entry.keep_settings = OlderSettings if isinstance(stateful, torch.optim.Optimizer) else None
+        if self._checkpoints.periodic:
+            memory = ReusedMemory()
+            entry.serialize_periodic = lambda: serialize(saved(), memory)
+        return entry
+
+    def _register(self, name: str, stateful: Any, entry: Entry) -> bool:
+        """Add the `entry` of `stateful` to the store's checkpoints, and return whether saved state was loaded into it.
+
+        A replacement or joiner without a checkpoint of its own falls back to the job's latest files.
         """
         store = self._store
         name = self._entry_name(name)
-        restore = partial(deserialize_into, stateful)
-
-        entry = _BindingEntry(label, replicated, partial(serialize, stateful), restore)
-        entry.keep_settings = OlderSettings if isinstance(stateful, torch.optim.Optimizer) else None
-        if self._checkpoints.periodic:  # Otherwise avoid this reference cycle, which would delay freeing a model.
-            entry.serialize_periodic = periodic
 
         # Registering returns the entry's saved bytes, if a checkpoint was read. `joined_at` is the round at which a
         # worker resumes, or 0.
-        self._entries.append(entry)
         data = self._checkpoints.register(name, entry)
-        if replicated and (store.joined_at or self._checkpoints.resuming):
+        if entry.replicated and (store.joined_at or self._checkpoints.resuming):
             data = store.group.broadcast_bytes(data, "registered state")
-        if data is not None:
-            source = f"the checkpoint of round {store.joined_at}" if store.joined_at else "the loaded checkpoint"
-            self._load(stateful, data, label, source)
-        elif self._checkpoints.lacks_own_checkpoint:
-            self._restore_replacement(stateful, name, label)
-        elif store.joined_at:
+
+        # The object's state must not overwrite the buffers that a frozen entry has loaded.
+        with ExitStack() as stack:
+            for frozen in self._frozen.values():
+                stack.enter_context(frozen.keeping_buffers())
+
+            if data is not None:
+                source = f"the checkpoint of round {store.joined_at}" if store.joined_at else "the loaded checkpoint"
+                return self._load(stateful, data, entry.label, source)
+            if self._checkpoints.lacks_own_checkpoint:
+                return self._restore_replacement(stateful, name, entry)
+
+        if store.joined_at and not entry.is_optional:
             text = "worker %d resumes at round %d without the state of %s, which is not in its checkpoint"
-            log.warning(text, store.rank, store.joined_at, label)
+            log.warning(text, store.rank, store.joined_at, entry.label)
+        return False
 
     def _load(self, stateful: Any, data: NDArray, label: str, source: str) -> bool:
         """Load serialized state into `stateful` as training resumes, and return whether it was loaded.
 
-        If the script has switched to another kind of optimizer, the states of that optimizer (with a warning) and of
-        its schedulers are skipped. Only then is the result False. `label` and `source` name the object and the
-        checkpoint in messages.
+        If the script has switched to another kind of optimizer, the states of that optimizer and of its schedulers are
+        skipped. Only then is the result False. A job that resumes without `--resume` raises CheckpointError instead.
+        `label` and `source` name the object and the checkpoint in messages.
 
         The `lr` and `betas` that an optimizer loads from a checkpoint of gradkv 0.6.0 are remembered, and restored
         after its scheduler has loaded.
@@ -271,9 +362,16 @@ class RegisteredState:
         if optimizer is not None and self._loaded_groups.get(optimizer, ()) is None:
             return False  # A scheduler's state would bring back the old optimizer's settings.
         if optimizer is not None and (saved_kind := other_optimizer(stateful, data)):
+            is_automatic = self._checkpoints.resuming and not self._checkpoints.is_named
+            if is_automatic and not self._checkpoints.lacks_own_checkpoint:
+                raise CheckpointError(
+                    f"worker {self._store.rank} has the optimizer {kind_of(optimizer)}, but {source} contains the "
+                    f"state of {saved_kind}. Use that optimizer, or name the checkpoint with --resume to continue "
+                    "without its state and schedule"
+                )
             self._loaded_groups[optimizer] = None
             text = "worker %d has the optimizer %s, which starts without state: %s contains the state of %s"
-            log.warning(text, self._store.rank, kind_of(optimizer), source, saved_kind)
+            log.info(text, self._store.rank, kind_of(optimizer), source, saved_kind)
             return False
 
         deserialize_into(stateful, data, f"the entry for {label} in {source}")
@@ -334,25 +432,27 @@ class RegisteredState:
         """Have the store call a bound method, held weakly, with the checkpoint at the end of each `load`."""
         self._checkpoints.after_load(method)
 
-    def _restore_replacement(self, stateful: Any, name: str, label: str) -> None:
-        """Load an object's state for a replacement or joiner from the latest checkpoint files, and log the outcome.
+    def _restore_replacement(self, stateful: Any, name: str, entry: Entry) -> bool:
+        """Load an object's state for a replacement or joiner from the latest files, and return whether there was any.
 
         This rank's own file is preferred. Another worker's file is used only if the object `is_shareable`.
         """
         role = "joins the training" if self._checkpoints.elastic else "replaces a lost worker"
         # A joiner is expected to come without state. A worker of a resumed job is not.
         log_outcome = log.info if self._checkpoints.elastic and self._store.replaces else log.warning
+        label = entry.label
         intro = f"worker {self._store.rank} {role}"
         (own_latest, other_latest) = self._latest_states
 
         for source, checkpoint in filter(None, (own_latest, other_latest if is_shareable(stateful) else None)):
             if name in checkpoint.registered:
-                if self._load(stateful, checkpoint.registered[name], label, source):
+                if is_loaded := self._load(stateful, checkpoint.registered[name], label, source):
                     log_outcome("%s, and loads the state of %s from %s", intro, label, source)
-                return
+                return is_loaded
 
-        if not is_schedule(stateful):  # A schedule can be recomputed. See `Schedules`.
+        if not entry.is_optional and not is_schedule(stateful):  # A schedule can be recomputed. See `Schedules`.
             log_outcome("%s, and starts without the state of %s: no checkpoint of this job contains it", intro, label)
+        return False
 
     @cached_property
     def _latest_states(self) -> list[tuple[str, Checkpoint] | None]:
@@ -376,21 +476,9 @@ class RegisteredState:
         names = [
             self._entry_name(str(index)) for index, stateful in enumerate(self.objects) if id(stateful) in chosen_ids
         ]
+        names += [self._entry_name(name) for name, stateful in self.given.items() if id(stateful) in chosen_ids]
         names += [name for name, frozen in self._frozen.items() if id(frozen) in chosen_ids]
         self._checkpoints.steps.copy_again(names)
-
-    def _serialize_periodic(self, index: int) -> NDArray:
-        """Serialize `objects[index]` into its reused buffer, and warn if the scheduler is not registered."""
-        self._warn_of_forgotten_scheduler()
-        return serialize(self.objects[index], self._memory[index])
-
-    def _warn_of_forgotten_scheduler(self) -> None:
-        """Warn once if a registered optimizer has a learning-rate scheduler, but no scheduler is registered."""
-        groups = [group for stateful in self.objects for group in getattr(stateful, "param_groups", ())]
-        scheduled = any("initial_lr" in group for group in groups)  # A scheduler adds this entry.
-        if scheduled and not self._warned and not any(map(is_scheduler, self.objects)):
-            self._warned = True
-            log.warning("a resumed job would restart the learning-rate schedule: call register_state(scheduler)")
 
 
 class NamedTensors:
@@ -457,6 +545,22 @@ def is_schedule(stateful: Any) -> bool:
         and not isinstance(stateful, torch.optim.lr_scheduler.ReduceLROnPlateau)
         and hasattr(stateful, "last_epoch")
     )
+
+
+def _saves_schedule(stateful: Any, optimizer: Any) -> bool:
+    """Return whether the state of a registered object includes a scheduler of `optimizer`, as far as one can tell."""
+    if isinstance(stateful, torch.optim.lr_scheduler.LRScheduler):
+        return optimizer_in(stateful.optimizer) is optimizer_in(optimizer)
+    if isinstance(stateful, NamedTensors | torch.nn.Module) or hasattr(stateful, "param_groups"):
+        return False
+    return is_scheduler(stateful) or _has_scheduler_state(stateful.state_dict())
+
+
+def _has_scheduler_state(state: Any) -> bool:
+    """Return whether `state` is or contains a scheduler's state dict, which is recognized by its `last_epoch`."""
+    if isinstance(state, Mapping):
+        return "last_epoch" in state or any(map(_has_scheduler_state, state.values()))
+    return isinstance(state, list | tuple) and any(map(_has_scheduler_state, state))
 
 
 def persistent_buffers(module: Source) -> dict[str, torch.Tensor]:

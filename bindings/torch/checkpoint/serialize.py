@@ -44,6 +44,7 @@ from kvstore.checkpoint.format import atomic_write
 from kvstore.checkpoint.memory import ReusedMemory
 from kvstore.errors import CheckpointError, KVStoreError
 from kvstore.migrations.optimizer_state import FORMAT_1, TAGS_1, saved_shapes
+from kvstore.shared_types import encodable
 from kvstore.values.arrays import describe, host_view
 from kvstore.values.dtypes import NDArray
 
@@ -409,6 +410,8 @@ class _Encoder:
         The name is `place`, with `#<number>` appended if that is taken. A tensor on a device stays there, and any other
         array is kept as a NumPy view. Raises CheckpointError if the array cannot be saved.
         """
+        place = encodable(place)  # A key of the state may be an undecodable file name.
+
         # The keys 3 and "3" have the same place.
         name = f"{place}#{len(self.tensors)}" if place in self.tensors else place
         try:

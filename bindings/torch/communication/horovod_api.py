@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Collection, Mapping
 
 import torch
@@ -20,8 +19,6 @@ from kvstore.bindings.torch.model.parameters import (
 from kvstore.errors import ArrayError, KeyNotInitializedError
 from kvstore.shared_types import BROADCAST
 from kvstore.store import KVStore
-
-log = logging.getLogger("kvstore")
 
 
 def broadcast_parameters(params: Source, root_rank: int = 0, kvstore: Store = "dist_sync") -> None:
@@ -60,8 +57,8 @@ def broadcast_optimizer_state(
 ) -> None:
     """Give every rank the state and the settings of rank 0's optimizer. Every rank must call it.
 
-    The state is serialized and broadcast through the store. A rank that receives nothing, as when rank 0 is gone, keeps
-    its own state with a warning.
+    The state is serialized and broadcast through the store. If rank 0 is gone, the first remaining rank sends its
+    state. A worker that has joined the running job keeps its own.
 
     Use it, for example, after only rank 0 has read a checkpoint.
 
@@ -80,11 +77,10 @@ def broadcast_optimizer_state(
     # A `DistributedOptimizer` keeps its state in the optimizer that it wraps.
     inner = getattr(optimizer, "wrapped", optimizer)
 
-    serialized = serialize(inner) if store.rank == 0 else None
-    data = store.group.broadcast_bytes(serialized, "the optimizer's state")
-    if data is None:
-        log.warning("rank %d keeps its own optimizer state: rank 0 is gone, or has sent its state earlier", store.rank)
-    elif store.rank != 0:
+    # The root is the first rank of the gather, which leaves out lost workers.
+    is_root = store.rank == min(store.group.all_gather(None, "the optimizer's state"), default=None)
+    data = store.group.broadcast_bytes(serialize(inner) if is_root else None, "the optimizer's state")
+    if data is not None and not is_root:
         deserialize_into(inner, data, "the state that rank 0 sent")
 
 

@@ -6,36 +6,38 @@ which determines the keys: the first on a store uses the parameters' names, and 
 
 from __future__ import annotations
 
-import logging
 import os
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, TypeAlias
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, proxy
 
 import torch
 from kvstore import create, joined
 from kvstore.bindings.mxnet_like import KVStore as MXNetStore
+from kvstore.bindings.torch.communication.discards import DiscardedGradients
 from kvstore.bindings.torch.communication.staging import through_host
+from kvstore.bindings.torch.communication.statistics import PooledStatistics
 from kvstore.bindings.torch.hierarchy.reductions import TensorHierarchy
 from kvstore.bindings.torch.model.parameters import as_stored, has_elements, refused
 from kvstore.compression.registry import codec_class, codec_fields, params_to_strings, parse_params
 from kvstore.distributed.hierarchy.sum_within_machine import find_peers
 from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError, KVStoreError, NotSupportedError, is_aborted
-from kvstore.factory import store_name
+from kvstore.factory import STORES, store_name
+from kvstore.launchers.adapters import find_adapter
 from kvstore.launchers.process_group import node_name
 from kvstore.piggyback import Piggyback
 from kvstore.runtime.handle import Handle
 from kvstore.shared_types import BROADCAST, Key
 from kvstore.store import BaseStore, KVStore
+from kvstore.values.feedback import Feedback
 from kvstore.values.patterns import GeneratedPatterns
 from kvstore.values.rows import RowSparse
 from kvstore.values.seeded import SeededTable
 from torch import Tensor
-
-log = logging.getLogger("kvstore")
 
 Compression: TypeAlias = Mapping[str, Any] | str
 """Compression settings, as for `KVStore.set_gradient_compression`: {'type': '2bit', 'threshold': 0.5}."""
@@ -117,6 +119,13 @@ class BindingKeys:
         """The keys that sum sparse gradients, by parameter name. No pattern of `compress` matches them."""
         self._definitions: Counter[str] = Counter()
         """How often `define_rows` has created a key for each parameter name."""
+        self.discards = DiscardedGradients(partial(BindingKeys._feedback_of, proxy(self)))
+        self.statistics: PooledStatistics | None = None
+        """The model's running statistics, which are sent along with the `flags` of each exchange."""
+
+        # `LocalSteps` compares its workers' batches itself.
+        if isinstance(store, DistStore) and not succeeds:
+            store.refuse_identical_pushes()
 
         # The first hierarchical binding finds the workers on this machine, and later ones share its hierarchy.
         if hierarchical and isinstance(store, DistStore) and not self._sharing.knows_machines:
@@ -181,6 +190,8 @@ class BindingKeys:
         for name in tensors:
             self._row_keys.pop(name, None)
         self.store.mark_averaged(*map(self._key, tensors))  # The servers then compensate for the share of lost workers.
+        if not self._sharing.updates:
+            self.store.mark_float16_means(*map(self._key, tensors))
 
         # If the optimizer is on the workers, the servers need only keys for sums. Sparse parameters get separate ones.
         if not self._sharing.updates:
@@ -193,8 +204,9 @@ class BindingKeys:
             values = [RowSparse.from_dense(t) if name in sparse else t for name, t in zip(tensors, outs, strict=True)]
             self.store.broadcast([self.prefix + name for name in tensors], values, out=outs)
 
-        # Tell the hierarchy, which sums within the machine first, about the dense keys.
-        dense = {self._key(name): tensor for name, tensor in tensors.items() if name not in sparse}
+        # Tell the hierarchy, which sums within the machine first, about the dense keys. A sum in float16 might
+        # overflow.
+        dense = {self._key(name): t for name, t in tensors.items() if name not in sparse and t.dtype != torch.float16}
         if self._hierarchy is not None and dense:
             self._hierarchy.assign({key: tensor.numel() for key, tensor in dense.items()})
             if self._uses_nccl is None:
@@ -212,6 +224,7 @@ class BindingKeys:
             key = self._row_keys[name] = f"rows/{self.prefix}{name}" + suffix
             self._definitions[name] += 1
             self.store.mark_averaged(key)
+            self.store.mark_float16_means(key)
             self.store.init(
                 key, SeededTable(table.shape, "zeros", like=torch.empty(0, dtype=table.dtype, device="cpu"))
             )
@@ -226,6 +239,32 @@ class BindingKeys:
         flags.define(self.store)
         return flags
 
+    def pool_statistics(self, layers: dict[str, Any]) -> PooledStatistics | None:
+        """Keep the statistics of these `normalization_layers` equal from now on, and return their piggyback, if any.
+
+        All ranks call this, with equal statistics. A lone or asynchronous worker sends nothing.
+        """
+        statistics = PooledStatistics(str(self.number), layers) if layers else None
+        is_shared = self.store.num_workers > 1 and not self.store.type.endswith("_async")
+        self.statistics = statistics if is_shared else None
+        if self.statistics is not None:
+            self.statistics.define(self.store)
+        if statistics is not None and not self.store.replaces:
+            statistics.accept()
+        return statistics
+
+    def after_round(self, flags: Piggyback | None) -> None:
+        """Take in the results of `flags` and of the `statistics`, once their exchange has succeeded."""
+        for piggyback in self._with_statistics(flags):
+            piggyback.after_round()
+
+    def divisor(self, gradient: Tensor) -> int:
+        """Return the number by which to divide an exchanged gradient to get the workers' mean.
+
+        It is 1 if the servers have divided already: in a store with `average=True`, and for float16.
+        """
+        return 1 if self.store.average or gradient.dtype == torch.float16 else self.store.num_workers
+
     def set_value(self, tensors: Mapping[str, Tensor]) -> None:
         """Overwrite the store's values for these parameter names. See `KVStore.set_value`."""
         self.store.set_value([self.prefix + name for name in tensors], [tensor.detach() for tensor in tensors.values()])
@@ -235,11 +274,11 @@ class BindingKeys:
     ) -> None:
         """Push the gradients, and wait for their sums over all workers, which are written to `out` or else in place.
 
-        If the store has an optimizer, the results are the updated weights. `flags` are exchanged in the same round.
+        Some sums are divided already: see `divisor`. If the store has an optimizer, the results are the updated
+        weights. `flags` are exchanged in the same round.
         """
         self.exchange_async(gradients, out, flags=flags).wait()
-        if flags is not None:
-            flags.after_round()
+        self.after_round(flags)
 
     def exchange_async(
         self,
@@ -250,7 +289,7 @@ class BindingKeys:
     ) -> Handle:
         """Start an `exchange`, and return its handle without waiting.
 
-        The gradients must not change until the handle is done. The caller must then call `flags.after_round`.
+        The gradients must not change until the handle is done. The caller must then call `after_round`.
         """
         if out is None:
             out = gradients
@@ -262,9 +301,9 @@ class BindingKeys:
     ) -> dict[str, Any]:
         """Push the gradients, wait, and return the results by name. Names in `sparse` get a `RowSparse`."""
         values = self.exchange_rows_async(gradients, sparse, flags=flags).wait()
-        if flags is not None:
-            flags.table[:] = values.pop().tolist()
-            flags.after_round()
+        for piggyback in reversed(self._with_statistics(flags)):
+            piggyback.table[:] = values.pop().numpy()
+        self.after_round(flags)
         return dict(zip(gradients, values, strict=True))
 
     def exchange_rows_async(
@@ -277,7 +316,7 @@ class BindingKeys:
         """Start an `exchange_rows`, and return its handle without waiting.
 
         Dense gradients whose names are in `sparse` are converted to `RowSparse` first. The handle's result is a list of
-        the values, followed by the flags.
+        the values, followed by the flags and the statistics.
         """
         values: dict[str, Any] = {name: gradient.detach() for name, gradient in gradients.items()}
         values |= {name: RowSparse.from_dense(v) for name, v in values.items() if name in sparse and not v.is_sparse}
@@ -291,6 +330,14 @@ class BindingKeys:
     def _key(self, name: str) -> str:
         """Return the store key of a parameter: its row-sparse key if it has one, and otherwise its prefixed name."""
         return self._row_keys.get(name, self.prefix + name)
+
+    def _feedback_of(self, name: str) -> Feedback | None:
+        """Return the state that the codec keeps for a parameter, or None. Sparse gradients are not compressed."""
+        return None if name in self._row_keys else self.store.feedback_of(self._key(name))
+
+    def _with_statistics(self, flags: Piggyback | None) -> list[Piggyback]:
+        """Return the piggybacks of an exchange with these `flags`. An exchange without flags has none."""
+        return [] if flags is None else [flags] if self.statistics is None else [flags, self.statistics]
 
     def _pushpull(
         self, values: Mapping[str, Any], outs: list[Tensor] | None, priority: int, flags: Piggyback | None
@@ -306,12 +353,14 @@ class BindingKeys:
                 self._release_machine([self._key(name) for name in values])
             raise self._failure.fresh()
 
-        # The flags are sent as one more key, and their result is written into their table.
+        self.discards.before_exchange(values)
+
+        # Each piggyback is sent as one more key, and its result is written into its table.
         pushed: dict[Key, Any] = {self._key(name): value for name, value in values.items()}
-        if flags is not None:
-            pushed[flags.key] = torch.tensor(flags.before_round(), device="cpu")
+        for piggyback in self._with_statistics(flags):
+            pushed[piggyback.key] = torch.tensor(piggyback.before_round(), device="cpu")
             if outs is not None:
-                outs = [*outs, torch.from_numpy(flags.table)]
+                outs = [*outs, torch.from_numpy(piggyback.table)]
 
         try:
             if outs is not None and isinstance(self.store, DistStore):
@@ -357,8 +406,7 @@ class BindingKeys:
         else:
             assert isinstance(self.store, DistStore), "no other store sums over workers"
             keys = [self._key(name) for name in names]
-            if flags is not None:
-                keys.append(flags.key)
+            keys += [piggyback.key for piggyback in self._with_statistics(flags)]
             handle.fail(self.store.leave_out(keys, reason))
             self._release_machine(keys)
         return handle
@@ -421,8 +469,7 @@ def check_settings(store: KVStore, binding: str, compression: Compression | None
 def open_store(kvstore: Store, *, for_sums: bool = False) -> KVStore:
     """Return the store that `kvstore` is, wraps or names. A dist store that this process has joined is reused.
 
-    Otherwise, a name creates a store, and a dist store is then kept alive. It warns if the name is that of a
-    single-process store, but DMLC_NUM_WORKER is not 1.
+    Otherwise, a name creates a store, and a dist store is then kept alive.
 
     Args:
         kvstore: A store, or the name of a store type.
@@ -431,7 +478,8 @@ def open_store(kvstore: Store, *, for_sums: bool = False) -> KVStore:
     Raises:
         ParameterError: `kvstore` is neither a store nor a name. The errors of `kvstore.create` also apply.
         NotSupportedError: It is a gossip store, which does not sum gradients.
-        ConfigError: Sums are needed, but the store is asynchronous.
+        ConfigError: Sums are needed, but the store is asynchronous. Or it is a single-process store in a job of several
+            workers, unless the script has created it beside the job's store.
     """
     if isinstance(kvstore, MXNetStore):
         kvstore = kvstore.store
@@ -453,19 +501,42 @@ def open_store(kvstore: Store, *, for_sums: bool = False) -> KVStore:
             "optimizer, such as 'sgd', or a 'dist_sync' store"
         )
 
+    is_beside_job = isinstance(kvstore, KVStore) and _joined_store() is not None
+    if not name.startswith("dist_") and not is_beside_job and (workers := _workers_of_job()) > 1:
+        raise ConfigError(
+            f"with a {name!r} store, each of this job's {workers} workers would train a model of its own: pass "
+            f"kvstore='dist_sync'. If that is intended, first join the job with kvstore.create('dist_sync'), and then "
+            f"pass the store kvstore.create({name!r})"
+        )
+
     if isinstance(kvstore, KVStore):
         return kvstore
     store = joined(name) or create(name)
     if name.startswith("dist_"):
         _OPENED[name] = store
-    elif (workers := os.environ.get("DMLC_NUM_WORKER", "1")) != "1":
-        log.warning(
-            "this worker is training alone, with a %r store, in a job of %s workers: pass kvstore='dist_sync' to "
-            "train together",
-            name,
-            workers,
-        )
     return store
+
+
+def default_store() -> Store:
+    """Return the store of the job that this process belongs to, or its name. Outside a job, return "device"."""
+    return _joined_store() or ("dist_sync" if _workers_of_job() else "device")
+
+
+def _joined_store() -> KVStore | None:
+    return next((store for name in STORES if (store := joined(name)) is not None), None)
+
+
+def _workers_of_job() -> int:
+    """Return the number of workers that a launcher has started together with this process, or 0 outside a job.
+
+    Under torchrun or Slurm, a single process is no job, and neither are processes that have a process group instead.
+    """
+    if (workers := os.environ.get("DMLC_NUM_WORKER", "")).isdecimal():
+        return int(workers)
+    if torch.distributed.is_available() and torch.distributed.is_initialized():
+        return 0
+    adapter = find_adapter(os.environ)
+    return adapter.place.workers if adapter is not None and adapter.place.workers > 1 else 0
 
 
 def propagating(params: Compression | None) -> Compression | None:

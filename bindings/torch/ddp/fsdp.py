@@ -25,6 +25,7 @@ from kvstore.bindings.torch.communication.store import Compression
 from kvstore.bindings.torch.ddp.buckets import ParameterNames, Patterns
 from kvstore.bindings.torch.ddp.connect import connect
 from kvstore.bindings.torch.ddp.job.job import refuse_sharding_under_launch
+from kvstore.bindings.torch.ddp.optimizer_steps import OptimizerWatcher
 from kvstore.bindings.torch.ddp.reduce.reducer import Reducer, parse_policy
 from kvstore.bindings.torch.internals import (
     ParameterGroup,
@@ -119,9 +120,10 @@ def average_shards(
     channel.bytes_sent = 0  # Count only the traffic of training.
 
     # The compressed all-reduce takes the place of HSDP's own.
+    optimizers = OptimizerWatcher(compression_params, reducer.discards)
     for group in sharded:
         group.stop_replicating()
-        group.module.set_all_reduce_hook(_ShardHook(group, names, reducer))
+        group.module.set_all_reduce_hook(_ShardHook(group, names, reducer, optimizers))
     return reducer
 
 
@@ -166,13 +168,16 @@ class _ShardHook:
     The shards of the module's parameters lie one after the other in a flat tensor.
     """
 
-    def __init__(self, group: ParameterGroup, names: ParameterNames, reducer: Reducer) -> None:
+    def __init__(
+        self, group: ParameterGroup, names: ParameterNames, reducer: Reducer, optimizers: OptimizerWatcher
+    ) -> None:
         """Look up the names of the group's parameters. The hook is not registered yet."""
         self._name = group.name
         self._group = group
         self._names = names
         self._own_names = [names.name(parameter) for parameter in group.parameters()]
         self._reducer = reducer
+        self._optimizers = optimizers
         self._job: futures.Future[None] | None = None
         """The future of this module's last all-reduce that was not waited for at once."""
         self._accumulated: Tensor | None = None
@@ -183,6 +188,7 @@ class _ShardHook:
 
         With `set_requires_all_reduce(False)`, keep them for a later pass instead, and give FSDP2 zeros.
         """
+        self._reducer.discards.check()  # Autograd does not accumulate into shards, so it has not called this.
         if self._accumulated is not None:
             if self._accumulated.shape != shards.shape:
                 raise NotSupportedError(
@@ -230,6 +236,7 @@ class _ShardHook:
             return
 
         gradients = [self._names.gradient(name, shape, shards) for name, shape in shapes.items()]
+        self._optimizers.after_backward(dict(zip(shapes, trained, strict=True)))
         if not self._can_add_later(shards):
             self._reducer.wait(self._reducer.submit(shards, gradients))
             return

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import logging
 import os
-import sys
 import time
 import weakref
 from collections.abc import Mapping
@@ -14,12 +12,12 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from kvstore.bindings.torch.communication.muon import MuonWatcher
 from kvstore.bindings.torch.communication.store import Compression
 from kvstore.bindings.torch.ddp.buckets import ParameterNames, Patterns, hook_factory
 from kvstore.bindings.torch.ddp.connect import connect
 from kvstore.bindings.torch.ddp.job.average import JobAverage, check_ddp
 from kvstore.bindings.torch.ddp.job.job import MachineInJob, find_job, has_other_workers, job_to_average_over
+from kvstore.bindings.torch.ddp.optimizer_steps import OptimizerWatcher
 from kvstore.bindings.torch.ddp.reduce.reducer import Reducer, parse_policy
 from kvstore.bindings.torch.ddp.reduce.state import SavedReducerState
 from kvstore.bindings.torch.internals import at_end_of_pass, comm_hooks, is_computing_gradients, is_in_backward
@@ -30,8 +28,6 @@ from kvstore.errors import ConfigError, NotSupportedError
 from torch import Tensor, nn
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
-
-log = logging.getLogger("kvstore")
 
 
 @hook_factory
@@ -74,7 +70,10 @@ def codec_hook(
         UnknownNameError: The codec is not registered.
         PeerLostError: (from `backward`) Another rank has exited.
         OperationTimeoutError: (from `backward`) Another rank does not take part.
-        MismatchError: (from `backward`) The ranks differ in these arguments, or in the states that they loaded.
+        MismatchError: (from `backward`) The ranks differ in these arguments, in the states that they loaded, or
+            under `gradkv launch` in how they update the weights.
+        ConfigError: (from `backward`) The ranks train on the same batches. (From the optimizer's first step) The
+            codec's defaults do not suit the optimizer.
         NonFiniteError: (from `backward`, on all ranks) The codec has `"on_nonfinite": "refuse"`, and one rank's
             gradient has NaN or infinity. DDP cannot continue after that.
         NotSupportedError: (from the first forward pass under `gradkv launch`) The job's machines may change, or it has
@@ -106,23 +105,7 @@ def codec_hook(
     if process_group is None and isinstance(model, DistributedDataParallel):
         process_group = model.process_group
 
-    hook = CodecHook(compression_params, process_group, ParameterNames(model, exempt), model)
-    _warn_of_lightning_on_cpus()
-    return hook
-
-
-def _warn_of_lightning_on_cpus() -> None:
-    """Warn that Lightning ignores a DDP hook without CUDA, if this script appears to use Lightning on CPUs.
-
-    That is the case if Lightning is imported, no process group exists yet, and CUDA is unavailable. Lightning drops the
-    hook without calling it, so the only chance to warn is when the hook is created.
-    """
-    imported = any(name in sys.modules for name in ("lightning.pytorch", "pytorch_lightning"))
-    if imported and not dist.is_initialized() and not torch.cuda.is_available():
-        log.warning(
-            "without CUDA, Lightning ignores DDPStrategy(ddp_comm_hook=...) and sends uncompressed gradients: use "
-            "Trainer(callbacks=[kvstore.bindings.lightning.CompressionCallback()]), which works on every device"
-        )
+    return CodecHook(compression_params, process_group, ParameterNames(model, exempt), model)
 
 
 class CodecHook:
@@ -159,7 +142,7 @@ class CodecHook:
         self._reducer: Reducer | None = None
         self._jobs: list[futures.Future[None]] = []
         self._wait_seconds = 0.0
-        self._muon_watcher: MuonWatcher | None = None
+        self._optimizers: OptimizerWatcher | None = None
 
         if dist.is_initialized():
             self._policy.check_workers(dist.get_world_size(process_group))
@@ -190,6 +173,8 @@ class CodecHook:
         else:
             flat, gradients = self._names.read(bucket)
             job = self._connected(state, flat).submit(flat, gradients)
+            assert self._optimizers is not None
+            self._optimizers.after_backward({self._names.name(tensor): tensor for tensor in bucket.parameters()})
 
         # Keep the all-reduces that are in flight or have failed, for the check at the end of backward.
         self._jobs = [*(other for other in self._jobs if not other.done() or other.exception()), job]
@@ -312,7 +297,7 @@ class CodecHook:
         average = JobAverage(job, model, self._policy, names)
         loaded_rounds = max((parameter.round for parameter in self._loaded.parameters.values()), default=0)
         average.start(loaded_rounds)
-        self._adopt_reducer(average.reducer, job.rank)
+        self._adopt_reducer(average.reducer)
         self._job_average = average
 
     def _defer_to_end_of_backward(self, bucket: Any) -> Any:
@@ -336,13 +321,12 @@ class CodecHook:
     def _average_over_job(self) -> None:
         """Average the model's gradients over all machines of the job, and add the wait to the statistics.
 
-        It blocks until the average is done, lets the next backward pass queue another, and notifies the Muon watcher.
+        It blocks until the average is done, and lets the next backward pass queue another.
         """
         self._is_average_queued = False
-        assert self._job_average is not None
+        assert self._job_average is not None and self._optimizers is not None
         self._wait_seconds += self._job_average.average()
-        if self._muon_watcher is not None:
-            self._muon_watcher.backward_ended()
+        self._optimizers.watch(self._job_average.parameters)
 
     def _connected(self, state: Any, flat: Tensor) -> Reducer:
         """Return the reducer, and connect to the other ranks first if this is the first bucket."""
@@ -354,7 +338,7 @@ class CodecHook:
         channel, machine = connect(self._group, device)
         reducer = Reducer(self._policy, channel.rank, channel.size, machine, self._names.exempt)
         reducer.connect_by(lambda: channel)
-        self._adopt_reducer(reducer, channel.rank)
+        self._adopt_reducer(reducer)
         return reducer
 
     def _group_for(self, state: Any) -> Any:
@@ -363,27 +347,20 @@ class CodecHook:
             return self._group
         return state if isinstance(state, dist.ProcessGroup) else dist.group.WORLD
 
-    def _adopt_reducer(self, reducer: Reducer, rank: int) -> None:
-        """Make `reducer` the hook's reducer, and load any state into it that was loaded before.
-
-        Rank 0 watches for Muon.
-        """
+    def _adopt_reducer(self, reducer: Reducer) -> None:
+        """Make `reducer` the hook's reducer, and load any state into it that was loaded before."""
         reducer.load_state_dict(self._loaded.as_dict())
         self._reducer = reducer
         self._loaded = SavedReducerState(self._loaded.codec)
-        if rank == 0:
-            self._muon_watcher = MuonWatcher(self._compression_params)
+        self._optimizers = OptimizerWatcher(self._compression_params, reducer.discards)
 
     def _finish_step(self, device: torch.device) -> None:
         """Queue a wait for this step's all-reduces at the end of backward. It is called for the last bucket.
 
-        It also empties the list of all-reduces, and notifies the Muon watcher. Outside a backward pass, no wait is
-        queued.
+        It also empties the list of all-reduces. Outside a backward pass, no wait is queued.
         """
         jobs = self._jobs
         self._jobs = []
-        if self._muon_watcher is not None:
-            self._muon_watcher.backward_ended()
 
         # Under `join`, a rank without data calls hooks outside backward.
         if is_in_backward():

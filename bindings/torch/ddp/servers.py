@@ -17,6 +17,7 @@ from kvstore.bindings.torch.communication.store import (
     propagating,
 )
 from kvstore.bindings.torch.ddp.buckets import Hook, ParameterNames, Patterns, hook_factory
+from kvstore.bindings.torch.ddp.optimizer_steps import OptimizerWatcher
 from kvstore.bindings.torch.internals import at_end_of_pass, is_computing_gradients
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.bindings.torch.sparse.gradients import coalesced
@@ -87,6 +88,8 @@ def comm_hook(
     # `keys[True]` holds the exempt parameters, and `keys[False]` the compressed ones.
     keys = {True: BindingKeys(store, hierarchical=True)} if names.exempt else {}
     keys[False] = BindingKeys(store, propagating(compression_params), hierarchical=True)
+    keys[False].discards.sees_all_steps = False
+    optimizers = OptimizerWatcher(compression_params, keys[False].discards)
     defined_names: set[str] = set()
     buckets = _PendingBuckets()
 
@@ -96,9 +99,8 @@ def comm_hook(
         A sparse bucket is exchanged by rows, and a dense one in place. The sums are divided by the number of workers,
         unless the store averages. For the last bucket, the call waits for all pending ones.
         """
-        # The store returns sums, unless it was created to average.
-        divisor = 1 if store.average else store.num_workers
         buffer = bucket.buffer()
+        divisor = keys[False].divisor(buffer)
         if buffer.is_sparse:
             handles = [exchange_rows(bucket)]
             mean = partial(_mean_of_rows, handles[0], buffer, divisor)
@@ -127,6 +129,9 @@ def comm_hook(
         flat, gradients = names.read(bucket)
         parts = zip(gradients, flat.split([gradient.n for gradient in gradients]), strict=True)
         views = {gradient: part.view(gradient.shape) for gradient, part in parts}
+
+        compressed = zip(gradients, bucket.parameters(), strict=True)
+        optimizers.after_backward({gradient.name: tensor for gradient, tensor in compressed if not gradient.exempt})
 
         handles = []
         for is_exempt, binding in keys.items():

@@ -7,12 +7,11 @@ any other code sees the wrapper. The script's own `init_sync` is among the optio
 |---|---|---|
 | not given | equalized | equalized, if DDP would have sent them |
 | True | broadcast by DDP | broadcast by DDP |
-| False | equalized, because their gradients are averaged | left alone, with a warning if they differ |
+| False | equalized, because their gradients are averaged | left alone; frozen parameters must not differ |
 """
 
 from __future__ import annotations
 
-import logging
 import zlib
 from collections.abc import Collection, Mapping
 from contextlib import closing
@@ -33,8 +32,6 @@ from kvstore.launchers.process_group import group_timeout, node_name
 from kvstore.values.dtypes import NDArray
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-
-log = logging.getLogger("kvstore")
 
 _TOPIC = "the initial weights"
 
@@ -131,7 +128,7 @@ def _synchronize(tensors: Mapping[str, Tensor], group: Any, device: torch.device
 
     A group of one rank returns at once. Timeouts and lost peers are re-raised with a message about the initial weights.
 
-    Without `with_untrained`, tensors that need no gradient are only compared, with a warning if they differ.
+    Without `with_untrained`, frozen parameters are only compared, and buffers are left alone.
     """
     if group.size() == 1:
         return
@@ -144,7 +141,7 @@ def _synchronize(tensors: Mapping[str, Tensor], group: Any, device: torch.device
             # DDP matches the tensors by their order. `torch.compile` on some machines would change their names.
             equalize(channel, {str(number): tensor for number, tensor in enumerate(sent.values())}, _TOPIC)
             if not with_untrained:
-                _warn_if_different(channel, {name: tensor for name, tensor in tensors.items() if name not in sent})
+                _check_same_frozen(channel, {name: tensor for name, tensor in tensors.items() if name not in sent})
     except (OperationTimeoutError, PeerLostError) as error:
         raise type(error)(
             f"rank {dist.get_rank()} failed while the ranks compared or sent their initial weights: another rank has "
@@ -191,24 +188,21 @@ def _form(tensor: Tensor) -> str:
     return f"a buffer of {tensor.dtype}"  # `equalize` gives it rank 0's shape.
 
 
-def _warn_if_different(group: Group, tensors: Mapping[str, Tensor]) -> None:
-    """Compare the checksums of `tensors` among the ranks, and warn on rank 0 if any differ. It is a collective.
-
-    Tensor subclasses other than `Parameter` are skipped.
-    """
-    # Scripts also turn the broadcast off for quantized subclasses of Tensor, whose bytes cannot be read.
-    checksums = {name: checksum(tensor) for name, tensor in tensors.items() if type(tensor) in (Tensor, nn.Parameter)}
+def _check_same_frozen(group: Group, tensors: Mapping[str, Tensor]) -> None:
+    """Raise MismatchError on all ranks if the parameters among `tensors` differ between them. It is a collective."""
+    # Scripts also turn the broadcast off for quantized subclasses of Parameter, whose bytes cannot be read.
+    checksums = {name: checksum(tensor) for name, tensor in tensors.items() if type(tensor) is nn.Parameter}
     by_rank = group.all_gather(checksums, _TOPIC, dict[str, int]).values()
 
     differing = [
         name for name in checksums if any(other.get(name, checksums[name]) != checksums[name] for other in by_rank)
     ]
-    if differing and group.rank == 0:
-        log.warning(
-            "%r differs between the ranks (%d untrained tensors in all), and init_sync=False keeps the difference. "
-            "Unless that is intended, remove init_sync: only tensors that differ are then sent",
-            differing[0],
-            len(differing),
+    if differing:
+        raise MismatchError(
+            f"the frozen parameter {differing[0]!r} differs between the ranks, and init_sync=False would keep the "
+            "difference: remove init_sync, and only tensors that differ are sent. If each rank has its own values, add "
+            "the parameter to those that DDP ignores",
+            key=differing[0],
         )
 
 

@@ -15,9 +15,9 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 import torch
 from kvstore.base import keyword_alias
+from kvstore.bindings.torch.communication.differing_tensors import equalize
 from kvstore.bindings.torch.communication.store import Compression, Store
-from kvstore.bindings.torch.model.parameters import refused
-from kvstore.bindings.torch.mxnet_style.buffers import merge_buffers
+from kvstore.bindings.torch.model.parameters import Exclusion, refused
 from kvstore.bindings.torch.mxnet_style.trainer import Optimizer, Trainer
 from kvstore.store import KVStore
 from torch import Tensor, nn
@@ -39,7 +39,7 @@ class Module:
     Args:
         net: The network to train.
         loss: A function `loss(outputs, targets)` that returns the mean over the samples of a batch.
-        kvstore: A store, or the name of one. Default: "dist_sync".
+        kvstore: A store, or the name of one. Default: None, which is the job's store, or "device" outside a job.
         compression_params: The codec for the gradients: its name, or a mapping with its `type` and parameters, such as
             `{"type": "auto"}`. `gradkv codecs` lists the codecs. Default: None, which sets no codec.
         optimizer: A `torch.optim` class or instance, which runs on this worker. Or the name of a store optimizer, such
@@ -74,7 +74,7 @@ class Module:
         self,
         net: nn.Module,
         loss: Loss,
-        kvstore: Store = "dist_sync",
+        kvstore: Store | None = None,
         compression_params: Compression | None = None,
         optimizer: Optimizer = torch.optim.SGD,
         optimizer_params: Mapping[str, Any] | None = None,
@@ -118,8 +118,8 @@ class Module:
         that runs out of batches contributes zero gradients until the epoch ends for all. If the optimizer runs in the
         store, neither holds: all batches have equal weight, and all workers need the same number of them.
 
-        After each epoch, the workers average BatchNorm's running statistics and take rank 0's other buffers, so all
-        have the same model. Workers of an asynchronous store wait for nobody, and keep their own buffers.
+        Each step pools BatchNorm's running statistics. After each epoch, the workers take rank 0's other buffers, so
+        all have the same model. Workers of an asynchronous store wait for nobody, and keep their own buffers.
 
         Args:
             loader: An iterable of this worker's batches. `set_epoch` of its `DistributedSampler` is called for each
@@ -243,7 +243,7 @@ class Module:
         """Train for one epoch, and yield this worker's running mean loss after each of its batches.
 
         With a torch optimizer, each loss is weighted by its batch's size, and this worker keeps stepping with zero
-        gradients until no worker has a batch left. At the end, the workers of a synchronous store merge their buffers,
+        gradients until no worker has a batch left. At the end, the workers of a synchronous store get rank 0's buffers,
         except for a replacement.
         """
         self.net.train()
@@ -281,6 +281,7 @@ class Module:
                 (loss * share).backward()
                 total_loss = total_loss + float(loss.detach()) * samples
                 samples_seen = samples_seen + samples
+            self.trainer._count_samples(samples)
             self.trainer.step()
             if loss is not None:
                 yield total_loss / samples_seen
@@ -288,7 +289,14 @@ class Module:
         store = self.kvstore
         # The epochs of a replacement worker end at other steps than those of the workers that began the job.
         if store.num_workers > 1 and not store.type.endswith("_async") and not store.replaces:
-            merge_buffers(store.group, self.net, samples_seen)
+            self._equalize_buffers()
+
+    def _equalize_buffers(self) -> None:
+        """Give all ranks rank 0's buffers, as DDP does, except those that it ignores or that the `state_dict` lacks."""
+        saved = self.net.state_dict().keys()
+        excluded = Exclusion().select(self.net)
+        if buffers := {name: b for name, b in self.net.named_buffers() if name in saved and id(b) not in excluded}:
+            equalize(self.kvstore.group, buffers, "the model's buffers")
 
     def _moved(self, batch: Any, least: int = 2) -> list[Any]:
         """Return the tensors of a batch as a list, on the network's device.

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 
 from kvstore.bindings.torch.communication.horovod_api import equalize_workers
 from kvstore.bindings.torch.communication.store import BindingKeys
-from kvstore.bindings.torch.edits import EditDetector, FrozenEdits, norms
+from kvstore.bindings.torch.edits import EditDetector, FrozenEdits
 from kvstore.bindings.torch.edits.propagation import EDITED, WINDOW, without_buffers
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.piggyback import Piggyback
@@ -25,7 +25,8 @@ class StoredWeights:
     def __init__(self, keys: BindingKeys, parameters: Parameters, detect_edits: bool) -> None:
         """Take the current weights as known, and set up the detection of edits.
 
-        With `detect_edits` in a synchronous job of several workers, this also defines the key of one flag in the store.
+        In a synchronous job of several workers, this also defines the key of one flag in the store, if that is needed
+        to report edits or to carry the model's statistics.
         """
         store = keys.store
         self._keys = keys
@@ -33,12 +34,11 @@ class StoredWeights:
         self._edits = EditDetector(parameters, resumed=bool(store.joined_at), enabled=detect_edits)
         self._flags: Piggyback | None = None
         """One flag that reports an edit of tensors that no pull overwrites: frozen ones, and rows of sparse ones."""
-        if detect_edits and store.num_workers > 1 and not store.type.endswith("_async"):
+        if (detect_edits or keys.statistics) and store.num_workers > 1 and not store.type.endswith("_async"):
             self._flags = keys.define_flags(1)
-        self._frozen_edits = FrozenEdits(parameters.frozen, self._flags is not None, parameters)
+        self._frozen_edits = FrozenEdits(parameters.frozen, detect_edits and self._flags is not None, parameters)
         self._versions = parameters.versions()
         self._steps = 0
-        self._warned = False
         self._stale: set[str] = set()
         """The sparse parameters that may differ from the store's in rows that no round has touched since."""
         if store.replaces:  # Rounds complete between a replacement's download of the model and its first push.
@@ -62,14 +62,12 @@ class StoredWeights:
     def exchange(self, gradients: Mapping[str, Tensor]) -> None:
         """Write rank 0's edited weights to the store, then push the gradients and pull the new weights in place.
 
-        Edits of frozen and sparse parameters are copied from rank 0 to all ranks. Another rank whose large edit is
-        overwritten warns once.
+        Edits of frozen and sparse parameters are copied from rank 0 to all ranks.
         """
         store = self._keys.store
         tensors = self._parameters.tensors
 
         # Find the trained parameters that were edited since the last exchange.
-        prints_before = self._edits.fingerprints()
         updated = set(self._edits.detect(tensors))
         versions = self._parameters.versions()
         edited = {name: tensors[name] for name in versions if name in updated or versions[name] != self._versions[name]}
@@ -88,7 +86,6 @@ class StoredWeights:
         if edited and store.rank == store.workers[0]:
             self._keys.set_value(edited)
 
-        prints_edited = self._edits.fingerprints()
         try:
             if not tables.isdisjoint(gradients):
                 self._exchange_rows(gradients)
@@ -99,17 +96,15 @@ class StoredWeights:
         finally:
             self.accept(tensors)
 
-        if not self._warned:
-            self._warn_of_dropped([name for name in gradients if name in updated], prints_before, prints_edited)
         self._steps += 1
 
     def _reconcile_unpulled(self, edited: list[str]) -> None:
-        """Give all ranks rank 0's frozen and sparse parameters. Warn if they differed and this rank `edited` one."""
+        """Give all ranks rank 0's frozen and sparse parameters. Log it if they differed and this rank `edited` one."""
         parameters = self._parameters
         frozen = without_buffers(self._parameters.frozen)
         tables = {name: tensor for name, tensor in parameters.tensors.items() if name in parameters.sparse}
         if equalize_workers(self._keys.store, tables | frozen, "edited weights", unknown_to_joiners=frozen) and edited:
-            log.warning(EDITED, self._keys.store.rank, edited[0], "all ranks continue with rank 0's weights")
+            log.info(EDITED, self._keys.store.rank, edited[0], "all ranks continue with rank 0's weights")
         self._frozen_edits.accept(frozen)
 
     def _exchange_rows(self, gradients: Mapping[str, Tensor]) -> None:
@@ -137,28 +132,3 @@ class StoredWeights:
             else:
                 weight.copy_(value)
         self._stale -= tables
-
-    def _warn_of_dropped(self, names: list[str], before: Mapping[str, Tensor], loaded: Mapping[str, Tensor]) -> None:
-        """Warn if the pull has overwritten a large edit on this rank, because rank 0 did not make the same one.
-
-        `before` and `loaded` are the fingerprints from before and after the edit. An edit counts if it exceeds a tenth
-        of the weights' norm, and the pull has moved them by more than 90 % of it. Only the first such parameter is
-        reported, after which `exchange` stops checking. Rank 0 never warns.
-        """
-        if self._keys.store.rank == 0:
-            return
-
-        pulled = self._edits.fingerprints()
-        for name in names:
-            old = before[name].to(loaded[name])
-            value, edit, lost = norms([old, loaded[name] - old, pulled[name] - loaded[name]])
-
-            # Warn if the edit was more than a tenth of the weights' norm, and the pull has moved them by nearly as
-            # much.
-            if edit > value / 10 and lost > edit * 0.9:
-                self._warned = True
-                log.warning(
-                    "this rank modified %r, but rank 0's values take precedence: make the same change on all ranks",
-                    name,
-                )
-                return

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+import statistics
+from collections.abc import Callable, Mapping
 from os import PathLike
 from typing import Annotated, Any, TypeAlias, cast
 
@@ -13,15 +14,19 @@ import torch
 from kvstore.base import keyword_alias
 from kvstore.bindings.torch.checkpoint.registered import RegisteredState
 from kvstore.bindings.torch.checkpoint.serialize import load_states, save_states, saved_names
+from kvstore.bindings.torch.communication.discards import is_skipped_by_scaler
 from kvstore.bindings.torch.communication.horovod_api import equalize_workers
+from kvstore.bindings.torch.communication.statistics import normalization_layers
 from kvstore.bindings.torch.communication.store import (
     BindingKeys,
     Compression,
     Store,
     broadcast_tensors,
     check_settings,
+    default_store,
     open_store,
 )
+from kvstore.bindings.torch.description.initial import check_resumed_start
 from kvstore.bindings.torch.edits import check_switch
 from kvstore.bindings.torch.edits.propagation import WeightSync
 from kvstore.bindings.torch.model.parameters import Change, Parameters, Source, refused
@@ -32,6 +37,7 @@ from kvstore.bindings.torch.sparse.embedding import scale_gradients, tables_amon
 from kvstore.bindings.torch.sparse.gradients import SparseGradients, SparseParameters, scale
 from kvstore.bindings.torch.weight_copies.copies import followed_by_masters
 from kvstore.checkpoint.format import Checkpoint, read_header
+from kvstore.compression.optimizers import check_optimizer
 from kvstore.errors import ConfigError, UnknownNameError
 from kvstore.group.mismatch import differences
 from kvstore.optimizer.schedules import Rate
@@ -51,6 +57,7 @@ class Trainer:
     values. Gradients are summed over the workers, then divided by the `batch_size` passed to `step`. Its default, the
     number of workers, is right for a loss that is a mean. For a loss that is a sum, pass the global batch size. If the
     ranks pass different sizes, their mean applies. A gradient that is missing on one rank counts as zero there.
+    BatchNorm's statistics are pooled in every step, unless the store is asynchronous.
 
     If weights are later loaded into the network or modified in place, training continues from them. If the ranks make
     different changes, rank 0's weights are used. If `params` is a module, the Trainer also follows structural changes,
@@ -62,7 +69,7 @@ class Trainer:
             as "sgd" or "adam", which runs in the store: on the servers, if the store is distributed.
         optimizer_params: The arguments of the optimizer's class, such as `{"lr": 0.1}`, or the parameters of the store
             optimizer, such as `{"learning_rate": 0.1}`. Default: None.
-        kvstore: A store, or the name of one. Pass "dist_sync" to train with other workers. Default: "device".
+        kvstore: A store, or the name of one. Default: None, which is the job's store, or "device" outside a job.
         compression_params: The codec for the gradients: its name, or a mapping with its `type` and parameters, such as
             `{"type": "auto"}`. `gradkv codecs` lists the codecs. Default: None, which sets no codec.
         update_on_kvstore: Whether the optimizer runs in the store. `optimizer` determines that, and a given value must
@@ -78,7 +85,8 @@ class Trainer:
         ParameterError: An argument is invalid.
         UnknownNameError: The optimizer, the codec or the store is not registered.
         NotSupportedError: Compression was requested on a "local" store.
-        ConfigError: A `torch.optim` optimizer was combined with a "dist_async" store.
+        ConfigError: A `torch.optim` optimizer was combined with a "dist_async" store, or does not suit the codec's
+            defaults. Or the store would leave out the job's other workers.
         MismatchError: The ranks differ in the codec, in where the optimizer runs, in `hierarchical` or in
             `detect_edits`.
 
@@ -88,7 +96,7 @@ class Trainer:
         from kvstore.bindings.torch import Trainer
 
         net = torch.nn.Linear(8, 1)
-        trainer = Trainer(net, torch.optim.SGD, {"lr": 0.1}, kvstore="dist_sync")
+        trainer = Trainer(net, torch.optim.SGD, {"lr": 0.1})
         torch.manual_seed(trainer.kvstore.rank)  # different data on each worker
 
         for step in range(10):
@@ -102,7 +110,7 @@ class Trainer:
         params: Source,
         optimizer: Optimizer,
         optimizer_params: Mapping[str, Any] | None = None,
-        kvstore: Store = "device",
+        kvstore: Store | None = None,
         compression_params: Compression | None = None,
         update_on_kvstore: bool | None = None,
         *,
@@ -134,7 +142,8 @@ class Trainer:
             allowed = "True with the name of a store optimizer, False with a torch.optim optimizer"
             raise refused("update_on_kvstore", update_on_kvstore, allowed)
 
-        store = open_store(kvstore, for_sums=self.optimizer is not None)
+        self._check_codec(compression_params)
+        store = open_store(default_store() if kvstore is None else kvstore, for_sums=self.optimizer is not None)
         check_settings(
             store,
             "Trainer",
@@ -153,7 +162,7 @@ class Trainer:
 
             # As in MXNet, no loaded file replaces this factor.
             self._scale = float(self._optimizer.params["rescale_grad"])
-            store.set_optimizer(self._optimizer, rescale_grad=self._scale * self._factor(store.num_workers))
+            store.set_optimizer(self._optimizer, rescale_grad=self._scale * self._store_factor(store.num_workers))
         self._define(self._parameters.tensors)
 
         # In a resumed job, the learning rate may have changed since the training began.
@@ -164,18 +173,18 @@ class Trainer:
         # Register the state that checkpoints include.
         self._registered_state = RegisteredState(self._keys, self._parameters, replicated=self.optimizer is not None)
         self._registered_state.add_frozen(self._parameters.frozen)
+        check_resumed_start(store, self._keys.prefix, self._parameters.tensors, self._parameters.frozen, self.optimizer)
         if self.optimizer is not None:
             self._registered_state.add(self.optimizer)
         if isinstance(params, torch.nn.Module):
             self._registered_state.add(params)
+        self._pool_statistics()
 
         # Edits are handled by `StoredWeights` if the store holds the weights, and otherwise by `WeightSync`.
         self._owns_optimizer = isinstance(optimizer, type)
         self._weights: WeightSync | StoredWeights
         self._flags: StepTable | None = None
-        self._updated_with = 0.0
-        """The batch size of an `update` since the last exchange, or 0 if there was none."""
-        self._has_warned_of_sizes = False
+        self._has_stepped = False
 
         if self.optimizer is None:
             self._weights = StoredWeights(self._keys, self._parameters, detect_edits)
@@ -185,13 +194,14 @@ class Trainer:
             if store.num_workers > 1:
                 self._flags = StepTable(str(self._keys.number), store.rank, store.num_workers)
                 self._flags.define(store)
-            _observe_steps(self.optimizer, self._weights)
+            _observe_steps(self.optimizer, self._weights, self._keys, self._parameters)
             self._registered_state.after_load(self._weights.loaded)
 
     def register_state(self, *stateful_objects: Any) -> None:
         """Include objects other than the parameters and the optimizer in checkpoints, such as a scheduler.
 
-        All ranks make the same call before the first step. In a resumed job, the call also loads the objects' state.
+        All ranks make the same call before the first step. In a resumed job, the call also loads the objects' state. In
+        a job with periodic checkpoints, the first step raises ConfigError if a scheduler is not registered.
 
         Args:
             *stateful_objects: Objects with `state_dict` and `load_state_dict`.
@@ -222,6 +232,7 @@ class Trainer:
             NotSupportedError: The store is "local".
             MismatchError: The ranks passed different settings.
         """
+        self._check_codec(params)
         self._keys.compress(params)
 
     def step(self, batch_size: float | None = None) -> None:
@@ -240,13 +251,13 @@ class Trainer:
         # With a torch optimizer, the ranks divide by the mean of their batch sizes, which the same round has carried.
         if not isinstance(self._optimizer, OptimizerSpec):
             self._allreduce(divisor)
-            self.update((self._flags and self._flags.mean_size()) or divisor)
+            self._update((self._flags and self._flags.mean_size()) or divisor, self._keys.divisor)
             return
 
         # The store's optimizer divides the sums. Scaling the gradients here would change which elements pass a codec's
         # fixed threshold.
         if divisor != self._divisor:
-            self.kvstore.rescale_gradients(self._scale * self._factor(divisor))
+            self.kvstore.rescale_gradients(self._scale * self._store_factor(divisor))
             self._divisor = divisor
 
         self._registered_state.release_checkpoints()
@@ -271,13 +282,24 @@ class Trainer:
         """
         self._allreduce(batch_size=0.0)
 
+        # The servers return the mean of float16 gradients, even if the store does not average.
+        for gradient in self._parameters.gradients().values():
+            if self._keys.divisor(gradient) != self._workers_in_sum():
+                scale(gradient, self.kvstore.num_workers)
+        self._keys.discards.after_exchange(self._parameters.tensors)
+
     def _allreduce(self, batch_size: float) -> None:
-        """Replace each gradient by its sum over all workers, after following any changes of the model.
+        """Replace each gradient by the result of `BindingKeys.exchange`, after following any changes of the model.
 
         The same round carries this rank's `batch_size`, which is 0 if it is not known yet, and its flags of edited
         weights. Raises ConfigError if the optimizer runs in the store, or has a parameter that the Trainer lacks.
         """
         optimizer = self._torch_optimizer("allreduce_grads")
+        if not self._has_stepped:
+            self._registered_state.check_schedulers([optimizer])
+            self._has_stepped = True
+
+        self._keys.discards.check()
         self._follow_model()
         if untracked := self._parameters.untracked(optimizer):
             raise ConfigError(
@@ -290,7 +312,7 @@ class Trainer:
         tables = self._parameters.sparse
         assert isinstance(self._weights, WeightSync)
         if self._flags is not None:
-            self._flags.fill(self._weights.flags(), batch_size, self._updated_with)
+            self._flags.fill(self._weights.flags(), batch_size)
 
         # Sparse gradients come back as summed rows, and dense ones are overwritten in place.
         if tables.isdisjoint(gradients):
@@ -303,28 +325,8 @@ class Trainer:
                     gradients[name].detach().copy_(total)
 
         if self._flags is not None:
-            self._keep_ranks_equal(self._weights, self._flags)
-
-    def _keep_ranks_equal(self, weights: WeightSync, table: StepTable) -> None:
-        """Have rank 0's weights copied to all ranks if any rank has edited them, or updated with another batch size.
-
-        `update` gets its size after the exchange, so different sizes show only in the next exchange. They get one
-        warning.
-        """
-        (is_edited, *others) = table.flags()
-        sizes = table.last_sizes()
-        self._updated_with = 0.0
-        weights.receive([is_edited or len(sizes) > 1, *others])
-
-        if len(sizes) > 1 and not self._has_warned_of_sizes:
-            self._has_warned_of_sizes = True
-            log.warning(
-                "the ranks passed different values of batch_size to Trainer.update (%g to %g), so all get rank 0's "
-                "weights and optimizer state in the next step, and the ranks differ after the final step. Pass the "
-                "same size on every rank, or call step, which takes their mean",
-                sizes[0],
-                sizes[-1],
-            )
+            self._keys.discards.after_flags(self._flags.flags(), self._parameters.tensors)
+            self._weights.receive(self._flags.flags())
 
     def update(self, batch_size: float | None = None) -> None:
         """Divide the summed gradients by `batch_size`, in place, and update the parameters.
@@ -332,23 +334,31 @@ class Trainer:
         Call it after `allreduce_grads`.
 
         Args:
-            batch_size: The positive number by which the sums are divided. All ranks must pass the same size. Default:
-                None, which is the number of workers.
+            batch_size: The positive number by which the sums are divided. If one rank passes a size, all must, and
+                their mean applies, which takes a round trip. Default: None, which is the number of workers.
 
         Raises:
             ParameterError: `batch_size` is not a positive number.
             ConfigError: The optimizer runs in the store; call `step` instead.
         """
-        optimizer = self._torch_optimizer("update")
-        divisor = self._checked_size(batch_size)
+        self._torch_optimizer("update")
+        size = self._checked_size(batch_size)
+        if batch_size is not None and self.kvstore.num_workers > 1:
+            size = statistics.mean(self.kvstore.group.all_gather(size, "the batch size of update", float).values())
+        self._update(size, lambda gradient: self._workers_in_sum())
 
-        scale_gradients(self._parameters.tensors.values(), self.kvstore.num_workers / divisor)
+    def _update(self, size: float, to_mean: Callable[[torch.Tensor], int]) -> None:
+        """Scale the exchanged gradients to their sum divided by `size`, and step the torch optimizer.
+
+        `to_mean` returns the number that would divide a gradient to get the workers' mean.
+        """
+        workers = self.kvstore.num_workers
+        scale_gradients(self._parameters.tensors.values(), workers / size)
         for gradient in self._parameters.gradients().values():
-            scale(gradient, self._factor(divisor))
+            scale(gradient, workers // to_mean(gradient) / size)
 
         self._parameters.release_frozen()
-        optimizer.step()
-        self._updated_with = divisor
+        self._torch_optimizer("update").step()
 
     @property
     def learning_rate(self) -> float:
@@ -469,7 +479,7 @@ class Trainer:
     def _adopt_settings(self, checkpoint: Checkpoint) -> None:
         """Replace the Trainer's record of the store optimizer by the one in `checkpoint`, if that has one.
 
-        Rank 0 warns if the two differ in more than `rescale_grad`.
+        Rank 0 reports it if the two differ in more than `rescale_grad`.
         """
         if checkpoint.optimizer is None:
             return
@@ -478,7 +488,7 @@ class Trainer:
         saved = convert(checkpoint.optimizer, OptimizerSpec)
         texts = [spec_to_json(make_spec(spec, rescale_grad=None)) for spec in (saved, self._optimizer)]
         if texts[0] != texts[1] and self.kvstore.rank == 0:
-            log.warning("continuing with the saved optimizer, which has %s; the script's has %s", *differences(texts))
+            log.info("continuing with the saved optimizer, which has %s; the script's has %s", *differences(texts))
         self._optimizer = saved
 
     def _build_optimizer(self, optimizer: Any) -> OptimizerSpec | torch.optim.Optimizer:
@@ -526,12 +536,30 @@ class Trainer:
         size = self.kvstore.num_workers if batch_size is None else batch_size
         return float(convert_value(size, Annotated[float, Meta(gt=0)], "batch_size", "Trainer"))
 
-    def _factor(self, divisor: float) -> float:
-        """Return the factor that turns pulled gradients into their sum divided by `divisor`.
+    def _store_factor(self, divisor: float) -> float:
+        """Return the factor that turns the store optimizer's gradients into their sum divided by `divisor`.
 
         A store with `average=True` has already divided them by the number of workers.
         """
         return (self.kvstore.num_workers if self.kvstore.average else 1) / divisor
+
+    def _workers_in_sum(self) -> int:
+        """Return the ratio of the results of `allreduce_grads` to the workers' mean."""
+        return 1 if self.kvstore.average else self.kvstore.num_workers
+
+    def _check_codec(self, params: Compression | None) -> None:
+        """Raise ConfigError if the codec's defaults do not suit the torch optimizer. A store checks its own."""
+        for group in () if self.optimizer is None else self.optimizer.param_groups:
+            check_optimizer(params, group)
+
+    def _pool_statistics(self) -> None:
+        """Pool the statistics of the model's current normalization layers from the next step on."""
+        self._keys.pool_statistics(normalization_layers(self._parameters.module, self._parameters.excluded.values()))
+
+    def _count_samples(self, samples: int) -> None:
+        """Weigh this rank's running statistics by the size of its batch. `Module` calls this on all ranks."""
+        if self._keys.statistics is not None:
+            self._keys.statistics.samples = samples
 
     def _define(self, tensors: Mapping[str, torch.Tensor]) -> None:
         """Create the keys of these parameters, and give the parameters and their master copies rank 0's values."""
@@ -549,6 +577,7 @@ class Trainer:
             self._define(change.defined)
             self._weights.accept(change.defined)
             equalize_workers(self.kvstore, change.frozen, "new frozen tensors", unknown_to_joiners=change.frozen)
+            self._pool_statistics()
             if self._owns_optimizer:
                 _update_parameters(self._torch_optimizer("step"), self._parameters, change)
 
@@ -560,8 +589,10 @@ class Trainer:
         return self._optimizer
 
 
-def _observe_steps(optimizer: torch.optim.Optimizer, weight_sync: WeightSync) -> None:
-    """Register hooks that call `weight_sync` before and after each step of `optimizer`.
+def _observe_steps(
+    optimizer: torch.optim.Optimizer, weight_sync: WeightSync, keys: BindingKeys, parameters: Parameters
+) -> None:
+    """Register hooks that report each step of `optimizer` to `weight_sync` and to the `discards` of `keys`.
 
     Hooks are needed because a script with a `GradScaler` steps the optimizer itself.
     """
@@ -570,6 +601,8 @@ def _observe_steps(optimizer: torch.optim.Optimizer, weight_sync: WeightSync) ->
         """Have `weight_sync` start looking for edits, and record that this rank steps."""
         weight_sync.before_step(optimizer)
         weight_sync.check()
+        if not is_skipped_by_scaler(optimizer):
+            keys.discards.applied(parameters.tensors)
 
     optimizer.register_step_pre_hook(before_step)
     optimizer.register_step_post_hook(lambda *_: weight_sync.after_step(optimizer))

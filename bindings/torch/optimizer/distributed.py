@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -13,12 +12,10 @@ from kvstore.bindings.torch.communication.store import Compression, Store
 from kvstore.bindings.torch.internals import before_unscaling
 from kvstore.bindings.torch.model.parameters import Exclude, refused
 from kvstore.bindings.torch.optimizer.exchange import Timing
-from kvstore.bindings.torch.optimizer.stepping import OptimizerStepHooks
+from kvstore.bindings.torch.optimizer.stepping import OptimizerStepHooks, refuse_steps_alone
 from kvstore.bindings.torch.sparse.gradients import SparseParameters
 from kvstore.store import KVStore
 from torch import Tensor
-
-log = logging.getLogger("kvstore")
 
 
 class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torch is not read by mypy
@@ -27,7 +24,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
     `backward` sends the gradients, and returns with their means. All ranks create the wrapper at the same point, start
     with rank 0's parameters, and call `step` equally often. A parameter without a gradient on one rank counts as zero
     there; if no rank has one, it stays None. Clipping, learning-rate schedulers, gradient accumulation and
-    `torch.amp.GradScaler` work as under DistributedDataParallel.
+    `torch.amp.GradScaler` work as under DistributedDataParallel. BatchNorm's statistics are pooled in every step.
 
     Args:
         optimizer: An optimizer of `torch.optim`. It continues to hold the state and the parameter groups.
@@ -60,7 +57,8 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         ParameterError: An argument is invalid, or `named_parameters` lacks a parameter of the optimizer.
         UnknownNameError: The codec or the store is not registered.
         MismatchError: The ranks differ in `compression_params`, `hierarchical`, `detect_edits` or `exclude`.
-        ConfigError: The store is asynchronous.
+        ConfigError: The store is asynchronous or would leave out the job's other workers, or the codec's defaults do
+            not suit the optimizer.
         NotSupportedError: Compression is requested on the store 'local', which has none. Use 'device'.
         JoinError: The store cannot join its job.
 
@@ -118,6 +116,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
             hierarchical=hierarchical,
             detect_edits=detect_edits,
         )
+        self._stepping.wrappers.add(self)
         before_unscaling(_synchronize_for_scaler)
 
     @property
@@ -131,15 +130,16 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         return self._stepping.optimizer
 
     def register_state(self, *stateful_objects: Any) -> None:
-        """Include objects other than the parameters, the optimizer and the scaler in checkpoints.
+        """Include objects other than the model, the optimizer and the scaler in checkpoints.
 
-        All ranks make the same call before the first step. In a resumed job, all load the state of one rank.
+        All ranks make the same call before the first step. In a resumed job, all load the state of one rank. In a job
+        with periodic checkpoints, the first step raises ConfigError if the optimizer's scheduler is not registered.
 
         Args:
             *stateful_objects: Objects with `state_dict` and `load_state_dict`, such as a scheduler. Of the trained
                 module, only the buffers are added.
         """
-        self._stepping.registered_state.add(*stateful_objects)
+        self._stepping.register_state(*stateful_objects)
 
     def synchronize(self) -> None:
         """Wait until all gradients are averaged across workers. A step's last backward pass and `step` do so too.
@@ -203,6 +203,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         """
         self._stepping.restart()
         self.wrapped.zero_grad(set_to_none)
+        self._stepping.keys.discards.check()
 
     @property
     def param_groups(self) -> list[Any]:
@@ -288,10 +289,9 @@ def _synchronize_for_scaler(optimizer: Any) -> None:
 
 
 def _unwrapped(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
-    """Return `optimizer`, with a warning that the copy of a `DistributedOptimizer` is a plain optimizer.
+    """Return `optimizer`, the plain copy of a `DistributedOptimizer`, which must be wrapped again to train in a job.
 
     Saved files refer to this function by name.
     """
-    text = "the copy of a DistributedOptimizer is a plain %s: wrap it again to train with other workers"
-    log.warning(text, type(optimizer).__name__)
+    refuse_steps_alone(optimizer)
     return optimizer

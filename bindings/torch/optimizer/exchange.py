@@ -218,8 +218,12 @@ class GradientExchange:
             if not is_aborted(error):
                 raise _explained(error)
 
-        if self._flags is not None and not errors:  # The other ranks have completed this exchange.
-            self._flags.after_round()
+        # The store itself drops the residuals of an aborted round.
+        if errors:
+            return
+        self._keys.discards.take_back(self._parameters.tensors)
+        if self._flags is not None:  # The other ranks have completed this exchange.
+            self._keys.after_round(self._flags)
             self._weight_sync.receive(self._flags.result.tolist())
 
     def _send_rest(self, is_late: bool = False) -> None:
@@ -227,6 +231,7 @@ class GradientExchange:
         self._check_hooks()
         self._check_unchanged()
         self._parameters.check_frozen()
+        self._keys.discards.check()
         for name in [name for name, (_, handle) in self._sent.items() if handle is None]:
             self._ready[name], _ = self._sent.pop(name)  # Ctrl-C came between `_take` and `_send`.
         for name in self._parameters.tensors:
@@ -241,27 +246,27 @@ class GradientExchange:
 
     def _conclude(self) -> None:
         """Scale the sums, which have all arrived, to means, assign them as gradients, and act on the ranks' flags."""
-        store = self._keys.store
         tensors = self._parameters.tensors
         if self._flags is not None:
-            self._flags.after_round()
+            self._keys.after_round(self._flags)
             used_by_any_rank = self._flags.result[_IS_LATE + 1 :]
             self._unused = {name for name, used in zip(tensors, used_by_any_rank, strict=True) if not used}
 
         self._finished = True
 
         # Turn the sums into means, and restore the `GradScaler`'s factor, which `_make_ready` has removed.
-        factor = self._scale if store.average else self._scale / store.num_workers
         for name, tensor in tensors.items():
             gradient, handle = self._sent[name]
             if name in self._parameters.sparse and handle is not None:
                 gradient = self._sparse.summed(name, gradient, *handle.wait())
-            if factor != 1:
+            if (factor := self._scale / self._keys.divisor(gradient)) != 1:
                 scale(gradient, factor)
             tensor.grad = None if name in self._unused else gradient  # The module's `zero_grad` may have removed it.
 
         self._parameters.release_frozen()
+        self._keys.discards.after_exchange(tensors)
         if self._flags is not None:
+            self._keys.discards.after_flags(self._flags.result[:_IS_LATE].tolist(), tensors)
             self._weight_sync.receive(self._flags.result.tolist())
 
             # A late rank applies the means as they are. If this rank's script clipped them, the models would differ.

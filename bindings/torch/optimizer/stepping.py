@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
+from kvstore import joined
 from kvstore.bindings.torch.checkpoint.registered import RegisteredState
-from kvstore.bindings.torch.communication.muon import warn_if_muon
+from kvstore.bindings.torch.communication.statistics import PooledStatistics, normalization_layers, statistics_buffers
 from kvstore.bindings.torch.communication.store import (
     BindingKeys,
     Compression,
@@ -22,6 +23,7 @@ from kvstore.bindings.torch.communication.store import (
     open_store,
     propagating,
 )
+from kvstore.bindings.torch.description.initial import check_resumed_start
 from kvstore.bindings.torch.edits import check_switch
 from kvstore.bindings.torch.edits.propagation import WeightSync
 from kvstore.bindings.torch.internals import prepend_step_hook
@@ -29,9 +31,13 @@ from kvstore.bindings.torch.model.parameters import Exclude, Parameters, Source,
 from kvstore.bindings.torch.optimizer.exchange import GradientExchange, Timing
 from kvstore.bindings.torch.optimizer.excluded import ExcludedState, SharedState
 from kvstore.bindings.torch.optimizer.losses import MeanLoss, may_read_loss
+from kvstore.bindings.torch.optimizer.model_of_parameters import model_of, refuse_unseen_statistics
 from kvstore.bindings.torch.sparse.gradients import SparseGradients, SparseParameters
 from kvstore.bindings.torch.weight_copies.copies import followed_by_masters
+from kvstore.checkpoint.format import Checkpoint
+from kvstore.compression.optimizers import check_optimizer
 from kvstore.errors import ConfigError, KVStoreError, NotSupportedError, is_aborted
+from kvstore.shared_types import BROADCAST
 from torch import Tensor, nn
 
 _STEP_HOOKS: WeakKeyDictionary[torch.optim.Optimizer, tuple[Any, ...]] = WeakKeyDictionary()
@@ -59,6 +65,7 @@ class OptimizerStepHooks:
 
         The arguments are those of `DistributedOptimizer`.
         """
+        module = model_of(model)
         named = named_tensors(optimizer.param_groups if model is None else model)
         sparse = SparseGradients(model, named, sparse_parameters)
         parameters = Parameters(_trained(optimizer, named), exclude, model if isinstance(model, nn.Module) else named)
@@ -77,6 +84,9 @@ class OptimizerStepHooks:
         self._interrupted = False
         """Whether Ctrl-C ended a step while it was waiting for the means."""
         self._mean_loss: MeanLoss | None = None
+        self._has_stepped = False
+        self.wrappers: WeakSet[Any] = WeakSet()
+        """The `DistributedOptimizer`, for which the script may have created a scheduler."""
 
         compression = self._suited(compression_params)
         excludes = exclude is not None or bool(parameters.excluded)
@@ -88,8 +98,6 @@ class OptimizerStepHooks:
             detect_edits=detect_edits,
             exclude=f"leaves {len(parameters.tensors)} parameters to average" if excludes else None,
         )
-        if store.rank == 0:
-            warn_if_muon(optimizer, compression_params)
 
         # Create the keys, and give all ranks rank 0's tensors.
         self.keys = BindingKeys(store, compression, hierarchical=hierarchical)
@@ -105,10 +113,22 @@ class OptimizerStepHooks:
         # Register the state for checkpoints.
         self.registered_state = RegisteredState(self.keys, parameters, replicated=True)
         self.registered_state.add_frozen(other_tensors)
+        check_resumed_start(store, self.keys.prefix, parameters.tensors, other_tensors, optimizer)
         shared = SharedState(optimizer, parameters) if excludes else optimizer
         self.registered_state.add(shared, *([] if scaler is None else [scaler]))
         if excludes:
             self.registered_state.add_per_rank("the excluded parameters", ExcludedState(optimizer, parameters))
+
+        # Buffers are saved and pooled if the model is known. Otherwise it must not have running statistics.
+        self._module: nn.Module | None = None
+        self._statistics: PooledStatistics | None = None
+        self._stop_refusing: Callable[[], object] = lambda: None
+        if module is not None:
+            self._add_buffers(module, are_equal=module is model)
+        elif store.num_workers > 1 or store.checkpoints.periodic:
+            self._stop_refusing = refuse_unseen_statistics(self, [tensor for _, tensor in named])
+        self.registered_state.after_load(self._accept_statistics)
+        self.registered_state.after_load(self.keys.discards.forget)
 
         # `WeightSync` makes the ranks' weights equal again after an edit by the script, or a step that some ranks
         # skipped.
@@ -124,6 +144,33 @@ class OptimizerStepHooks:
         # The user's hooks may read gradients, so this one runs first.
         pre_hook = prepend_step_hook(optimizer, self._before_step)
         _STEP_HOOKS[optimizer] = (pre_hook, optimizer.register_step_post_hook(self._after_step))
+
+    def register_state(self, *objects: Any) -> None:
+        """Register objects for checkpoints. If the model was unknown, a module with trained parameters counts as it."""
+        for module in objects:
+            is_model = isinstance(module, nn.Module) and self._parameters.names.keys() & map(id, module.parameters())
+            if is_model and self._module is None:
+                self._add_buffers(module, are_equal=False)
+
+        self.registered_state.add(*objects)
+        self._accept_statistics()
+
+    def _add_buffers(self, module: nn.Module, are_equal: bool) -> None:
+        """Register the model's buffers, and pool its statistics, which get rank 0's values unless they `are_equal`."""
+        self._module = module
+        self._stop_refusing()
+        layers = normalization_layers(module, self._parameters.excluded.values())
+        if not are_equal:
+            broadcast_tensors(self.keys.store, statistics_buffers(layers), f"{BROADCAST}statistics/{self.keys.prefix}")
+
+        statistics = self._statistics = self.keys.pool_statistics(layers)
+        self.registered_state.add_buffers(module, dict if statistics is None else statistics.after_step)
+        self._accept_statistics()
+
+    def _accept_statistics(self, checkpoint: Checkpoint | None = None) -> None:
+        """Take the model's statistics as those of the last step, for example after a `checkpoint` was loaded."""
+        if self._statistics is not None:
+            self._statistics.accept()
 
     def compress(self, params: Compression | None) -> None:
         """Set the compression of the gradients from the next step on. None means uncompressed.
@@ -189,6 +236,9 @@ class OptimizerStepHooks:
         This is the optimizer's pre-hook. A closure's gradients exist only after it has run, so its wrapper does the
         waiting. Under `skip_synchronize` nothing is awaited, and gradients that are still in flight raise ConfigError.
         """
+        if not self._has_stepped:
+            self.registered_state.check_schedulers([self.optimizer, *self.wrappers])
+            self._has_stepped = True
         self._weight_sync.before_step(self.optimizer)
 
         # The closure may be a keyword, or the first argument after the optimizer itself.
@@ -214,6 +264,9 @@ class OptimizerStepHooks:
     def _after_step(self, *_: object) -> None:
         """The optimizer's post-hook: record the step for edit detection, and reset the exchange for the next one."""
         self._weight_sync.after_step(self.optimizer)
+        self._stop_refusing()
+        if self.keys.statistics is None and self.keys.store.checkpoints.periodic:  # No exchange has accepted them.
+            self._accept_statistics()
         self.exchange.restart()
 
     def _averaging(self, closure: Callable[..., Any]) -> Callable[..., Any]:
@@ -255,13 +308,32 @@ class OptimizerStepHooks:
                 f"not exchanged: call add_param_group on the DistributedOptimizer, or create a new one, on every rank"
             )
         self._weight_sync.check()
+        self.keys.discards.applied(self._parameters.tensors)
 
     def _suited(self, params: Compression | None) -> Compression | None:
         """Return the compression settings, adjusted for a GradScaler: Inf must reach all ranks, so that all skip.
 
-        Without a scaler, `params` is returned unchanged.
+        Without a scaler, `params` is returned unchanged. Raises ConfigError if the codec does not suit the optimizer.
         """
+        for group in self.optimizer.param_groups:
+            check_optimizer(params, group)
         return params if self._scaler is None else propagating(params)
+
+
+def refuse_steps_alone(optimizer: torch.optim.Optimizer) -> None:
+    """Make the copy of a wrapped optimizer raise ConfigError if it steps in a job, unless it is wrapped again."""
+
+    def refuse(stepped: object, *_: object) -> None:
+        """Raise ConfigError if this process is one of several workers."""
+        store = joined("dist_sync") or joined("dist_device_sync")
+        if store is not None and store.num_workers > 1:
+            raise ConfigError(
+                f"the copy of a DistributedOptimizer is a plain {type(stepped).__name__}, which would train this "
+                "rank's model alone: wrap it again. If that is intended, copy `optimizer.wrapped` instead"
+            )
+
+    if optimizer not in _STEP_HOOKS:  # `copy.copy` yields the wrapped optimizer itself.
+        _STEP_HOOKS[optimizer] = (optimizer.register_step_pre_hook(refuse),)
 
 
 def _trained(optimizer: torch.optim.Optimizer, named: list[tuple[str, Tensor]]) -> list[tuple[str, Tensor]]:

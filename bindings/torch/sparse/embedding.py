@@ -8,7 +8,6 @@ table takes part in a round whenever an optimizer that has it steps.
 from __future__ import annotations
 
 import copy
-import logging
 import math
 import threading
 import weakref
@@ -18,7 +17,7 @@ from typing import Any
 
 import torch
 from kvstore.bindings.torch.communication.store import Store, open_store
-from kvstore.bindings.torch.internals import backward_pass_id
+from kvstore.bindings.torch.internals import backward_pass_id, before_unscaling
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.bindings.torch.sparse.table import ServerTable
 from kvstore.errors import ArrayError, ConfigError
@@ -28,10 +27,8 @@ from kvstore.values.seeded import SeededTable
 from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-log = logging.getLogger("kvstore")
-
-MAX_GRADIENTS_WITHOUT_STEP = 1000
-"""The number of gradients that a table may collect without a step before the user is warned."""
+MAX_PASSES_WITHOUT_STEP = 1000
+"""The number of backward passes whose gradients a table may collect. After that, it evidently has no optimizer."""
 
 _TRAINED: set[weakref.ref[ServerEmbedding]] = set()
 """Weak references to the modules that train a table, which the global optimizer hooks search."""
@@ -144,7 +141,10 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
         """The anchor that has this module's autograd hook, if any."""
         self._computed: dict[int, list[tuple[Tensor, Tensor]]] = {}
         """The row ids and gradients of each running backward pass, until that pass accumulates into the anchor."""
-        self._warned: set[str] = set()
+        self._passes = 0
+        """The number of backward passes whose gradients the table has collected."""
+        self._is_autocast = False
+        """Whether the last forward pass ran under float16 autocast."""
 
         with _REGISTERING:
             _register_hooks()
@@ -253,7 +253,7 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
         return positions.to(rows.device), rows, padding
 
     def _watch_anchor(self) -> None:
-        """Make sure that the anchor has the hook that accumulates gradients, and warn of float16 without a scaler.
+        """Make sure that the anchor has the hook that accumulates gradients, and note whether it is autocast.
 
         `load_state_dict(assign=True)` and others replace the anchor, so each forward pass checks for its hook.
         """
@@ -262,9 +262,7 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
             self.anchor.register_post_accumulate_grad_hook(partial(_accumulate, weakref.ref(self)))
 
         device = self.anchor.device.type
-        in_half = torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device) == torch.float16
-        if in_half and self.scaler is None:
-            self._warn("%r is trained under float16 autocast: if a GradScaler is used, pass it as scaler=")
+        self._is_autocast = torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device) == torch.float16
 
     def _note_gradient(self, ids: Tensor, gradient: Tensor | None) -> None:
         """Keep the gradient of the rows `ids` until the running backward pass accumulates into the anchor.
@@ -280,9 +278,10 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
         """Add the gradients of the running backward pass to the table's next push.
 
         They are moved to the CPU, and the padding row is dropped. With a scaler they are unscaled, and non-finite rows
-        are dropped. It warns once if `MAX_GRADIENTS_WITHOUT_STEP` gradients have collected.
+        are dropped. Raises ConfigError after more than `MAX_PASSES_WITHOUT_STEP` passes.
         """
         table = self._connected()
+        self._passes = self._passes + 1 if table.passes else 1
         for ids, on_device in self._computed.pop(backward_pass_id(), ()):
             dtype = torch.promote_types(on_device.dtype, torch.float32)
             gradient = on_device.to("cpu", dtype)
@@ -294,8 +293,11 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
                 kept &= gradient.isfinite().all(1)
             table.add(ids[kept], gradient[kept])
 
-        if table.passes >= MAX_GRADIENTS_WITHOUT_STEP:
-            self._warn("%r collects gradients but does not step: give this module's parameters to an optimizer")
+        if self._passes > MAX_PASSES_WITHOUT_STEP:
+            raise ConfigError(
+                f"{self.key!r} collects gradients but does not step: give this module's parameters to an optimizer, or "
+                "freeze them with requires_grad_(False)"
+            )
 
     def _follow_zero_grad(self) -> None:
         """Discard the table's collected gradients if the anchor has no gradient, as after `zero_grad`."""
@@ -310,12 +312,6 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
                 "from a checkpoint of the store"
             )
         return self._table
-
-    def _warn(self, text: str) -> None:
-        """Log the warning `text` once, with the table's key in place of its `%r`."""
-        if text not in self._warned:
-            self._warned.add(text)
-            log.warning(text, self.key)
 
 
 class ServerEmbeddingBag(ServerEmbedding):
@@ -414,8 +410,17 @@ def _before_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
 
     This runs before the hook of a `DistributedOptimizer`, which replaces a missing gradient by zeros.
     """
+    if getattr(optimizer, "grad_scale", None) is not None:  # A fused optimizer unscales the gradients itself.
+        _check_scaler(optimizer)
     for module in _tables_of(optimizer):
         module._follow_zero_grad()
+
+
+def _check_scaler(optimizer: torch.optim.Optimizer) -> None:
+    """Raise ConfigError if a `GradScaler` unscales for an optimizer whose tables cannot unscale their own gradients."""
+    for module in _tables_of(optimizer):
+        if module._is_autocast and module.scaler is None:
+            raise ConfigError(f"a GradScaler has scaled the gradients of {module.key!r}: pass it as scaler=")
 
 
 def _after_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
@@ -430,5 +435,6 @@ def _register_hooks() -> None:
 
     The hooks run eagerly, also within a compiled optimizer step.
     """
+    before_unscaling(_check_scaler)
     register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))
     register_optimizer_step_post_hook(torch.compiler.disable(_after_step))

@@ -67,11 +67,11 @@ class SparseGradients:
     def summed(self, name: str, sent: Tensor, rows: RowSparse) -> Tensor:
         """Convert the `rows` summed over all workers to a gradient like `sent`, this worker's own.
 
-        The result is sparse, unless this parameter has ever had a dense gradient, which causes one warning.
+        The result is sparse, unless this parameter has ever had a dense gradient.
         """
         if not sent.is_sparse and name not in self._were_dense:
             self._were_dense.add(name)
-            log.warning(
+            log.debug(
                 "parameter %r is declared sparse but has a dense gradient, so all its rows are sent uncompressed. If "
                 "it is tied to a dense layer, leave it out of sparse_parameters and create it with sparse=False",
                 name,

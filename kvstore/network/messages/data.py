@@ -77,6 +77,7 @@ class PushEntry(Entry, frozen=True):
         terms: Adjustments of the store's optimizer for this update.
         pull_bits: The bits per element that the result should have, in place of the pull codec's.
         bucket: If set, the entry covers the pushes of these keys, which share its codec and terms. `key` is the first.
+        follows_discard: Whether the script discarded the previous round's result, whose pull residual is then dropped.
     """
 
     key: Key
@@ -93,6 +94,7 @@ class PushEntry(Entry, frozen=True):
     terms: UpdateTerms | None = None
     pull_bits: Annotated[int, Meta(ge=2, le=4)] | None = None
     bucket: PushBucket | None = None
+    follows_discard: bool = False
 
     def split(self, frame: Frame) -> list[tuple[PushEntry, Frame]]:
         """Return an (entry, frame) pair for each key of a bucket, with views of `frame`.

@@ -10,7 +10,7 @@ from torch import nn
 
 from kvstore.bindings.torch import codec_hook, wrap_in_ddp
 from kvstore.errors import MismatchError, ParameterError
-from tests.bindings.frameworks.huggingface.probes import same_on_all_ranks, warnings_logged, weights
+from tests.bindings.frameworks.huggingface.probes import same_on_all_ranks, weights
 from tests.bindings.frameworks.scenarios import run_scenarios
 from tests.bindings.torch.initial_weights import Adapted, differing, sends_base
 
@@ -69,11 +69,15 @@ def check_the_scripts_own_init_sync_holds():
     with sends_base(3, range(4)):
         wrap_in_ddp(model := Adapted(RANK), init_sync=True)
     assert differing(model) == []
-    with warnings_logged() as messages:
-        wrap_in_ddp(Adapted(0), init_sync=False)
-        wrap_in_ddp(model := Adapted(RANK), init_sync=False)
-    assert differing(model) == on_other_ranks(UNTRAINED)
-    assert len(messages) == (RANK == 0) and all("'frozen' differs between the ranks (3 " in text for text in messages)
+    wrap_in_ddp(Adapted(0), init_sync=False)
+    with pytest.raises(MismatchError, match="frozen parameter 'frozen' differs between the ranks"):
+        wrap_in_ddp(Adapted(RANK), init_sync=False)
+
+    # Buffers may differ.
+    model = Adapted(RANK)
+    model.frozen = Adapted(0).frozen
+    wrap_in_ddp(model, init_sync=False)
+    assert differing(model) == on_other_ranks([name for name in UNTRAINED if name != "frozen"])
 
 
 def check_different_models_are_refused_on_all_ranks():

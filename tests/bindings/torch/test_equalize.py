@@ -99,8 +99,15 @@ def test_a_transfer_is_not_repeated_after_a_server_was_lost(make_job, monkeypatc
     assert [error.role for error in errors] == ["server"] * 2
 
 
-def test_an_optimizer_keeps_its_state_if_rank_0_is_gone(make_job, caplog):
-    lost, survivor = after_a_round(make_job(2, min_workers=1)).stores
-    lost._leave(failed=True)
-    broadcast_optimizer_state(torch.optim.SGD([torch.zeros(1)]), kvstore=survivor)
-    assert "rank 1 keeps its own optimizer state" in caplog.text
+def test_the_first_remaining_rank_sends_its_optimizer_if_rank_0_is_gone(make_job):
+    job = after_a_round(make_job(3, min_workers=1))
+    job.stores[0]._leave(failed=True)
+
+    def rate_after_broadcast(store):
+        if store.rank == 0:
+            return None
+        optimizer = torch.optim.SGD([torch.zeros(1)], lr=store.rank)
+        broadcast_optimizer_state(optimizer, kvstore=store)
+        return optimizer.param_groups[0]["lr"]
+
+    assert job.parallel(rate_after_broadcast) == [None, 1, 1]

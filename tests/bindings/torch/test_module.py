@@ -169,8 +169,11 @@ def test_other_ranks_are_quiet(terminal: bool, shown: Callable[..., str], monkey
 
 
 @pytest.mark.parametrize("optimizer", [torch.optim.SGD, "sgd"])
-def test_fit_ends_with_one_model_whose_statistics_are_the_mean(make_job: Any, optimizer: Any) -> None:
-    """Rank 0 has two samples with mean 1 and variance 2, rank 1 has six with mean 5 and variance 1.2."""
+def test_fit_ends_with_one_model_whose_statistics_are_pooled(make_job: Any, optimizer: Any) -> None:
+    """Rank 0 has two samples with mean 1 and variance 2, rank 1 has six with mean 5 and variance 1.2.
+
+    The mean of these variances is 1.4, and the spread of the means adds 3.
+    """
 
     def train(store: Any) -> Any:
         net = torch.nn.Sequential(torch.nn.BatchNorm1d(1, momentum=1.0), torch.nn.Linear(1, 1))
@@ -185,7 +188,7 @@ def test_fit_ends_with_one_model_whose_statistics_are_the_mean(make_job: Any, op
 
     first, second = make_job(2).parallel(train)
     torch.testing.assert_close(first.state_dict(), second.state_dict(), rtol=0, atol=0)
-    assert (second[0].running_mean.item(), second[0].running_var.item()) == pytest.approx((4.0, 1.4))
+    assert (second[0].running_mean.item(), second[0].running_var.item()) == pytest.approx((4.0, 4.4))
     assert (second.count, second.cache) == (7, 1)
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import kvstore
-from kvstore.errors import KVStoreError, NotSupportedError, ParameterError
+from kvstore.errors import ConfigError, KVStoreError, NotSupportedError, ParameterError
 from kvstore.gossip.store import GossipStore
 from kvstore.runtime.handle import Handle
 
@@ -60,18 +60,23 @@ def test_ranks_do_not_go_on_after_sums_could_not_be_written(make_job: Any, monke
         binding.exchange_async({"w": torch.ones(2)})
 
 
-def test_a_local_store_in_a_job_of_several_workers_is_worth_a_warning(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_a_local_store_in_a_job_of_several_workers_is_refused_unless_it_is_beside_the_jobs(
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.delenv("DMLC_NUM_WORKER", raising=False)
-    open_store("device")
-    assert not caplog.messages
+    local = kvstore.create("device")
+    monkeypatch.setattr(torch_store, "joined", lambda name: None)
+    monkeypatch.setenv("DMLC_NUM_WORKER", "1")
+    assert open_store("device").type == "device"
+
     monkeypatch.setenv("DMLC_NUM_WORKER", "4")
-    open_store("device")
-    assert caplog.messages == [
-        "this worker is training alone, with a 'device' store, in a job of 4 workers: "
-        "pass kvstore='dist_sync' to train together"
-    ]
+    for given in ("device", "local", local):
+        with pytest.raises(ConfigError, match="each of this job's 4 workers would train a model of its own"):
+            open_store(given)
+
+    monkeypatch.setattr(torch_store, "joined", {"dist_sync": object()}.get)
+    assert open_store(local) is local
+    with pytest.raises(ConfigError, match="pass kvstore='dist_sync'"):
+        open_store("device")
 
 
 def test_a_store_is_opened_once_per_process(monkeypatch: pytest.MonkeyPatch) -> None:

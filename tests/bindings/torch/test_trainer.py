@@ -136,19 +136,28 @@ def test_unequal_batch_sizes_count_as_their_mean(make_job, regression, optimizer
     regression.check(make_job(2, 1, average=average).parallel(train), alone)
 
 
-def test_unequal_sizes_in_update_are_reported_and_the_next_step_has_one_model(make_job, regression, caplog):
+def test_unequal_sizes_in_update_count_as_their_mean(make_job):
     def train(store):
-        net = regression.model()
-        trainer = Trainer(net, sgd(net.parameters()), None, store)
-        for batch, sizes in enumerate([(8, 2), (8, 4), (8, 8)]):
-            net.zero_grad()
-            regression.loss(net, batch, store.rank).backward()
-            trainer.allreduce_grads()
-            trainer.update(sizes[store.rank])
-        return torch.nn.utils.parameters_to_vector(net.parameters())
+        weight = torch.nn.Parameter(torch.zeros(1))
+        trainer = Trainer([weight], torch.optim.SGD, {"lr": 1}, store)
+        (weight * 5).sum().backward()
+        trainer.allreduce_grads()
+        trainer.update([8, 2][store.rank])
+        return weight.item()
 
-    assert torch.equal(*make_job(2, 1).parallel(train))
-    assert caplog.text.count("different values of batch_size to Trainer.update (2 to 8)") == 2
+    assert make_job(2, 1).parallel(train) == [-2, -2]
+
+
+def test_the_default_store_is_the_jobs(make_job, monkeypatch):
+    weight = torch.nn.Parameter(torch.zeros(1))
+    monkeypatch.setattr("kvstore.bindings.torch.communication.store.joined", lambda name: None)
+    assert Trainer([weight], "sgd").kvstore.type == "device"
+
+    (store,) = make_job(1).stores
+    monkeypatch.setenv("DMLC_NUM_WORKER", "1")
+    monkeypatch.setattr("kvstore.bindings.torch.communication.store._OPENED", {})
+    monkeypatch.setattr("kvstore.bindings.torch.communication.store.create", {"dist_sync": store}.get)
+    assert Trainer([weight], "sgd").kvstore is store
 
 
 def test_gradients_can_be_clipped_between_sum_and_update(make_job: Any, regression: Any) -> None:

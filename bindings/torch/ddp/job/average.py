@@ -7,7 +7,6 @@ The `Reducer` sums them within the machine, and its only rail is the leaders' ch
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -26,17 +25,15 @@ from kvstore.bindings.torch.ddp.reduce.machine import Machine
 from kvstore.bindings.torch.ddp.reduce.reducer import Reducer
 from kvstore.bindings.torch.internals import is_under_join
 from kvstore.compression.policy import CompressionPolicy
-from kvstore.errors import CheckpointError, NotSupportedError
+from kvstore.errors import CheckpointError, MismatchError, NotSupportedError
 from torch import Tensor, nn
-
-log = logging.getLogger("kvstore")
 
 SHARD_THE_DATA = (
     "Under `gradkv launch`, a DistributedSampler and the frameworks shard the data only within each machine. Pass "
     "share_data=True to CompressionCallback, call kvstore.bindings.accelerate.share_data, or give DistributedSampler "
     "the rank and the number of processes from kvstore.bindings.torch.rank_in_job()"
 )
-"""The advice that is appended to the warning about identical batches."""
+"""The advice that is appended to the error about identical batches."""
 BATCH_ELEMENTS = 2**25
 """Gradients are copied into flat tensors of about this size, one at a time, which bounds the extra memory."""
 
@@ -74,7 +71,7 @@ class JobAverage:
 
         self._job = job
         self._names = names
-        self._parameters = {names.name(p): p for name, p in model.named_parameters() if name not in ignored}
+        self.parameters = {names.name(p): p for name, p in model.named_parameters() if name not in ignored}
         # Buffers are numbered, because `torch.compile` on some machines would change their names.
         buffers = [buffer for name, buffer in model.named_buffers() if name not in ignored]
         self._buffers = {f"buffer {number}": buffer for number, buffer in enumerate(buffers)}
@@ -82,7 +79,7 @@ class JobAverage:
         # The rail is the channel between the machines' leaders, through the store. A follower has None.
         rail = job.new_leader_channel()
         self._everyone = JobChannel(job, rail)
-        self._device = next(iter(self._parameters.values())).device
+        self._device = next(iter(self.parameters.values())).device
         machine = Machine(job.layout, *connect_within(job.local.size, self._device), rail)
         self.reducer = Reducer(
             policy=policy,
@@ -95,8 +92,8 @@ class JobAverage:
         self.reducer.connect_by(partial(JobChannel, job, rail))
 
         self._steps = 0
-        self._initial_sample: list[float] | None = None
-        """A sample of the weights at the start of training. None once the weights have drifted apart."""
+        self._initial_sample: list[float] = []
+        """A sample of the weights at the start of training."""
 
     def start(self, resumed_at: int) -> None:
         """Check that all machines match, and copy the first machine's weights to all processes.
@@ -109,10 +106,10 @@ class JobAverage:
         """
         everyone = self._everyone
         check_same_step(everyone, resumed_at)
-        trained = {name: str(tuple(p.shape)) for name, p in self._parameters.items() if p.requires_grad}
+        trained = {name: str(tuple(p.shape)) for name, p in self.parameters.items() if p.requires_grad}
         everyone.check_settings("the gradient hook", {"trainable parameters": trained})
 
-        tensors: dict[str, Tensor] = dict(self._parameters)
+        tensors: dict[str, Tensor] = dict(self.parameters)
 
         # Resumed machines must already have the same weights, up to rounding, or the copy would hide a wrong
         # checkpoint.
@@ -144,10 +141,11 @@ class JobAverage:
 
         started = time.perf_counter()
         self._steps += 1
-        self._warn_of_drift()
+        self._check_drift()
+        self.reducer.discards.check()
 
         # Gather a bit for each parameter, which says whether a process has a gradient for it.
-        parameters = {name: p for name, p in self._parameters.items() if p.requires_grad}
+        parameters = {name: p for name, p in self.parameters.items() if p.requires_grad}
         has_gradient = np.packbits([p.grad is not None for p in parameters.values()])
         flags = self._everyone.all_gather_tensor(torch.from_numpy(has_gradient))
         next(flags)  # Start the exchange of the flags, so that they are in flight together with the gradients.
@@ -192,35 +190,31 @@ class JobAverage:
         if self._job.store is not None:
             equalize(self._job.store.group, tensors, "the initial weights")
 
-    def _warn_of_drift(self) -> None:
-        """Compare a sample of the weights across processes if a check is due, and warn once if they differ.
+    def _check_drift(self) -> None:
+        """Compare a sample of the weights across processes if a check is due, and raise MismatchError if they differ.
 
         Equal gradients keep the weights equal only if all optimizers take the same steps. Checks are collectives, and
         are due at steps 2, 4, 8, ... and at every `_MAX_DRIFT_CHECK_STEPS` steps.
 
         A rank has drifted if its distance from rank 0 exceeds `_DRIFT` times the distance that rank 0 has moved since
-        the start. The leaders then warn, and no further checks are made.
+        the start. All processes then raise the error.
         """
         is_power_of_two = self._steps & (self._steps - 1) == 0
         is_due = self._steps > 1 and (is_power_of_two or self._steps % _MAX_DRIFT_CHECK_STEPS == 0)
-        if not is_due or self._initial_sample is None:
+        if not is_due:
             return
 
         # The limit is a fraction of how far rank 0's weights have moved since the start.
         samples = self._everyone.all_gather(self._sample(), "a sample of the weights", list[float])
         limit = _DRIFT * math.dist(samples[0], self._initial_sample)
         drifted_ranks = [rank for rank, sample in samples.items() if math.dist(samples[0], sample) > limit]
-        if not drifted_ranks:
-            return
-
-        self._initial_sample = None
-        if self._job.is_leader:
-            log.warning(
-                "after %d steps the weights of rank %d differ from those of rank 0, although their gradients are "
-                "equal, so the machines train different models. Give all machines the same optimizer, learning rate, "
-                "schedule and checkpoint; none of these may depend on the number of processes of one machine",
-                self._steps - 1,
-                drifted_ranks[0],
+        if drifted_ranks:
+            raise MismatchError(
+                f"after {self._steps - 1} steps the weights of rank {drifted_ranks[0]} differ from those of rank 0, "
+                "although their gradients are equal, so the machines train different models. Give all machines the "
+                "same optimizer, learning rate, schedule and checkpoint; none of these may depend on the number of "
+                "processes of one machine",
+                rank=drifted_ranks[0],
             )
 
     def _sample(self) -> list[float]:
@@ -228,7 +222,7 @@ class JobAverage:
 
         Each floating-point parameter contributes about equally many. NaN and Inf are replaced, as JSON requires.
         """
-        parameters = [p.detach() for p in self._parameters.values() if p.numel() and p.is_floating_point()]
+        parameters = [p.detach() for p in self.parameters.values() if p.numel() and p.is_floating_point()]
 
         # Each parameter contributes about the same number of weights.
         sample = []

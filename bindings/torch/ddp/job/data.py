@@ -20,7 +20,9 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-_OWN_SHARDS = "or leave share_data out, and shard the data by kvstore.bindings.torch.rank_in_job()"
+_OWN_SHARDS = (
+    "or shard the data yourself by kvstore.bindings.torch.rank_in_job(), and pass share_data=False to a callback"
+)
 
 
 def shard_loader(job: MachineInJob, loader: Any, seed: int, shuffle: bool = False) -> Any:

@@ -20,7 +20,7 @@ from kvstore import joined
 from kvstore.bindings.torch.communication.launched import worker_name
 from kvstore.bindings.torch.communication.store import open_store
 from kvstore.bindings.torch.ddp.connect import lone_channel
-from kvstore.bindings.torch.ddp.job.store_channel import KEY_PREFIX, StoreChannel
+from kvstore.bindings.torch.ddp.job.store_channel import StoreChannel
 from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, CollectiveChannel, Steps, finish
 from kvstore.bindings.torch.ddp.reduce.layout import RailLayout
 from kvstore.config import ENVIRONMENT, read_config
@@ -124,16 +124,16 @@ def find_job() -> MachineInJob | None:
 def job_to_average_over() -> MachineInJob | None:
     """Return the job over whose machines the hook has to average gradients, or None.
 
-    That is the result of `find_job`, unless the script synchronizes the machines itself, through a store. The leader
-    then logs a warning. Every process of the group calls it.
+    That is the result of `find_job`, unless the script synchronizes the machines itself, by local steps or gossip.
+    Every process of the group calls it.
     """
     job = find_job()
     if job is None or not any(job.local.run_on_all_ranks(_is_used_by_script)):
         return job
 
     if job.is_leader:
-        log.warning(
-            "this script exchanges values with the other machines itself, by local steps or through a store, so "
+        log.info(
+            "this script exchanges values with the other machines itself, by local steps or gossip, so "
             "gradient compression averages only over the %d process(es) of this machine",
             job.local.size,
         )
@@ -227,14 +227,14 @@ class MachineInJob:
 
 
 def _is_used_by_script() -> bool:
-    """Return whether the script itself exchanges values between machines.
+    """Return whether the script itself keeps the machines' models together.
 
-    It does in a gossip job, or if a store of this process has keys other than the hook's.
+    It does in a gossip job, or if its store has an optimizer, as with local steps. Other keys may be mere metrics.
     """
     if os.environ.get(ENVIRONMENT["num_servers"], "").strip() == "0":  # A job without servers is a gossip job.
         return True
     stores = [store for name in STORES if (store := joined(name)) is not None]
-    return any(not str(key).startswith(KEY_PREFIX) for store in stores for key in store.stats()["keys"])
+    return any(store.server_optimizer() is not None for store in stores)
 
 
 class JobChannel(BaseChannel):

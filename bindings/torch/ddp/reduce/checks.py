@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import zlib
 from collections.abc import Collection, Mapping, Sequence
 from typing import TypeAlias
@@ -14,11 +13,10 @@ from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel
 from kvstore.bindings.torch.ddp.reduce.plan import GradientSpec, ParameterCuts
 from kvstore.compression.codec import Params
 from kvstore.compression.registry import params_to_strings
+from kvstore.errors import ConfigError
 from kvstore.group.fingerprints import BLOCKS, as_fingerprint, block_sums
-from kvstore.group.identical_batches import Fingerprints, identical_batches_warning, may_be_identical, push_name
+from kvstore.group.identical_batches import Fingerprints, describe_identical, may_be_identical, may_refuse, push_name
 from torch import Tensor
-
-log = logging.getLogger("kvstore")
 
 Settings: TypeAlias = dict[str, dict[str, str]]
 """The settings that must be the same on every rank: kind -> name -> value."""
@@ -59,7 +57,7 @@ class FingerprintExchange:
     """
 
     def __init__(self, world_size: int, remedy: str = "") -> None:
-        """Create the check, which is skipped with one rank. `remedy` is appended to the warning."""
+        """Create the check, which is skipped with one rank. `remedy` is appended to the message."""
         self._remedy = remedy
         self._exchanges_left = 0
         if world_size > 1:
@@ -83,11 +81,11 @@ class FingerprintExchange:
         return self._watched is None or any(gradient.name == self._watched for gradient in gradients)
 
     def compare(self, channel: BaseChannel, flat: Tensor, gradients: Sequence[GradientSpec]) -> None:
-        """All-gather the fingerprints of a bucket before it is summed, and warn on rank 0 of identical batches.
+        """All-gather the fingerprints of a bucket before it is summed, and refuse identical batches on all ranks.
 
         The check ends once the result is clear. Until then, the bucket's largest parameter is watched in the next step,
-        or any bucket is tried if fewer than two ranks have a fingerprint. This blocks, and raises the errors of
-        `exchange`.
+        or any bucket is tried if fewer than two ranks have a fingerprint. This blocks, and raises ConfigError
+        or the errors of `exchange`.
         """
         self._exchanges_left -= 1
         fingerprints = _all_gather_fingerprints(channel, flat)
@@ -101,10 +99,10 @@ class FingerprintExchange:
             self._fingerprints.setdefault(rank, {})[push_name(bucket_crc, self._exchanges_left)] = fingerprint
         self._watched = max(gradients, key=lambda gradient: gradient.n).name
 
-        warning = identical_batches_warning(self._fingerprints)
-        if warning and channel.rank == 0:
-            log.warning("%s", f"{warning}. {self._remedy}" if self._remedy else warning)
-        if warning or not may_be_identical(self._fingerprints):
+        text = describe_identical(self._fingerprints, is_refusal=True)
+        if text and may_refuse():
+            raise ConfigError(f"{text}. {self._remedy}" if self._remedy else text)
+        if text or not may_be_identical(self._fingerprints):
             self._exchanges_left = 0
 
 

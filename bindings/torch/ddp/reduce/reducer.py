@@ -8,9 +8,11 @@ import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import torch
+from kvstore.bindings.torch.communication.discards import DiscardedGradients
 from kvstore.bindings.torch.communication.store import Compression, propagating
 from kvstore.bindings.torch.ddp.reduce.all_reduce import PieceCoder, all_reduce
 from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, Steps
@@ -20,7 +22,7 @@ from kvstore.bindings.torch.ddp.reduce.host import HostCoder
 from kvstore.bindings.torch.ddp.reduce.layout import RailLayout
 from kvstore.bindings.torch.ddp.reduce.machine import Machine
 from kvstore.bindings.torch.ddp.reduce.plan import GradientSpec, PiecePlan, TensorPiece, segments
-from kvstore.bindings.torch.ddp.reduce.state import UNSENT, PieceMemory, SavedReducerState
+from kvstore.bindings.torch.ddp.reduce.state import UNSENT, PieceMemory, SavedReducerState, memory_keys
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.bindings.torch.sparse.all_gather import mean_of_rows
 from kvstore.compression.batched.slots import supports
@@ -30,6 +32,7 @@ from kvstore.compression.policy import CompressionPolicy, warm_up
 from kvstore.compression.registry import make_codec
 from kvstore.errors import KVStoreError, NonFiniteError
 from kvstore.torch_internals import indices_and_values
+from kvstore.values.feedback import Feedback, has_feedback
 from torch import Tensor
 
 T = TypeVar("T")
@@ -62,6 +65,7 @@ def parse_policy(compression_params: Compression | None) -> CompressionPolicy:
             policy.default.type,
             "another codec, or comm_hook: this codec needs servers to keep its running sums",
         )
+    policy.check_without_servers("the DDP hook")
     return policy
 
 
@@ -85,7 +89,7 @@ class Reducer:
         """Create the reducer with an empty plan and a single-thread executor. Nothing is sent yet.
 
         Without a `machine`, the layout is flat: each rank counts as a machine. `exempt` names the uncompressed
-        parameters, and `remedy` is appended to the warning about identical batches. Raises ParameterError if the codec
+        parameters, and `remedy` is appended to the message about identical batches. Raises ParameterError if the codec
         does not suit this many ranks.
         """
         assert policy.default is not None
@@ -105,6 +109,8 @@ class Reducer:
         self._sender, self._rail = self._layout.place(rank)
         self._plan = PiecePlan(self._params, len(self._layout.machines), rails=self._layout.rails)
         self._memory = PieceMemory()
+        self._has_feedback = has_feedback(self._params)
+        self.discards = DiscardedGradients(partial(Reducer._feedback_of, weakref.proxy(self)), sees_all_steps=False)
 
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="gradkv-all-reduce")
         self._connect: Callable[[], BaseChannel] | None = None
@@ -173,6 +179,7 @@ class Reducer:
             NonFiniteError: Some rank has NaN or Inf, with 'on_nonfinite': 'refuse'.
             CheckpointError: The loaded state is another model's.
         """
+        self.discards.before_exchange(gradient.name for gradient in gradients)
         return self._start_after(lambda: self._begin(flat, gradients), flat.device)
 
     def submit_rows(self, name: str, gradient: Tensor) -> Future[Tensor]:
@@ -184,6 +191,7 @@ class Reducer:
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the state, which `torch.load` can read with its defaults. Call this between steps."""
+        self.discards.check()
         return SavedReducerState.of(
             self._params.type, self._rank, self._layout, self._plan.entries, self._memory
         ).as_dict()
@@ -198,6 +206,14 @@ class Reducer:
         entries, self._memory = SavedReducerState.parse(state, self._params.type).restore(self._rank, self._layout)
         self._plan = PiecePlan(self._params, self._plan.machines, entries, self._layout.rails)
         self._settings_checked = False
+        self.discards.forget()
+
+    def _feedback_of(self, name: str) -> Feedback | None:
+        """Return the state that the codec keeps for the pieces of a parameter, or None if it keeps none."""
+        if not self._has_feedback or name not in self._plan.entries:
+            return None
+        keys = memory_keys(name, len(self._plan.entries[name].cuts))
+        return Feedback(partial(self._memory.copy_of, keys), partial(self._memory.roll_back, keys))
 
     def _begin(self, flat: Tensor, gradients: Sequence[GradientSpec]) -> Steps[None]:
         """Run the calling thread's part of `submit`, and return the steps for the background thread.

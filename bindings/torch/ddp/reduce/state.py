@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Annotated, Any
 
 import msgspec
@@ -36,6 +36,7 @@ UNSENT = ("residual", "momentum")
 """The parts of the memory that carry over to another layout. They are linear in the gradients."""
 _MEAN = "/mean"
 _WHOLE = "/whole"
+_ON_DEVICE = "residual on device"
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -43,6 +44,11 @@ _Count = Annotated[int, msgspec.Meta(ge=0)]
 def mean_key(piece: TensorPiece) -> str:
     """Return 'parameter/index/mean', the key under which a piece's owner keeps the state for encoding its mean."""
     return piece.key + _MEAN
+
+
+def memory_keys(name: str, pieces: int) -> list[str]:
+    """Return the keys under which a rank may keep state for a parameter that is cut into this many pieces."""
+    return [f"{name}/{place}{suffix}" for place in range(pieces) for suffix in ("", _MEAN)]
 
 
 class PieceMemory:
@@ -92,6 +98,28 @@ class PieceMemory:
         for piece in pieces:
             if (values := flat[piece.start : piece.start + piece.n]).any():
                 self._loaded.setdefault(piece.key, {})[part] = values.clone().numpy()
+
+    def copy_of(self, keys: Iterable[str]) -> dict[str, dict[str, Array]]:
+        """Return the state of the pieces with these keys, for `roll_back`. A residual on a device stays there."""
+        state: dict[str, dict[str, Array]] = {}
+        for key in keys:
+            if key in self.residuals:
+                state[key] = {_ON_DEVICE: self.residuals[key].clone()}
+            else:
+                state[key] = self._encoders[key].state() if key in self._encoders else self._loaded.get(key, {})
+        return state
+
+    def roll_back(self, keys: Iterable[str], state: Mapping[str, dict[str, Array]]) -> None:
+        """Give the pieces with these keys their `state` from `copy_of`, and clear those that it lacks."""
+        for key in keys:
+            parts = state.get(key, {})
+            self.residuals.pop(key, None)
+            if _ON_DEVICE in parts:
+                self.residuals[key] = parts[_ON_DEVICE]
+            elif key in self._encoders:
+                self._encoders[key].load_state(parts)
+            else:
+                self._loaded[key] = parts
 
     def saved(self) -> dict[str, dict[str, Tensor]]:
         """Return a copy of all state as CPU tensors, by piece and part."""

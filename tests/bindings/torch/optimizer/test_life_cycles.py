@@ -273,8 +273,24 @@ def test_copies_are_plain_optimizers_and_assignments_reach_the_wrapped_one(regre
         assert torch.equal(other.state[other_net[0].bias]["momentum_buffer"], net[0].bias.grad)
         regression.loss(other_net, 1).backward()
         other.step()
-    assert "is a plain SGD: wrap it again" in caplog.text
     assert optimizer.kvstore.round == 1
+
+
+def test_a_copy_does_not_step_in_a_job_until_it_is_wrapped_again(make_job, regression, monkeypatch):
+    job = make_job(2)
+    monkeypatch.setattr("kvstore.bindings.torch.optimizer.stepping.joined", lambda name: job.stores[0])
+
+    def train(store):
+        net = regression.model()
+        net, copied = copy.deepcopy((net, DistributedOptimizer(sgd(net.parameters()), net, store)))
+        with pytest.raises(ConfigError, match=r"is a plain SGD.*wrap it again"):
+            copied.step()
+        optimizer = DistributedOptimizer(copied, net, store)
+        regression.loss(net, 0, store.rank).backward()
+        optimizer.step()
+        return torch.nn.utils.parameters_to_vector(net.parameters())
+
+    assert torch.equal(*job.parallel(train))
 
 
 def test_sync_when_takes_a_function(regression):

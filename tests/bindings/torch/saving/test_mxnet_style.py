@@ -148,6 +148,7 @@ def test_the_threshold_applies_to_the_scripts_gradient_at_any_batch_size(tmp_pat
 
 @pytest.mark.parametrize("whole", [False, True])
 def test_the_saved_optimizer_replaces_the_scripts(tmp_path, caplog, whole):
+    caplog.set_level("INFO", "kvstore")
     weight = torch.nn.Parameter(torch.zeros(4))
     saved = Trainer([weight], "sgd", {"lr": 1, "schedule": {"name": "factor", "step": 1, "factor": 0.5}})
     step_size(saved, weight)

@@ -231,10 +231,36 @@ def test_a_closure_with_activation_checkpointing(table, reentrant):
     assert rows(table) == [-2, -3, 0, 0]
 
 
-def test_a_scaler_is_undone_and_an_overflow_never_reaches_the_table(table, caplog):
+def test_a_scaler_that_the_table_was_not_given_is_refused(table):
+    optimizer = torch.optim.SGD(table.parameters(), 0.0)
     with torch.autocast("cpu", torch.float16):
-        rows(table)
-    assert "pass it as scaler=" in caplog.text
+        table(torch.tensor([0])).sum().backward()
+    optimizer.step()  # Without a scaler, autocast is right.
+
+    scaler = torch.amp.GradScaler("cpu")
+    with torch.autocast("cpu", torch.float16):
+        scaler.scale(table(torch.tensor([0])).sum()).backward()
+    with pytest.raises(ConfigError, match="pass it as scaler="):
+        scaler.step(optimizer)
+    assert rows(table) == [-1, 0, 0, 0]
+
+
+def test_a_table_that_never_steps_is_refused(table, monkeypatch):
+    monkeypatch.setattr("kvstore.bindings.torch.sparse.embedding.MAX_PASSES_WITHOUT_STEP", 2)
+
+    def backward():
+        sum(table(torch.tensor([row])).sum() for row in range(4)).backward()
+
+    backward()
+    backward()
+    table.step()
+    backward()
+    backward()
+    with pytest.raises(ConfigError, match="collects gradients but does not step"):
+        backward()
+
+
+def test_a_scaler_is_undone_and_an_overflow_never_reaches_the_table(table):
     table.scaler = scaler = torch.amp.GradScaler("cpu", init_scale=64.0)
     weight = nn.Parameter(torch.ones(()))
     optimizer = torch.optim.SGD([*table.parameters(), weight], 0.0)
@@ -246,17 +272,14 @@ def test_a_scaler_is_undone_and_an_overflow_never_reaches_the_table(table, caplo
     assert rows(table) == [-2, 0, 0, 0]
 
 
-def test_a_step_by_hand_with_another_rate_output_type_and_anchor(table, caplog, monkeypatch):
-    monkeypatch.setattr("kvstore.bindings.torch.sparse.embedding.MAX_GRADIENTS_WITHOUT_STEP", 2)
+def test_a_step_by_hand_with_another_rate_output_type_and_anchor(table):
     rows(table)
     table.load_state_dict({"anchor": torch.empty(0, dtype=torch.bfloat16)}, assign=True)
     table.set_learning_rate(0.25)
     assert table(torch.empty(0, 3, dtype=torch.int32)).shape == (0, 3, 1)
     for _ in range(2):
-        assert not caplog.text
         found = table(torch.tensor(3, dtype=torch.int32))
         found.sum().backward()
-    assert "collects gradients but does not step" in caplog.text
     table.step()
     assert (found.dtype, rows(table)) == (torch.bfloat16, [0, 0, 0, -0.5])
 

@@ -122,12 +122,9 @@ def check_all_scalers_skip_a_step_that_overflows_in_one_process():
     report.same_everywhere("scaler", flat(ddp))
 
 
-def check_warnings():
-    train(hooked(model())[0], range(4), [dist.get_rank()])
-    warnings = report.take_warnings()
-    assert ("workers 0, 2" in warnings and "rank_in_job()" in warnings) == (rank == 0), warnings
-    train(hooked(model())[0], range(4), lr=0.01 * dist.get_world_size())
-    assert report.take_warnings().count("the weights of rank 2 differ from those of rank 0") == (dist.get_rank() == 0)
+def check_machines_that_drift_apart_are_stopped():
+    with pytest.raises(kvstore.MismatchError, match="the weights of rank 2 differ from those of rank 0"):
+        train(hooked(model())[0], range(4), lr=0.01 * dist.get_world_size())
 
 
 def resumed(net, folder):
@@ -205,7 +202,6 @@ def check_local_steps_keep_the_hook_within_the_machine():
     ddp = hooked(model(), EXACT)[0]
     local = LocalSteps(ddp, sync_every=100, optimizer=())
     torch.testing.assert_close(train(ddp, range(2)), train(model(), range(2), [rank]))
-    assert "averages only over the 1 process(es) of this machine" in report.take_warnings()
     local.finish()
 
 
@@ -233,7 +229,7 @@ else:
     check_accumulation()
     check_unused_and_sparse_parameters()
     check_all_scalers_skip_a_step_that_overflows_in_one_process()
-    check_warnings()
+    check_machines_that_drift_apart_are_stopped()
     check_checkpoints()
     check_refusals()
     check_a_machine_that_takes_more_steps_is_told_why_it_fails()

@@ -153,6 +153,7 @@ def test_a_wrapper_that_leaves_out_processes_or_parameters_is_refused(process_gr
 def test_a_gossip_job_keeps_the_hook_within_the_machine(monkeypatch, caplog):
     monkeypatch.setattr(jobs, "has_other_workers", lambda: True)
     monkeypatch.setenv("DMLC_NUM_SERVER", "0")
+    caplog.set_level("INFO", "kvstore")
     assert jobs.job_to_average_over() is None
     assert "averages only over the 1 process(es)" in caplog.text
 
