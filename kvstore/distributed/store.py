@@ -100,7 +100,6 @@ class DistStore(KVStore):
 
         # Join the job, which gives this worker its rank.
         self.expects_identical_pushes = False
-        self._float16_means: frozenset[Key] = frozenset()
         self._thread = WorkerThread(config)
         self._thread.start()
         self._keys: KeyTable[DistKey] = KeyTable(self.rank)
