@@ -11,6 +11,7 @@ from kvstore.distributed.key import DistKey
 from kvstore.distributed.worker import WorkerStateMachine
 from kvstore.network.report import Exchanges, KeyGroup, Report
 from kvstore.runtime.member import LEAVING
+from kvstore.runtime.termination import SIGTERM_RECEIVED
 from kvstore.values.dtypes import is_float
 from kvstore.values.keys import group_names
 from kvstore.values.magnitude import LeftOut
@@ -111,6 +112,7 @@ class Reporter:
             is_remote=self._is_remote,
             tally=self._participation.tally,
             has_finished=self._participation.has_finished,
+            lacks_finish=self._participation.lacks_finish and not SIGTERM_RECEIVED.is_set(),
             failed_checkpoints=self._failed_checkpoints(),
             shortfall=self._participation.shortfall,
             throughput=self._participation.throughput,

@@ -201,7 +201,9 @@ class LocalSteps(FixedSettings):
         """Synchronize all workers with a final, shorter round. Every rank must call it after the same step.
 
         It does nothing if they already have the same weights. Training may continue, with rounds at the usual steps.
-        With `balance`, `steps` first advances to the next round.
+        With `balance`, `steps` first advances to the next round. Updates that no `step` has followed are merged too.
+
+        A process that exits without this call, or a final `state_dict`, has the exit status 1.
 
         Args:
             arrays: The current values, with the initial names, shapes and dtypes.
@@ -216,6 +218,8 @@ class LocalSteps(FixedSettings):
             NonFiniteError: A rank's weights contain NaN or infinity, and the round cannot do without it.
             KVStoreError: A worker was lost or timed out.
         """
+        if self._engine.has_uncounted_update(arrays):
+            arrays = self.step(arrays)
         return self._engine.finish(arrays)
 
     def restart(self, arrays: Mapping[Any, Any], steps: int = 0) -> Mapping[Any, Any]:

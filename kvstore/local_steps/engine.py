@@ -33,6 +33,7 @@ from kvstore.local_steps.timing.first_length import agree_on_first_length
 from kvstore.local_steps.timing.reports import ScheduleReporter
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.local_steps.timing.source import source_for
+from kvstore.local_steps.unmerged import check_at_exit
 from kvstore.piggyback import Piggyback
 from kvstore.runtime.interrupts import defer_interrupts
 from kvstore.runtime.resources import free_memory
@@ -119,6 +120,7 @@ class Engine:
         self._current_run = run or begin_run(kv, settings.run_name)
         self._begin(arrays)
         kv.checkpoints.after_load(self._follow_store_load)
+        check_at_exit(kv)
 
     # Setting up a run
 
@@ -189,6 +191,7 @@ class Engine:
         self._phase = ResumePhase.TRAINING
         self._synced = True
         """Whether all workers have the same weights, once they have applied the result of the last round."""
+        kv.participation.is_unmerged = kv.num_workers > 1  # Updates of the arrays cannot be seen.
 
         # A joiner, a replacement or a resumed worker continues at the job's step count.
         self._catch_up = CatchUp(kv, self._partition, settings.round_deadline)
@@ -305,6 +308,21 @@ class Engine:
         _, ending = self._partition.due()
         return bool(ending) or self._catch_up.is_behind
 
+    @property
+    def is_merged(self) -> bool:
+        """Whether all workers had the same weights after the last `step` or `finish`."""
+        return self._synced and not any(fragment.pending for fragment in self._partition)
+
+    def has_uncounted_update(self, arrays: Arrays) -> bool:
+        """Return whether `arrays` have changed since a round sent all progress, although no step was counted.
+
+        `finish` would skip its round, so the caller has to count a step first.
+        """
+        if not self._synced or self.kvstore.num_workers == 1 or not is_owner(self.kvstore, self._token):
+            return False
+        weights = self._validate(arrays)
+        return any(fragment.unsent_norm(weights) for fragment in self._partition)
+
     def note_training(self) -> None:
         """Tell the time source that the script has trained one step.
 
@@ -340,6 +358,7 @@ class Engine:
             weights = self._validate(arrays)
 
         self._count_step(weights)
+        self.kvstore.participation.is_unmerged = self.kvstore.num_workers > 1
         self._reports.after_step()
 
         # A step makes the workers' weights differ, unless it starts a round that synchronizes all of them.
@@ -366,6 +385,7 @@ class Engine:
             arrays = self._take_last_round(arrays)
             self.schedule.time.is_overlapped = False
 
+        self.kvstore.participation.is_unmerged = False
         self._periodic.after_finish()
         self._partition.follow_schedule()
         self._reports.after_finish(workers, self._planned_end)
@@ -711,6 +731,7 @@ class Engine:
 
     def state_dict(self) -> dict[str, Any]:
         """Wait for the rounds in flight, and return the step count together with the partition's state."""
+        self.kvstore.participation.is_unmerged = False  # The script may exit, to continue from this state later.
         return {"steps": self.steps} | self._partition.state(self._synced)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -404,7 +404,7 @@ class LoopEngine(Engine):
     def reach_last_step(self, arrays: Arrays, idle_step: Callable[[], object], stops_others: bool) -> None:
         """Count idle steps until this worker has reached the furthest worker's step. `finish` has to follow.
 
-        The worker first catches up if it is behind. It warns if its loop has ended before another worker's.
+        The worker first catches up if it is behind. It logs it if its loop has ended before another worker's.
 
         Args:
             arrays: The weights, which catching up overwrites.
@@ -413,7 +413,7 @@ class LoopEngine(Engine):
                 waiting for their loops to end.
         """
         if stopping_ranks := [rank for rank, stops in self._facts.received(Fact.STOP).items() if stops]:
-            log.warning("the job stops at step %d, because worker %d has ended its loop", self.steps, stopping_ranks[0])
+            log.info("the job stops at step %d, because worker %d has ended its loop", self.steps, stopping_ranks[0])
 
         self.catch_up(arrays)
         self._stops_others = stops_others
@@ -439,7 +439,7 @@ class LoopEngine(Engine):
                 action = "asks the others to stop after their next round"
                 if not stops_others:
                     action = "waits for the others to end theirs"
-                log.warning("worker %d has ended its loop at step %d, and %s", self.kvstore.rank, self.steps, action)
+                log.info("worker %d has ended its loop at step %d, and %s", self.kvstore.rank, self.steps, action)
 
             # Idle up to the next round. A worker that only followed the heartbeats could be late for every round.
             if self._catch_up.round_deadline is not None:
@@ -534,7 +534,7 @@ class LoopEngine(Engine):
         their dtype are then accepted without a broadcast.
         """
         # PEFT loads the best adapters as float32 on some machines only, which would wait in a broadcast for the others.
-        if ends_run and self._synced and not any(fragment.pending for fragment in self._partition):
+        if ends_run and self.is_merged:
             self._partition.accept_casts(arrays)
         arrays = super().rebind(arrays)
         self.departure.trained_keys.update(self._partition.templates)

@@ -186,8 +186,7 @@ class Settings:
     )
     sync_frozen: bool | None = _setting(
         True,
-        "`False` skips the initial broadcast of frozen parameters and buffers. Periodic checkpoints then lack the "
-        "buffers, unless you register the model. `None` broadcasts them only in "
+        "`False` skips the initial broadcast of frozen parameters and buffers. `None` broadcasts them only in "
         "[one group](../begin/concepts.md#launching-a-job). The Trainer's callback defaults to `None`",
         Interface.BINDINGS | Interface.LAUNCH,
     )
@@ -196,9 +195,10 @@ class Settings:
         "`False` turns off [edit detection](../reference/model_changes.md#how-edits-are-detected)",
         Interface.BINDINGS | Interface.LAUNCH,
     )
-    share_data: bool = _setting(
-        False,
-        "[divides the data](data.md) among the machines. Other loops call the method of this name",
+    share_data: bool | None = _setting(
+        None,
+        "[divides the data](data.md) among the machines. `None` means on under `gradkv launch`. Other loops call the "
+        "method of this name",
         Interface.CALLBACKS | Interface.LAUNCH,
     )
     divide_accumulation: bool | None = _setting(

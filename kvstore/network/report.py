@@ -41,8 +41,8 @@ class Exchanges(Entry, frozen=True):
 class Report(Entry, frozen=True):
     """The monitoring counters that a worker sends with a heartbeat. A server fills in only `staleness`.
 
-    `samples`, `tally`, `has_finished`, `first_step`, `straggler_seconds`, `throughput`, `overhead_seconds` and
-    `shortfall` are copied from `Participation`, which describes them.
+    `samples`, `tally`, `has_finished`, `lacks_finish`, `first_step`, `straggler_seconds`, `throughput`,
+    `overhead_seconds` and `shortfall` are copied from `Participation`, which describes them.
 
     Attributes:
         seconds: The time since the worker joined.
@@ -94,6 +94,7 @@ class Report(Entry, frozen=True):
     is_remote: bool = False
     tally: Tally | None = None
     has_finished: bool = False
+    lacks_finish: bool = False
     failed_checkpoints: tuple[Count, str] = (0, "")
     throughput: Throughput | None = None
     overhead_seconds: float = 0.0

@@ -49,6 +49,8 @@ class SigtermState:
 
 Save = Callable[[SigtermState], None]
 """A function that saves what it can after SIGTERM, in a bounded time. It is called in the watcher's thread."""
+SIGTERM_RECEIVED = threading.Event()
+"""Set once a `SigtermWatch` has seen the signal, whether or not the program has a handler for it."""
 BEFORE_DEATH: list[Callable[[], None]] = []
 """Functions to call just before the process ends by SIGTERM, which runs no `atexit` function."""
 
@@ -140,6 +142,7 @@ class _Watcher:
             # A program's handler may put ours back before this thread wakes, so check before the signal too.
             was_installed = self.is_installed()
             if self._has_signal_come():
+                SIGTERM_RECEIVED.set()
                 is_unhandled = was_installed and self.is_installed()
                 if time.monotonic() >= has_saved_at + SIGTERM_GRACE_SECONDS:
                     self._save()

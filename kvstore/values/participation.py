@@ -17,6 +17,13 @@ class Entered(NamedTuple):
     final: bool
 
 
+UNMERGED = (
+    "with steps that no round has merged, so a model that the script has saved lacks other workers' training. Call "
+    "finish() on every worker after the last optimizer step, and before saving the model"
+)
+"""The end of the error message about a missing `finish`."""
+
+
 class Participation:
     """A store's interface for catching up with missed rounds, and the training state that its heartbeats report.
 
@@ -42,12 +49,19 @@ class Participation:
     """The time for which the CPU work of rounds, including encoding, has blocked its local steps."""
     has_finished = False
     """Whether its local steps have called `finish`, and have taken no step since."""
+    is_unmerged = False
+    """Whether it may have training that neither a round has merged, nor a checkpoint of the script has saved."""
     shortfall = ""
     """Why the model of its last finished run may be worse than one machine's, and the remedy."""
     raised_at: float | None = None
     """The monotonic time at which an exception ended its training loop, unless it has trained or finished since."""
     first_step: int | None = None
     """The step at which it began to train, if it has joined a running job."""
+
+    @property
+    def lacks_finish(self) -> bool:
+        """Whether this worker `is_unmerged`, although no exception has ended its training loop."""
+        return self.is_unmerged and self.raised_at is None
 
     @property
     def job_step(self) -> int | None:

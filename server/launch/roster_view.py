@@ -91,6 +91,15 @@ class RosterView:
         return states - {SlotState.LOST, SlotState.VACANT} == {SlotState.LEFT} and not self.lost_servers
 
     @property
+    def ended_unmerged(self) -> bool:
+        """Whether a worker of the latest round has left with unmerged local steps, and none has left after `finish`."""
+        reports = [slot.report for slot in self.workers(SlotState.LEFT).values() if slot.report is not None]
+        latest_round = max((report.round for report in reports), default=0)
+        latest = [report for report in reports if report.round == latest_round]
+        has_final_model = any(report.has_finished and not report.lacks_finish for report in latest)
+        return any(report.lacks_finish for report in latest) and not has_final_model
+
+    @property
     def tally(self) -> Tally | None:
         """The count of trained samples or steps, as reported by the worker that finished at the latest round.
 

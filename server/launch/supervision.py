@@ -47,6 +47,7 @@ from kvstore.server.launch.roster_view import RosterView
 from kvstore.server.observe.shares import shares_text
 from kvstore.server.process import SIGNAL_EXIT_BASE
 from kvstore.shared_types import Role
+from kvstore.values.participation import UNMERGED
 from kvstore.values.throughput import multiple_of_fastest
 
 SCHEDULER = ProcessSlot(Role.SCHEDULER, 0)
@@ -749,12 +750,15 @@ class Supervision:
         """Enter the OVER phase and settle the verdict.
 
         Unless it has a verdict already, the job fails if it continued after a failure, if it has remote workers and
-        lost all workers, or if it trained less than it should have.
+        lost all workers, if its scripts have left out `finish`, or if it trained less than it should have.
         """
         self._enter(JobPhase.OVER)
         if self.plan.remote_workers and self.roster.all_workers_lost:
             refused = self.ranks_in(CommandState.REFUSED)
             self.fail_at_end(f"worker {min(refused)} {REFUSED}" if refused else ALL_LOST, 1)
+        may_leave = self.plan.tolerates_lost_workers  # In any other job, an unmerged worker fails by itself.
+        if may_leave and self.roster.has_finished and self.roster.ended_unmerged and not self.is_stopped:
+            self.fail_at_end(f"the last workers have left {UNMERGED}", 1)
         if self.roster.has_finished and (tally := self.roster.tally) and tally.falls_short:
             self.fail_at_end(tally.describe_shortfall(), 1)
         if self._first_failure is not None and not self.verdict:

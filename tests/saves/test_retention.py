@@ -75,7 +75,7 @@ def test_a_later_save_elsewhere_does_not_vouch_for_one_that_failed(make_job, dis
         way.train(8)
         return state
 
-    with caplog.at_level(logging.WARNING):
+    with caplog.at_level(logging.INFO, "kvstore"):
         assert make_job(2).parallel(work) == loaded(make_job, disk.folder / "last", sync_every=4)
     assert "is incomplete: replica 1 did not save" in caplog.text
     assert caplog.text.count("loading the one before it") == 1

@@ -70,8 +70,6 @@ class EditDetector:
         self._parameters = parameters
         self._enabled = check_switch(enabled)
         self._tracks: dict[str, _Track] = {}
-        self.untracked: list[Tensor] = []
-        """The tensors with a gradient, other than these parameters, of the last optimizer that stepped them."""
         self._updates: dict[str, None] = {}
         """The names of the external updates that `take` has not returned yet, as an ordered set."""
         self._unjudged: tuple[list[str], Callable[[], list[float]]] | None = None
@@ -151,12 +149,10 @@ class EditDetector:
         """Start comparing the optimizer's parameters with their known values, before its step changes them.
 
         The result is awaited only in `take` or `after_step`, when the device already has the step to work on, but at
-        once before a resumed job's first step. It also updates `untracked`. An optimizer without any of these
-        parameters is ignored.
+        once before a resumed job's first step. An optimizer without any of these parameters is ignored.
         """
         names = self._parameters.names_in(optimizer)
         if names:
-            self.untracked = self._parameters.untracked(optimizer)
             self._compare(names)
             if self._resumed:  # An update has to be undone before the step.
                 self._judge()
@@ -297,7 +293,7 @@ class EditDetector:
         return above_window if recurring else real_edits
 
     def _undone_if_resumed(self, updates: list[str], compared: Iterable[str]) -> list[str]:
-        """Before a resumed job's first step, undo these external updates with a warning. Return the remaining ones.
+        """Before a resumed job's first step, undo these external updates, and log that. Return the remaining ones.
 
         Each `compared` parameter is protected only in its first comparison.
         """
@@ -307,7 +303,7 @@ class EditDetector:
             for name in undone:
                 as_stored(self._parameters.tensors[name].data).copy_(saved[name])
             self.accept(undone)
-            log.warning(
+            log.info(
                 "%d parameters, such as %r, were modified before the first step of a resumed job, and are reset to "
                 "the job's values. Load initial weights before creating the binding",
                 len(undone),

@@ -119,7 +119,7 @@ class WeightSync:
         """Handle the logical OR of all ranks' `flags`, and reset this rank's.
 
         If a rank has edited its weights, or only some have stepped, the ranks compare their weights. If these differ,
-        all ranks get rank 0's weights and optimizer state, and the ranks that caused it log a warning.
+        all ranks get rank 0's weights and optimizer state, and the ranks that caused it log that.
         """
         edited = self._edited
         stepped = self._stepped
@@ -144,9 +144,9 @@ class WeightSync:
         outcome = "all ranks continue with rank 0's weights and optimizer state"
         if some_stepped and not stepped:
             text = "rank %d did not call step after its last backward pass, but other ranks did: %s"
-            log.warning(text, self._store.rank, outcome)
+            log.info(text, self._store.rank, outcome)
         elif edited:
-            log.warning(EDITED, self._store.rank, edited[0], outcome)
+            log.info(EDITED, self._store.rank, edited[0], outcome)
 
 
 def without_buffers(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:

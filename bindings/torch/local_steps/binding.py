@@ -20,8 +20,10 @@ from msgspec import UNSET, Meta, UnsetType
 
 import torch
 from kvstore.bindings.torch.communication.store import Compression, Store
+from kvstore.bindings.torch.description.initial import note_origin
 from kvstore.bindings.torch.description.job import JobDescription
 from kvstore.bindings.torch.description.model import describe_configuration
+from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.internals import local_part
 from kvstore.bindings.torch.local_steps.averages import Average
 from kvstore.bindings.torch.local_steps.checkpoint.file_names import PATTERN
@@ -41,14 +43,16 @@ from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.loads import Loaded, LoadFinisher
 from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.optim.round_check import RoundCheck
-from kvstore.bindings.torch.local_steps.replica.exclusion import check_late_wrapper, check_left_alone, parameters_of
+from kvstore.bindings.torch.local_steps.replica.exclusion import check_left_alone, parameters_of
 from kvstore.bindings.torch.local_steps.replica.layout import Layout, has_job
 from kvstore.bindings.torch.local_steps.replica.shard_settings import SHARDS_REASON, settings_for_shards
 from kvstore.bindings.torch.local_steps.replica.wrappers import UnknownWrapperCheck, reshard
 from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
 from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
+from kvstore.bindings.torch.model.outside import OutsideParameters
 from kvstore.bindings.torch.model.parameters import Exclude, Source, refused
+from kvstore.bindings.torch.model.rank_allocation import RankAllocation
 from kvstore.bindings.torch.weight_copies.copies import WeightCopies
 from kvstore.bindings.torch.weight_copies.named import Names
 from kvstore.compression.policy import AUTO
@@ -86,6 +90,7 @@ class LocalSteps(FixedSettings):
     is narrowed to one replica. All processes create this object at the same point of the program, start with rank 0's
     values, and call its methods in the same order. Each replica has its own optimizer, whose state carries over from
     round to round. Buffers, such as BatchNorm's statistics, start equal and are synchronized again only by `finish`.
+    Parameters that the optimizer trains outside of the model, such as a loss's, count as a part of it.
 
     Weights may be loaded or reinitialized between steps; rank 0's are used. Given a module, it also follows changes of
     structure, such as unfreezing or a new head, which every rank makes between the same two steps.
@@ -115,8 +120,8 @@ class LocalSteps(FixedSettings):
             True with `sync_every="auto"` and `share_data`, unless `group_spans_replicas`, once the script has called
             `add_interval`. Until then the script may rely on every value of `steps`.
         optimizer: The inner optimizer, or a sequence of them, or () if there is none yet (see `add_optimizer`). Its
-            steps are observed to detect edits, and its state is reset if the replica is faulty. `register_state`
-            includes it in checkpoints. It is required. Default: None, which is refused.
+            steps are observed to detect edits, and its state is reset if the replica is faulty. Checkpoints
+            include it, so a resumed job loads its state here. It is required. Default: None, which is refused.
         ddp: The DDP wrapper, or a sequence of them, if `model` neither is nor contains it. () says that there is none
             (see `add_ddp`). Other wrappers are left alone. Default: None, which means the wrappers that `model` is or
             contains. During training, the forward pass of any other wrapper of the model then raises ConfigError.
@@ -142,11 +147,10 @@ class LocalSteps(FixedSettings):
             Default: True.
         exclude: The parameters and buffers that belong to one rank, as names, shell patterns, modules or tensors. They
             are never averaged or broadcast, and are saved in that rank's checkpoint. Tensors that DDP ignores are
-            excluded too. So are the tensors outside of a DDP that wraps a part of the model, unless `exclude=()`.
-            Default: None.
-        sync_frozen: False skips the initial broadcast of frozen parameters and buffers, and leaves the buffers out of
-            periodic checkpoints. It is for a base model that every rank has loaded. None means the value of
-            `group_spans_replicas`. Default: True.
+            excluded too. If DDP wraps a part of the model, name the other trained parameters, or pass () to share
+            them. Default: None.
+        sync_frozen: False skips the initial broadcast of frozen parameters and buffers. It is for a base model that
+            every rank has loaded. None means the value of `group_spans_replicas`. Default: True.
         detect_edits: Notice weights that are loaded or changed outside of the optimizer. False saves two reads of the
             weights in each step; then call `set_weights` after loading. Default: True.
         weight_copies: The tensors in which the optimizer keeps weights of its own, which have to follow each round:
@@ -172,8 +176,8 @@ class LocalSteps(FixedSettings):
         UnknownNameError: The codec or the store is not registered.
         NotSupportedError: Compression is requested on the store 'local', which has none. Use 'device'.
         ConfigError: The store is asynchronous, or the model would still communicate between replicas in every step.
-        MismatchError: The workers' settings differ. Or the configuration or the frozen weights are not those of the job
-            or of its checkpoint, or that checkpoint belongs to a later training run.
+        MismatchError: The workers' settings differ. Or the configuration, or the frozen or initial weights, are not
+            those of the job or of its checkpoint, or that checkpoint belongs to a later training run.
 
     Example:
         # gradkv launch -n 2 -- python example.py
@@ -183,7 +187,6 @@ class LocalSteps(FixedSettings):
         model = torch.nn.Linear(8, 1)
         inner = torch.optim.AdamW(model.parameters(), lr=0.02)
         local = LocalSteps(model, optimizer=inner, sync_every=10)
-        local.register_state(inner)  # include it in checkpoints
         torch.manual_seed(local.replica)  # different data on each replica
 
         while local.steps < 50:
@@ -236,10 +239,15 @@ class LocalSteps(FixedSettings):
 
         # Collect the parameters, the DDP wrappers and the optimizers, and form the replicas.
         reshard(model)
-        self._parameters, self._wrappers, ddps = parameters_of(model, exclude, ddp)
+        optimizers = list(optimizer) if isinstance(optimizer, Iterable) else [optimizer]
+        self._outside = OutsideParameters(map(unwrap, optimizers))
+        self._parameters, self._wrappers, ddps = parameters_of(model, exclude, ddp, self._outside)
         self._wrapper_check = UnknownWrapperCheck(self._parameters, self._wrappers, enabled=ddp is None)
         self._copies = WeightCopies(self._parameters, weight_copies)
-        self._optimizers = InnerOptimizers(optimizer, self._copies)
+        if named_copies := self._copies.named.tensors:
+            self._outside.ignore(named_copies.values())
+            self._parameters.refresh()
+        self._optimizers = InnerOptimizers(optimizers, self._copies)
         self._layout = layout = Layout(self._parameters, ddps, kvstore, settings.replica_size)
         check_left_alone(self._parameters, ddps)
 
@@ -268,6 +276,7 @@ class LocalSteps(FixedSettings):
                 parameters = self._link.worker_parameters
                 run = begin_run(layout.store, settings.run_name)
                 description = JobDescription(layout.store)
+                note_origin(layout.store, self._parameters.tensors, self._optimizers.given, not settings.auto_resume)
                 description.compare(Subject.CONFIGURATION, describe_configuration(self._parameters.module))
                 self._link.worker = LocalStepsWorker(
                     store=layout.store,
@@ -324,7 +333,9 @@ class LocalSteps(FixedSettings):
         # A worker that has entered after round 0 has resumed or joined.
         self._steps.just_resumed = bool(self.kvstore.joined_at)
         self._auto_resume = settings.auto_resume
+        self._rank_allocation = RankAllocation(model)
         self._wrapper_check.start()
+        self._save_optimizers(optimizers)
 
     @staticmethod
     def has_job() -> bool:
@@ -426,7 +437,9 @@ class LocalSteps(FixedSettings):
         }
 
     def add_optimizer(self, *optimizers: Optimizer) -> None:
-        """Add inner optimizers that were created after this object. It is not a collective.
+        """Add inner optimizers that were created after this object, and include them in checkpoints.
+
+        Every process of the replica calls it. In a resumed job, it also loads their state.
 
         Args:
             *optimizers: The new optimizers, before their first step.
@@ -437,8 +450,17 @@ class LocalSteps(FixedSettings):
         self._link.check_open()
         if self._optimizers.add(optimizers):
             self._copies.align()
+        self._outside.add(map(unwrap, optimizers))
         self._steps.settings.add(optimizers)
         self._steps.scale_optimizers()
+        self._save_optimizers(optimizers)
+
+    def _save_optimizers(self, optimizers: Iterable[Optimizer]) -> None:
+        """Include the optimizers in checkpoints unless they are there already, and load their state from the job's."""
+        if unsaved := self._checkpoints.unsaved(optimizers):
+            with self._copies.loading():
+                self._checkpoints.add_given(unsaved)
+            self._copies.align()
 
     def add_interval(self, steps: int) -> None:
         """Make `local.steps` visit each multiple of an interval, even on a straggler. Every process calls it.
@@ -492,7 +514,7 @@ class LocalSteps(FixedSettings):
         self._refresh()
 
     def register_state(self, *stateful_objects: Any) -> None:
-        """Include objects other than the model in checkpoints, such as the inner optimizer and its scheduler.
+        """Include objects other than the model and its optimizers in checkpoints, such as a scheduler.
 
         In a resumed job and on a replacement worker, this call also loads their state. Call it before the first step.
         From then on, call `local.step()` after their own `step`.
@@ -528,13 +550,13 @@ class LocalSteps(FixedSettings):
         self._averages.append(registered)
 
     def register_export(self, save: Callable[[str], object]) -> None:
-        """Have `gradkv export` give the files that `save` writes, such as a model and its tokenizer.
+        """Add the files that `save` writes, such as a tokenizer, to those that `gradkv export` gives.
 
         In a job with periodic checkpoints, `finish` calls `save` in all processes of one process group, each with an
         empty folder. The first process's files are exported.
 
         Args:
-            save: A function that takes the path of a folder, and writes the final model into it.
+            save: A function that takes the path of a folder, and writes files into it.
 
         Raises:
             ParameterError: `save` is not callable.
@@ -653,7 +675,8 @@ class LocalSteps(FixedSettings):
 
         Raises:
             ConfigError: Frozen parameters were changed on some ranks only, the optimizer has undone the first round
-                (see `weight_copies`), or `auto_resume=False` forbids training from a periodic checkpoint.
+                (see `weight_copies`), periodic checkpoints would lack a scheduler (see `register_state`), or
+                `auto_resume=False` forbids training from one.
             NonFiniteError: A replica's weights contain NaN or infinity, and the round cannot do without it (see
                 `outlier_factor`). All ranks raise it in the same step.
             KVStoreError: A worker was lost or timed out.
@@ -663,6 +686,12 @@ class LocalSteps(FixedSettings):
                 f"this job resumed from a periodic checkpoint at step {self.steps}, but the framework did not resume: "
                 "launch without --checkpoint-dir, --resume and KVSTORE_CHECKPOINT_DIR, and use its own checkpoints"
             )
+        if self.num_replicas > 1:
+            self._rank_allocation.refuse()
+        if self._auto_resume and not self._steps.has_stepped:
+            optimizers = [*self._optimizers.given, *self._checkpoints.given.values(), *self._checkpoints.registered]
+            scheduled = [optimizer for optimizer in optimizers if isinstance(optimizer, Optimizer)]
+            self._link.run(lambda worker: worker.checkpoints.registered.check_schedulers(scheduled))
 
         self._refresh()
         self._wrapper_check.start()  # Training may continue after `finish`.
@@ -689,12 +718,15 @@ class LocalSteps(FixedSettings):
         after = self._link.status
         if stands_by or after.step_jumps > before.step_jumps or after.times_left_out > before.times_left_out:
             self._loads.finish(Loaded.GLOBAL_WEIGHTS)
+        self._final_model.after_step()
 
     def finish(self, *, stop_others: bool = True) -> None:
         """Give all processes one `state_dict`: the weights by a last, shorter round, and the rest from rank 0.
 
+        BatchNorm's statistics are pooled over the replicas. Optimizer steps that no `step` has followed are merged too.
+
         Call it in every process before the final evaluation or save. A second call changes nothing, and training may
-        continue.
+        continue. A job that exits with unmerged steps fails, unless `save_checkpoint` has saved them.
 
         Replicas may call it at different steps. An early replica takes part in the others' rounds until they call it
         too. All then have the `steps` of the replica that got furthest.
@@ -763,9 +795,10 @@ class LocalSteps(FixedSettings):
     def close(self) -> None:
         """Free the workers' and servers' copies of the model, so that a new `LocalSteps` can follow in this job.
 
-        It does not call `finish`, and DDP stays narrowed to the replica. Afterwards only `steps` and `stats` work.
+        It does not call `finish`, which the script's last run still needs. DDP stays narrowed to the replica.
+        Afterwards only `steps` and `stats` work.
         """
-        self._handle.closing.close()
+        self._handle.closing.close(excuses_unmerged=False)
 
     def set_weights(self) -> None:
         """Continue from the weights that the model has now, after they were loaded or reinitialized.
@@ -802,8 +835,8 @@ class LocalSteps(FixedSettings):
         Args:
             directory: A local directory, which may hold other files. Each process writes only files of its own, so
                 machines need not share it.
-            *stateful_objects: Objects with `state_dict` whose state differs between replicas, such as the inner
-                optimizer. Default: the objects of `register_state`.
+            *stateful_objects: Objects with `state_dict` whose state differs between replicas, such as a
+                scheduler. The inner optimizers are always included. Default: those of `register_state`.
             strict: False lets other replicas save at other steps, or not at all. Load with `strict=False` then.
                 Default: True.
 
@@ -846,8 +879,8 @@ class LocalSteps(FixedSettings):
         Every process calls it, and sends its state to rank 0 uncompressed.
 
         Args:
-            *stateful_objects: Objects with `state_dict` whose state differs between replicas, such as the inner
-                optimizer. Default: the objects of `register_state`.
+            *stateful_objects: Objects with `state_dict` whose state differs between replicas, such as a
+                scheduler. The inner optimizers are always included. Default: the objects of `register_state`.
 
         Returns:
             A dict that `torch.load` accepts with `weights_only=True`. It is complete only on rank 0.
@@ -916,7 +949,7 @@ class LocalSteps(FixedSettings):
                 self._link.run(lambda _: self._link.edits.rebind(change, ends_run))
 
         if self._layout.narrow_new_wrappers(self._parameters, self._wrappers):
-            check_late_wrapper(self._parameters, self._wrappers.of(self._parameters))
+            check_left_alone(self._parameters, self._wrappers.of(self._parameters))
 
     @contextlib.contextmanager
     def _writing_weights(self) -> Iterator[None]:

@@ -29,18 +29,22 @@ class LocalStepsCloser:
         """Keep weak references to `parts`, which `close` closes in this order. They must not communicate for that."""
         self._layout = layout
         self._leave_store = (lambda: None) if worker is None else worker.leave_store
+        self._participation = None if worker is None else worker.kvstore.participation
         self._parts = [weakref.ref(part) for part in parts]
         self._is_closed = False
 
-    def close(self) -> None:
+    def close(self, excuses_unmerged: bool = True) -> None:
         """Release the store for the next binding, and close the remaining parts and the layout.
 
-        Every process must call this. Further calls do nothing.
+        Every process must call this. Further calls do nothing. With `excuses_unmerged`, the process may exit although
+        the run was not finished, as when a framework gives up a trial.
         """
         if self._is_closed:
             return
         self._layout.replica.run_on_all_ranks(self._leave_store, "closing LocalSteps")
         self._is_closed = True
+        if excuses_unmerged and self._participation is not None:
+            self._participation.is_unmerged = False
 
         # A part that the garbage collector has freed needs no closing.
         for reference in self._parts:

@@ -80,6 +80,7 @@ class LoadFinisher:
 
         # The step count has moved, so the schedulers, the data and the store's view follow it.
         steps.just_resumed = False
+        steps.optimizer_steps.reset(is_round=True)
         steps.schedules.rebase()  # Otherwise the next jump of the step count would move them by the old offset.
         if steps.samples is not None:
             steps.samples.follow_leader(is_new_position=Loaded.DATA in loaded)

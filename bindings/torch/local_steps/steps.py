@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -11,12 +10,13 @@ from functools import partial
 from kvstore.bindings.torch.description.optimizer import Hyperparameters
 from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
 from kvstore.bindings.torch.local_steps.collectives import CollectiveWatch
-from kvstore.bindings.torch.local_steps.data.samples import Samples, warn_if_elastic
+from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.optim.inner_scaling import InnerScaling
 from kvstore.bindings.torch.local_steps.optim.optimizer_settings import OptimizerSettings
 from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.optim.schedules import Schedules
+from kvstore.bindings.torch.local_steps.optim.step_counter import OptimizerStepCounter
 from kvstore.bindings.torch.local_steps.replica.layout import Layout
 from kvstore.bindings.torch.local_steps.worker.recovery import recover
 from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
@@ -24,8 +24,6 @@ from kvstore.bindings.torch.model.parameters import Parameters, is_sharded
 from kvstore.group.description import Part, Subject
 from kvstore.local_steps.auto_scale.rule import Scaling
 from torch.profiler import record_function
-
-log = logging.getLogger("kvstore")
 
 
 class ReplicaSteps:
@@ -57,6 +55,8 @@ class ReplicaSteps:
         self.settings = OptimizerSettings(layout.replica, link, self.schedules)
         self.settings.add(optimizers.given)
 
+        self.optimizer_steps = OptimizerStepCounter(link, parameters, optimizers, layout.count)
+
         self.wait_seconds = 0.0
         self.steps_taken = 0
         self.clock = time.monotonic if link.worker is None else link.worker.engine.clock
@@ -70,7 +70,6 @@ class ReplicaSteps:
 
         self.collective_watch = CollectiveWatch(layout.near_ranks)
         self.has_stepped = self.has_finished = self.just_resumed = False
-        self._warned_of_averaging = False
 
         self.inner_scaling = InnerScaling(lambda: link.status.scaling or Scaling(), self.schedules.hook)
         self.scale_optimizers()
@@ -156,9 +155,15 @@ class ReplicaSteps:
         self.settings.agree()  # The other workers may be waiting in this collective.
         self.has_finished = True
 
+        # Without an optimizer to observe, only the weights show whether the script has trained since its last step.
+        may_have_trained = self.optimizer_steps.has_uncounted or not self._optimizers.given
+        self.optimizer_steps.reset(is_round=True)
+
         with self.round(self._link.steps) as worker:
             if worker is not None:
                 self._link.edits.detect()
+                if may_have_trained and worker.has_uncounted_update():
+                    self._idle_step(worker)
                 worker.finish(partial(self._idle_step, worker), stops_others)
                 self._link.edits.equalize()
 
@@ -168,6 +173,7 @@ class ReplicaSteps:
         self._count_step()
         steps_before = link.steps
         is_round = link.status.syncs_next  # Read it only now: counting the first step refreshes the status.
+        self.optimizer_steps.reset(is_round)
         self.collective_watch.step(is_round)
         self.schedules.before_local_step(is_round)
 
@@ -197,7 +203,7 @@ class ReplicaSteps:
         return has_written
 
     def _idle_step(self, worker: LocalStepsWorker) -> bool:
-        """Count a step that only other workers have trained. Return whether it has written the weights."""
+        """Count a step in which the script does not run. Return whether it has written the weights."""
         if not worker.engine.syncs_next:
             return worker.step()
         self._link.edits.before_idle_round()
@@ -216,9 +222,11 @@ class ReplicaSteps:
                 self._check_finished_job(worker)
                 worker.description.compare(Subject.OPTIMIZER, self._describe_optimizer())
                 if self.just_resumed:
-                    worker.before_resumed_step(self.has_registered_optimizer)
-                if self.samples is None:
-                    warn_if_elastic(worker.kvstore)
+                    lacks_state = self._checkpoints.given and not self._checkpoints.has_loaded_given
+                    worker.before_resumed_step(lacks_optimizer=bool(lacks_state) and not self.has_registered_optimizer)
+                worker.own_data.at_first_step(
+                    self._optimizers.given, self._layout.replica.size, self.samples is not None
+                )
 
     def _check_finished_job(self, worker: LocalStepsWorker) -> None:
         """Refuse changed optimizer settings if the job has resumed from a finished checkpoint with the same target."""
@@ -263,7 +271,7 @@ class ReplicaSteps:
         self.wait_seconds += self.clock() - began
 
     def _average_within_replica(self) -> None:
-        """Average the trained tensors that differ between the replica's processes, and warn about that once.
+        """Average the trained tensors that differ between the replica's processes.
 
         They differ if the script bypasses DDP or uses `no_sync`. Sharded tensors are skipped.
         """
@@ -283,7 +291,3 @@ class ReplicaSteps:
         # The averaging has changed the weights, which must not count as an edit by the script.
         if self._link.process_edits is not None:
             self._link.process_edits.accept()
-        if self._layout.rank == 0 and not self._warned_of_averaging:
-            self._warned_of_averaging = True
-            message = "%s did not keep the weights of a replica equal, so they are averaged before each round"
-            log.warning(message, "FSDP2" if self._layout.gathers_shards else "DDP")

@@ -15,6 +15,7 @@ from kvstore.bindings.torch.internals import (
     names_that_ddp_ignores,
     version_of,
 )
+from kvstore.bindings.torch.model.outside import OutsideParameters
 from kvstore.errors import ArrayError, ConfigError, NotSupportedError, ParameterError, nearest_first
 from kvstore.values.dtypes import DTYPES
 from torch import Tensor, nn
@@ -54,9 +55,9 @@ class Exclusion:
             if not isinstance(item, str | nn.Module | Tensor):
                 raise refused("exclude", repr(item), "names, shell patterns such as 'tables.*', modules or parameters")
 
-    def check(self, source: Source) -> None:
-        """Raise ParameterError if an item of `exclude` selects no tensor of `source`."""
-        named = _all_names(source)
+    def check(self, source: Source, outside: Iterable[tuple[str, Tensor]] = ()) -> None:
+        """Raise ParameterError if an item of `exclude` selects no tensor of `source`, and none of those `outside`."""
+        named = [*_all_names(source), *outside]
         for item in self._items:
             if _selected(item, named):
                 continue
@@ -82,7 +83,11 @@ class Exclusion:
         if named is None or ignored or self._items:
             named = _all_names(source)
         excluded_ids = {id(tensor) for name, tensor in named if name in ignored or is_ignored_by_ddp(tensor)}
-        return excluded_ids.union(*(_selected(item, named) for item in self._items))
+        return excluded_ids | self.select_among(named)
+
+    def select_among(self, named: list[tuple[str, Tensor]]) -> set[int]:
+        """Return the `id` of each of these tensors that an item of `exclude` selects."""
+        return set[int]().union(*(_selected(item, named) for item in self._items))
 
 
 class Parameters:
@@ -92,10 +97,16 @@ class Parameters:
     need no gradient, and a module's buffers. Tensors that stay local to a rank are only in `excluded`; see `Exclusion`.
     """
 
-    def __init__(self, source: Source, exclude: Exclude = None, model: Source | None = None) -> None:
+    def __init__(
+        self,
+        source: Source,
+        exclude: Exclude = None,
+        model: Source | None = None,
+        outside: OutsideParameters | None = None,
+    ) -> None:
         """Read the tensors of `source`. If that is only a part of the model, `model` is the whole.
 
-        `exclude` refers to the whole model.
+        `exclude` refers to the whole model. The parameters that `outside` finds count as a part of it.
 
         Raises:
             ParameterError: There is nothing to train, a name occurs twice, an object is not a tensor, or `exclude` is
@@ -105,7 +116,7 @@ class Parameters:
         source = list(source) if isinstance(source, Iterator) else source
         self._exclusion = Exclusion(exclude)
         self._model = model
-        self._exclusion.check(source if model is None else model)
+        self._outside = outside
 
         self.excluded: dict[str, Tensor] = {}
         """Parameters and buffers that are neither broadcast nor averaged."""
@@ -121,6 +132,7 @@ class Parameters:
         """The shape and dtype of each trained tensor at the last `refresh`."""
         self._former: Any = WeakTensorKeyDictionary()
         """The tensors that were trained earlier, and have since been replaced or removed."""
+        self._exclusion.check(source if model is None else model, self._find_outside(named_tensors(source)))
         self.refresh(source)
 
     def refresh(self, source: Source | None = None) -> Change | None:
@@ -139,6 +151,10 @@ class Parameters:
         named = named_tensors(source)
         seen = self._exclusion.select(model, named if model is source else None)
         excluded = {name: tensor for name, tensor in named_tensors(model) if id(tensor) in seen} if seen else {}
+        if outside := self._find_outside(named):
+            seen |= self._exclusion.select_among(outside)
+            excluded |= {name: tensor for name, tensor in outside if id(tensor) in seen}
+            named += outside
 
         # `seen` starts with the excluded tensors, and also makes a tied tensor count only under its first name.
         for name, tensor in named:
@@ -180,6 +196,13 @@ class Parameters:
         self.frozen.clear()  # Other objects hold this mapping, so update it in place.
         self.frozen.update(frozen)
         return change if defined or gone else None
+
+    def _find_outside(self, named: list[tuple[str, Tensor]]) -> list[tuple[str, Tensor]]:
+        """Return the names and tensors that the optimizers train besides the model's tensors, `named`."""
+        if self._outside is None:
+            return []
+        known_ids = {*self.names, *map(id, self.excluded.values())}
+        return self._outside.find([tensor for _, tensor in named], lambda t: id(t) in known_ids or t in self._former)
 
     @property
     def module(self) -> nn.Module | None:

@@ -1,18 +1,16 @@
 """Warnings about external updates: weights that were loaded or reinitialized, not trained.
 
 `LocalSteps` cannot see what changed an array. Weights that were loaded without `set_weights` would be compressed and
-averaged like a pseudo-gradient. The checks here are heuristics, so they only warn.
+averaged like a pseudo-gradient. The check here is a heuristic, so it only warns.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
 
 import numpy as np
 
 from kvstore.compression.copies import LazyDifference
-from kvstore.shared_types import Key
 from kvstore.values.dtypes import NDArray, rounded
 from kvstore.wording import remedy
 
@@ -75,38 +73,6 @@ class UpdateDetector:
         if steps >= length and np.isfinite(norm):
             self._largest_norm = max(self._largest_norm, norm)
             self._longest_round = max(self._longest_round, length)
-
-
-def override_tolerances(
-    updates: Mapping[Key, NDArray], norms: Mapping[Key, float], global_weights: Mapping[Key, NDArray]
-) -> dict[Key, float]:
-    """Return, by key, how far a round's result may be from this worker's external update without a warning.
-
-    The tolerance is half the update's distance from the global weights, or four times the pseudo-gradient's norm if
-    that is more. Keys whose norm in `norms` is 0 are left out.
-    """
-    tolerances = {}
-    for key, value in updates.items():
-        if norms[key] != 0:
-            size_of_update = distance(global_weights[key], value)
-            tolerances[key] = max(size_of_update / 2, 4 * norms[key])
-    return tolerances
-
-
-def warn_if_overridden(
-    updates: Mapping[Key, NDArray], tolerances: Mapping[Key, float], global_weights: Mapping[Key, NDArray]
-) -> None:
-    """Warn if the new global weights are farther from this worker's external `updates` than `tolerances` allow.
-
-    That indicates that worker 0 has set different values, which take precedence.
-    """
-    if keys := [key for key, limit in tolerances.items() if distance(global_weights[key], updates[key]) > limit]:
-        log.warning(
-            "this worker replaced the values of %d arrays, such as %r, but worker 0 has different values, which take "
-            "precedence: load the same weights on every worker, and reinitialize with the same seed",
-            len(keys),
-            keys[0],
-        )
 
 
 def distance(first: NDArray, second: NDArray) -> float:

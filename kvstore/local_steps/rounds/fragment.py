@@ -27,8 +27,6 @@ from kvstore.local_steps.arrays import read
 from kvstore.local_steps.rounds.external_updates import (
     UpdateDetector,
     distance,
-    override_tolerances,
-    warn_if_overridden,
 )
 from kvstore.local_steps.rounds.precision import in_job_dtype
 from kvstore.local_steps.rounds.pseudo_gradient import pseudo_gradients
@@ -98,14 +96,14 @@ class Fragment:
         return self._schedule.last_start(self.index, steps)
 
     def observe_first_step(self, weights: Mapping[Key, Any]) -> None:
-        """Record the norm of this fragment's change in the first step, to detect unreported loads of weights.
+        """Record the norm of this fragment's change in the first step, to detect unreported loads of weights."""
+        self._detector.first_step_norm = self.unsent_norm(weights)
 
-        It is the L2 distance of `weights` from the `origin` of all its keys, and becomes the detector's
-        `first_step_norm`.
-        """
+    def unsent_norm(self, weights: Mapping[Key, Any]) -> float:
+        """Return the L2 distance of this fragment's `weights` from their `origin`."""
         origins = dict(read({key: self.origin(key) for key in self.global_weights}))
         norms = (distance(origins[key], current) for key, current in read({key: weights[key] for key in origins}))
-        self._detector.first_step_norm = math.hypot(*norms)
+        return math.hypot(*norms)
 
     def start_round(
         self,
@@ -207,7 +205,7 @@ class Fragment:
 
         # External updates must reach the servers before the pseudo-gradients that are measured from them.
         try:
-            self._send_external_updates(round, norms)
+            self._send_external_updates(round)
             round.handle = attempt(push)
 
             # The device has failed. A retry is safe: the store encodes all keys on the device before it sends or
@@ -251,9 +249,7 @@ class Fragment:
             raise
 
         # The round has completed, so its external updates no longer have to be kept for an abort.
-        warn_if_overridden(round.external_updates, round.tolerances, self.global_weights)
         round.external_updates = {}
-        round.tolerances = {}
         round.discard_if_left_out()
         self._read_tables(round)
 
@@ -366,7 +362,7 @@ class Fragment:
         mappings: list[dict[Key, Any]] = [self.global_weights, self.external_updates, self._spare]
         round = self.pending
         while round is not None:
-            mappings += round.sent, round.external_updates, round.tolerances
+            mappings += round.sent, round.external_updates
             round = round.fallback
 
         for mapping in mappings:
@@ -493,11 +489,8 @@ class Fragment:
         self.pending = round
         self.local_steps = 0
 
-    def _send_external_updates(self, round: RoundInFlight, norms: Mapping[Key, float]) -> None:
-        """Set the round's external updates on the servers and clear their momentum, if this is the lowest live rank.
-
-        Other ranks only compute tolerances, with which `wait` checks that the lowest rank had the same values.
-        """
+    def _send_external_updates(self, round: RoundInFlight) -> None:
+        """Set the round's external updates on the servers and clear their momentum, on the lowest live rank."""
         updates = round.external_updates
         if not updates:
             return
@@ -506,8 +499,6 @@ class Fragment:
         if self._kv.rank == self._kv.workers[0]:
             values = [in_job_dtype(value, self.global_weights[key]) for key, value in updates.items()]
             self._kv.set_value(list(updates), values, reset_optimizer=True)
-        else:
-            round.tolerances = override_tolerances(updates, norms, self.global_weights)
 
     def _pull_applied_chunks(self) -> None:
         """Pull the global weights after an aborted round, ignoring errors.

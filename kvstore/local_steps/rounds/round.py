@@ -32,8 +32,6 @@ class RoundInFlight:
     """The handle of the exchange, which writes the global weights. None once it has been waited for."""
     external_updates: dict[Key, NDArray] = field(default_factory=dict)
     """The values that replace the global weights in this round."""
-    tolerances: dict[Key, float] = field(default_factory=dict)
-    """How far the result may be from each external update, if rank 0 made the same one."""
     fallback: RoundInFlight | None = None
     """The preceding round, if its result was never applied. It is pending again if this one is aborted."""
     contribution: Contribution | None = None

@@ -9,7 +9,9 @@
 | `periodic_entry` | lets a framework add state of its own to periodic checkpoints |
 | `final_model` | one replica uploads the model for `gradkv export` |
 | `floor`, `model_files` | the model's files in memory, right after the last round; the default ways to save it |
-| `overrides`, `script_saves` | distinguish a script's own save methods from a library's; record their files |
+| `overrides` | distinguishes a script's own save methods from a library's |
+| `verification` | checks that the saved files have every trained tensor, and adds those that they omit |
+| `checkpoint_layout` | describes how a periodic checkpoint's tensors make up the model's files |
 | `watched_weights` | detects whether the weights have changed since they were saved |
 | `completeness` | warns if some replicas have not saved their part |
 | `late_changes` | completes a periodic checkpoint with the script's changes after `step` |

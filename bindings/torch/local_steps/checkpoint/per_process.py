@@ -6,7 +6,6 @@ the state of its followers when a checkpoint is written, and distributes it when
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -31,8 +30,6 @@ if TYPE_CHECKING:
     from kvstore.bindings.torch.local_steps.link import WorkerLink
     from kvstore.bindings.torch.local_steps.replica.group import Replica
     from kvstore.bindings.torch.local_steps.replica.requests import LeaderRequests
-
-log = logging.getLogger("kvstore")
 
 _SOURCE = "the checkpoint of its replica"
 """How error messages name the origin of a state that comes from another process of the replica."""
@@ -110,13 +107,10 @@ class PerProcess:
     def state_dict(self) -> dict[str, Any]:
         """Collect the serialized state of every process of the replica, and return it as a list of byte tensors.
 
-        If the followers cannot be asked, or one fails with `CheckpointError`, this warns and the list is empty.
+        Raises `CheckpointError` if the followers cannot be asked, or one cannot serialize its state.
         """
-        try:
-            self._check_served()
-            self._requests.run(self._collect)
-        except CheckpointError as error:
-            log.warning("the checkpoint will lack the state of %s: %s", type(self.own).__name__, error)
+        self._check_served()
+        self._requests.run(self._collect)
 
         states = self._states
         self._states = []

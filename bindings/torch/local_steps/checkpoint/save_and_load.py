@@ -56,7 +56,11 @@ from kvstore.values.dtypes import NDArray
 
 log = logging.getLogger("kvstore")
 
-# Entries of `Checkpoint.registered`, besides `PROGRESS`. Stateful objects are "holder 0", "holder 1" and so on.
+# Entries of `Checkpoint.registered`, besides `PROGRESS`.
+HOLDER = "holder "
+"""Followed by a position, this names one of the script's stateful objects."""
+GIVEN = "given "
+"""The prefix of an optimizer that `LocalSteps` was given, and that is not among those objects."""
 BUFFERS = "buffers"
 EXCLUDED = "excluded"
 
@@ -81,11 +85,11 @@ class _Participant:
         layout: Layout,
         link: WorkerLink,
         parameters: Parameters,
-        objects: Sequence[Any],
+        objects: Mapping[str, Any],
         retentions: dict[Path, Retention],
         device: torch.device,
     ) -> None:
-        """Name the checkpoint's entries: the model's buffers, and the stateful `objects` by their position.
+        """Name the checkpoint's entries: the model's buffers, and the stateful `objects` by their keys.
 
         `retentions` is keyed by directory, and lasts from one checkpoint to the next. Only the workers' decisions
         count.
@@ -100,7 +104,7 @@ class _Participant:
 
         # Files that were written without `exclude` have the excluded buffers in this entry.
         self._objects = {BUFFERS: NamedTensors(partial(shared_buffers, parameters), parameters.excluded)}
-        self._objects |= {f"holder {number}": stateful for number, stateful in enumerate(objects)}
+        self._objects |= objects
         self._own = Checkpoint()
         """The content of this process's file."""
 
@@ -364,8 +368,10 @@ class CheckpointReader(_Participant):
                 log.warning(message, self._fallback_reason)
             self._replica.run_on_all_ranks(self._adopt_first_replica)
 
+        # A file may lack a given optimizer, as those of gradkv 0.10 and earlier do.
         for name in self._objects:
-            self._restore_object(name)
+            if not name.startswith(GIVEN) or self._replica.leader_value(name in self._own.registered):
+                self._restore_object(name)
         self._run_on_all_replicas(self._restore_excluded)
 
         # All processes wait here for the slowest download, and not in a collective of the script.
@@ -405,7 +411,7 @@ class CheckpointReader(_Participant):
             candidates = by_replica.get(0, [])
             common = [name for name in candidates if all(name in names for names in by_replica.values())]
             if common and common[0] != candidates[0] and self._layout.rank == 0:
-                log.warning("the latest checkpoint in %s lacks a replica's part: loading the one before it", directory)
+                log.info("the latest checkpoint in %s lacks a replica's part: loading the one before it", directory)
             return complete_saves.get((common or candidates or [""])[0])
 
         self._chosen_save = self._replica.run_on_all_ranks(agree)[0]
@@ -535,9 +541,9 @@ class CheckpointReader(_Participant):
             message = f"{file} belongs to another model: only one of them trains {name!r}. {remedy}"
             raise CheckpointError(message, path=str(file), key=name)
 
-        # Count the script's objects, without the entries that every checkpoint has.
+        # Count the script's objects, without the entries that `LocalSteps` adds.
         saved, given = (
-            len(names.keys() - {PROGRESS, BUFFERS, EXCLUDED}) for names in (self._own.registered, self._objects)
+            sum(name.startswith(HOLDER) for name in names) for names in (self._own.registered, self._objects)
         )
         if saved != given:
             raise CheckpointError(
@@ -563,7 +569,11 @@ class CheckpointReader(_Participant):
                     self._own.registered.pop(EXCLUDED, None)
 
         for name in (PROGRESS, *self._objects):
-            self._own.registered[name] = self._broadcast(self._worker.kvstore, self._own.registered.get(name))
+            state = self._own.registered.pop(name, None)
+            if not name.startswith(GIVEN):
+                self._own.registered[name] = self._broadcast(self._worker.kvstore, state)
+            elif (state := self._worker.kvstore.group.broadcast_bytes(state, "a checkpoint")) is not None:
+                self._own.registered[name] = state
 
     def _restore_object(self, name: str) -> None:
         """Load the entry `name` into its object: this process's own state, or the leader's if it has none.

@@ -54,7 +54,6 @@ class ProcessEdits:
 
         # The counter holds the calls of `LocalSteps.step` since an observed optimizer last stepped this model.
         self._steps_since_optimizer = 0
-        self._warned_of_untracked = False
         self._warns_of_unobserved = enabled
         optimizers.observe(self)
 
@@ -74,10 +73,9 @@ class ProcessEdits:
         self._edits.after_step(optimizer)
 
     def count_local_step(self) -> None:
-        """Count a call of `LocalSteps.step`, and warn if no known optimizer steps, or one trains unknown parameters."""
+        """Count a call of `LocalSteps.step`, and warn if no known optimizer steps."""
         self._steps_since_optimizer += 1
         self._warn_of_unobserved_optimizer()
-        self._warn_of_untracked_parameters()
 
     def detect(self) -> None:
         """Report weights that were loaded or reinitialized since the last optimizer step.
@@ -143,24 +141,4 @@ class ProcessEdits:
             self._steps_since_optimizer,
             advice,
             setting("detect_edits", False),
-        )
-
-    def _warn_of_untracked_parameters(self) -> None:
-        """Warn once if an optimizer trains parameters that `LocalSteps` does not synchronize."""
-        untracked = [tensor for tensor in self._edits.untracked if id(tensor) not in self._parameters.names]
-        if not untracked or self._warned_of_untracked:
-            return
-
-        self._warned_of_untracked = True
-        advice = remedy(
-            script="If the ranks share them, call local.rebind(model) on every rank. If each rank has its own, create "
-            "LocalSteps with the whole model and name them in `exclude`, so that checkpoints have them",
-            command="Turn off the tool's setting that adds parameters during training, or outside of the model",
-        )
-        log.warning(
-            "the optimizer trains %d parameters that LocalSteps was not given, one of shape %s, so they differ "
-            "between workers. %s",
-            len(untracked),
-            tuple(untracked[0].shape),
-            advice,
         )

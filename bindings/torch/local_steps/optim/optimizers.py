@@ -25,12 +25,12 @@ class InnerOptimizers:
         copies: Tracks the weight copies of the given or registered optimizers.
     """
 
-    def __init__(self, given: Optimizer | Iterable[Optimizer], copies: WeightCopies) -> None:
+    def __init__(self, given: Iterable[Optimizer], copies: WeightCopies) -> None:
         """Add the `given` optimizers. Raises `ParameterError` if an object is not an optimizer."""
         self.copies = copies
         self.given: WeakKeyDictionary[Optimizer, None] = WeakKeyDictionary()  # Unlike a set, it keeps their order.
-        self._hooks: StepHooks | None = None
-        self.add(given if isinstance(given, Iterable) else [given])
+        self._hooks: list[StepHooks] = []
+        self.add(given)
 
     def add(self, optimizers: Iterable[Optimizer]) -> bool:
         """Add optimizers to the given ones, and return whether one is new to `copies`.
@@ -66,7 +66,7 @@ class InnerOptimizers:
 
     def observe(self, observer: StepObserver) -> None:
         """Call the observer around each step of these optimizers, and of those that are added later."""
-        self._hooks = StepHooks(observer)
+        self._hooks.append(StepHooks(observer))
         self._update_hooks()
 
     def with_state(self, parameters: Parameters) -> list[tuple[Optimizer, Tensor]]:
@@ -82,12 +82,11 @@ class InnerOptimizers:
     def close(self) -> None:
         """Remove all hooks, and close `copies`."""
         self.copies.close()
-        if self._hooks is not None:
-            self._hooks.close()
-            self._hooks = None
+        while self._hooks:
+            self._hooks.pop().close()
 
     def _update_hooks(self) -> None:
-        """Attach the observer, if there is one, to the given optimizers."""
-        if self._hooks is not None:
+        """Attach the observers to the given optimizers."""
+        for hooks in self._hooks:
             for optimizer in self.given:
-                self._hooks.add(optimizer)
+                hooks.add(optimizer)

@@ -2,47 +2,47 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable
 from typing import Any
 
-import torch.distributed as dist
 from kvstore.bindings.torch.internals import has_delayed_all_reduce
 from kvstore.bindings.torch.local_steps.replica.wrappers import Wrappers, ranks_of
+from kvstore.bindings.torch.model.outside import OutsideParameters
 from kvstore.bindings.torch.model.parameters import Exclude, Parameters, Source, named_tensors
 from kvstore.errors import ConfigError
 from kvstore.wording import setting
 from torch import Tensor, nn
 
-log = logging.getLogger("kvstore")
 
-
-def parameters_of(model: Source, exclude: Exclude, ddp: Any) -> tuple[Parameters, Wrappers, list[Any]]:
+def parameters_of(
+    model: Source, exclude: Exclude, ddp: Any, in_optimizers: OutsideParameters
+) -> tuple[Parameters, Wrappers, list[Any]]:
     """Return the model's `Parameters`, its `Wrappers`, and the list of its current DDP wrappers.
 
-    Besides `exclude`, the parameters exclude the tensors that DDP ignores and, with a warning, those outside of the
-    part that it wraps. An empty collection as `exclude` shares the latter instead.
+    Besides `exclude`, the parameters exclude the tensors that DDP ignores, and the untrained ones outside of the
+    part that it wraps. Trained ones there raise `ConfigError`, unless an empty `exclude` says to share that rest.
     """
     # `exclude` is None, one item, or a collection of items. Strings, modules and tensors are single items.
     is_collection = isinstance(exclude, Iterable) and not isinstance(exclude, str | nn.Module | Tensor)
     excluded: list[Any] = [] if exclude is None else [*exclude] if is_collection else [exclude]
-    parameters = Parameters(model, excluded)
+    parameters = Parameters(model, excluded, outside=in_optimizers)
     wrappers = Wrappers(() if ddp is None else ddp, parameters)
     ddps = wrappers.of(parameters)
 
     # An explicitly empty `exclude` asks to share the tensors outside of the wrappers.
     outside = _outside_of(ddps, parameters.source) if excluded or exclude is None else []
-    if outside_names := _shared_names(parameters, outside):
-        _warn(
-            outside_names,
-            "so each rank keeps its own, as under DDP. Name them in `exclude` to silence this warning, or pass "
-            f"{setting('exclude', ())} to share them between the ranks",
+    outside_names = _shared_names(parameters, outside)
+    if trained := [name for name in outside_names if name in parameters.tensors]:
+        raise ConfigError(
+            f"DDP does not cover {trained[0]!r} ({len(trained)} trained parameters in all). If each rank has its own, "
+            f"name them in `exclude`. To share them between the ranks, pass {setting('exclude', ())}",
+            key=trained[0],
         )
 
     # Build the parameters again only if there is more to exclude.
     ignored = [tensor for tensor in _ignored_by(ddps) if _shared_names(parameters, [tensor])]
     if outside_names or ignored:
-        parameters = Parameters(parameters.source, [*excluded, *outside, *ignored])
+        parameters = Parameters(parameters.source, [*excluded, *outside, *ignored], outside=in_optimizers)
     return parameters, wrappers, ddps
 
 
@@ -57,22 +57,6 @@ def check_left_alone(parameters: Parameters, ddps: Iterable[Any]) -> None:
                 "processes of this replica. Wrap only the shared layers in DDP, or before wrapping call "
                 f"DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, [{names[0]!r}, ...])"
             )
-
-
-def check_late_wrapper(parameters: Parameters, ddps: list[Any]) -> None:
-    """Check wrappers that were created after `LocalSteps`, and warn about shared tensors that they do not cover.
-
-    Raises `ConfigError` if one of them would average an excluded parameter.
-    """
-    check_left_alone(parameters, ddps)
-    if names := _shared_names(parameters, [*_outside_of(ddps, parameters.source), *_ignored_by(ddps)]):
-        _warn(names, "but LocalSteps shares them between the ranks. If each rank has its own, name them in `exclude`")
-
-
-def _warn(names: list[str], consequence: str) -> None:
-    """Warn on rank 0 that DDP does not cover the tensors `names`, followed by the `consequence`."""
-    if dist.get_rank() == 0:
-        log.warning("DDP does not cover %r (%d tensors in all), %s", names[0], len(names), consequence)
 
 
 def _shared_names(parameters: Parameters, parts: Iterable[nn.Module | Tensor]) -> list[str]:

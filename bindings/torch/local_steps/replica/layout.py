@@ -260,16 +260,13 @@ class Layout:
         if rank == 0:  # It is a worker in any case, and the job should not wait for it.
             self.store = open_store(kvstore)
 
-        # The script may have created `LocalSteps` in only some processes of a DDP. That wrapper is then left alone.
+        # DDP's processes without `LocalSteps` would never get the merged weights.
         spanning = [ddp for ddp in ddps if len(wrappers.ranks_of(ddp)) == size]
         if spanning and not _all_arrived(rendezvous, size):
-            log.warning(
-                "not all processes of this DDP model created LocalSteps, so the script must update the weights of the "
-                "other processes"
+            raise ConfigError(
+                "not all processes of this DDP model have created LocalSteps: create it in every process. If they are "
+                "only slow, raise KVSTORE_JOIN_TIMEOUT"
             )
-            self._seen_wrappers.update(ddps)
-            self._join_as_worker(kvstore)
-            return
 
         # Unless the launcher has started all processes as one worker, each is a worker of its own.
         worker_names = {name for _, name in rendezvous.values(range(size), 0)} if spanning else {None}
@@ -436,7 +433,7 @@ class Layout:
             return
         self.store.expect_identical_pushes()
         if self.store.rank == 0:
-            log.warning(
+            log.info(
                 "%d processes share a DDP model, and each is a worker of this job and sends the same pseudo-gradient. "
                 "To send it once, start a new job with torchrun, create LocalSteps after DDP, and pass it no store",
                 shared_by,
@@ -481,8 +478,7 @@ def _join_timeout() -> float:
 def _all_arrived(rendezvous: StoreExchange, size: int) -> bool:
     """Wait up to the join timeout, and return whether all `size` processes have created `LocalSteps`.
 
-    A script may create it in only one process per machine, and broadcast the weights itself. The first verdict is
-    stored for all processes. One that arrives after the others have given up raises `ConfigError`.
+    The first verdict is stored for all processes. One that arrives after the others have given up raises `ConfigError`.
     """
     arrived = not rendezvous.missing([str(rank) for rank in range(size)], _join_timeout())
 

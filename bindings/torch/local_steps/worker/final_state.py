@@ -1,7 +1,8 @@
 """Gives all workers the same `state_dict` after the last round of `finish`.
 
 That round has equalized the trained parameters, unless a worker edited them afterwards. Buffers follow each worker's
-data, and so do some frozen parameters, such as an EMA teacher's.
+data, and so do some frozen parameters, such as an EMA teacher's. BatchNorm's statistics are pooled, and the rest is
+taken from one worker.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import Any
 from kvstore.bindings.torch.communication.horovod_api import equalize_workers
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
 from kvstore.bindings.torch.local_steps.checkpoint.per_process import shared_buffers
+from kvstore.bindings.torch.local_steps.worker.batch_norm import pool_on_root, running_statistics
 from kvstore.bindings.torch.model.parameters import Parameters, as_stored
 from kvstore.store import KVStore
 from kvstore.values.arrays import torch_tensor
@@ -39,11 +41,12 @@ class FinalState:
         self.notes: dict[int, Any] = {}
         """The notes of the last `equalize`, by rank. All workers have the weights of the first of those ranks."""
 
-    def equalize(self, is_stale: bool, in_job_dtypes: Mapping[str, NDArray]) -> list[str]:
+    def equalize(self, is_stale: bool, has_trained: bool, in_job_dtypes: Mapping[str, NDArray]) -> list[str]:
         """Give all workers the same trained parameters, buffers and modified frozen parameters. All must call this.
 
         Args:
             is_stale: Whether this worker's untrained state is not the job's; see `Handover`.
+            has_trained: Whether its weights come from training. Loaded weights keep the statistics that came with them.
             in_job_dtypes: Copies that replace trained parameters of other dtypes, so that rounding is not a difference.
 
         Returns:
@@ -61,7 +64,14 @@ class FinalState:
             # A parameter whose dtype differs from the job's is compared through a stand-in of the job's dtype.
             stand_ins = {name: nn.Parameter(torch_tensor(array)) for name, array in in_job_dtypes.items()}
             tensors = {**self._parameters.tensors, **stand_ins, **untrained}
-            stale = untrained if is_stale else ()
+
+            # Pooled statistics are good even on a stale root, which then has to be their source.
+            layers = running_statistics(self._parameters)
+            is_pooled = pool_on_root(
+                self._store.group_at_round(), layers, has_trained and not is_stale, not has_trained
+            )
+            pooled_ids = {id(tensor) for layer in layers for tensor in (layer.mean, layer.variance) if is_pooled}
+            stale = [name for name, tensor in untrained.items() if is_stale and id(tensor) not in pooled_ids]
             differed = equalize_workers(self._store, tensors, "the final model", untrained, stale, any_precision=True)
 
             # Copy the stand-ins that differed between the workers back into the model.

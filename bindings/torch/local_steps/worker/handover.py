@@ -109,11 +109,11 @@ class Handover:
     def _load(self, state: Mapping[str, Any] | None, sender: int) -> bool:
         """Load the `state` from `sender`, clear `is_stale`, and return whether it held anything.
 
-        Frozen tensors with NaN are skipped. For None, this warns and returns False, and the worker stays stale.
+        Frozen tensors with NaN are skipped. For None, this logs that and returns False, and the worker stays stale.
         """
         if state is None:
             text = "worker %d did not get the frozen parameters from worker %d, and asks again with the next round"
-            log.warning(text, self._store.rank, sender)
+            log.info(text, self._store.rank, sender)
             return False
 
         if frozen := state["frozen"]:

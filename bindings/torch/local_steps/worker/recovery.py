@@ -60,7 +60,7 @@ def _repair_buffers(module: torch.nn.Module) -> None:
 
     A module with running statistics has them reset, silently, since only they have known initial values. Those of a
     layer in eval mode may be pretrained, so they are kept if they are finite. In any other module, NaN in a buffer is
-    replaced by 0, with a warning, and infinities are kept.
+    replaced by 0, and infinities are kept.
     """
     if hasattr(module, "reset_running_stats"):
         if module.training or not all(map(_is_finite, module.buffers(recurse=False))):
@@ -71,7 +71,7 @@ def _repair_buffers(module: torch.nn.Module) -> None:
         # Infinity is regular in masks and observers.
         if has_elements(buffer) and buffer.is_floating_point() and as_stored(buffer).isnan().any():
             as_stored(buffer).nan_to_num_(0.0, torch.inf, -torch.inf)
-            log.warning("NaN in the buffer %r of a %s is replaced by 0", name, type(module).__name__)
+            log.info("NaN in the buffer %r of a %s is replaced by 0", name, type(module).__name__)
 
 
 def _is_finite(tensor: torch.Tensor) -> bool:

@@ -73,6 +73,8 @@ class UntrainedState:
         self._compare_initial(were_sent=bool(settings.sync_frozen))
         if settings.sync_frozen and isinstance(parameters.source, nn.Module):
             registered.add(parameters.source)  # This adds its buffers to checkpoints.
+        elif isinstance(parameters.source, nn.Module):
+            registered.add_buffers(parameters.source, after_step=dict)  # This does not shift the script's objects.
 
         self._handover = Handover(store, facts, self.frozen, registered.untrained_modules)
         self._handover.is_stale = store.replaces
@@ -127,7 +129,7 @@ class UntrainedState:
     def equalize(self, names: Iterable[str]) -> None:
         """Give all workers rank 0's values of these frozen tensors, and record them as settled for checkpoints.
 
-        All workers must call it with the same names. Rank 0 warns if the values differed.
+        All workers must call it with the same names. Rank 0 logs it if the values differed.
         """
         tensors = {name: self._parameters.frozen[name] for name in names}
 
@@ -139,7 +141,7 @@ class UntrainedState:
 
         if differed and self._store.rank == 0:
             text = "the workers set %r, or other frozen tensors, to different values: all use worker 0's"
-            log.warning(text, next(iter(tensors)))
+            log.info(text, next(iter(tensors)))
 
         self.frozen.notes[_SETTLED] = sorted({*self.frozen.notes.get(_SETTLED, ()), *tensors})
 

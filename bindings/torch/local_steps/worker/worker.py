@@ -14,8 +14,10 @@ from kvstore.bindings.torch.description.job import JobDescription
 from kvstore.bindings.torch.local_steps.checkpoint.completeness import CheckpointCheck
 from kvstore.bindings.torch.local_steps.checkpoint.model_files import saved_bytes
 from kvstore.bindings.torch.local_steps.checkpoint.worker import WorkerCheckpoints
+from kvstore.bindings.torch.local_steps.data.own_data import OwnDataChecks
 from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.optim.schedule_reports import ScheduleReports
+from kvstore.bindings.torch.local_steps.worker.batch_norm import running_statistics
 from kvstore.bindings.torch.local_steps.worker.final_state import FinalState
 from kvstore.bindings.torch.local_steps.worker.recovery import RECOVERY, recover
 from kvstore.bindings.torch.local_steps.worker.untrained_state import UntrainedState
@@ -41,7 +43,7 @@ class LocalStepsWorker:
     `parameters` up to date, and reports changes of their structure to `rebind`.
 
     Attributes:
-        facts, schedule_reports, checks: The piggyback tables that are sent with each round.
+        facts, schedule_reports, own_data, checks: The piggyback tables that are sent with each round.
         leave_store: A function that releases the store for the next binding. All workers call it. It does not keep the
             model alive.
     """
@@ -71,6 +73,7 @@ class LocalStepsWorker:
         self.facts = RoundFacts(store)
         self.schedule_reports = ScheduleReports(store)
         self.checks = JobChecks(store.rank, store.num_workers)
+        self.own_data = OwnDataChecks(store)
 
         try:
             self.engine = LoopEngine(
@@ -104,6 +107,8 @@ class LocalStepsWorker:
         self.engine.recovery = RECOVERY
         self._times_left_out = 0
         """How often the servers have left this worker out of a round as faulty, as far as it has recovered."""
+        self._has_new_statistics = True
+        """Whether training, and not a load or `finish`, was the last to change the weights."""
         self._was_sharded = any(map(_is_split, parameters.tensors.values()))
         self._written = {*parameters.tensors, *parameters.frozen}
         """The names of the tensors with new values for the followers.
@@ -112,7 +117,7 @@ class LocalStepsWorker:
         """
 
         # This is a collective, so it also holds all workers until the slowest has the model.
-        peer_tables = (self.facts, self.schedule_reports) if store.num_workers > 1 else ()
+        peer_tables = (self.facts, self.schedule_reports, self.own_data) if store.num_workers > 1 else ()
         self.engine.attach(*peer_tables, self.checks)
 
         self.final_state = FinalState(store, parameters, self.untrained.frozen.modified, settings.round_deadline)
@@ -125,6 +130,7 @@ class LocalStepsWorker:
             facts=self.facts,
             written=self._written,
         )
+        self._note_if_merged()
         self.leave_store = partial(_leave_store, self._keys, self.engine.departure, self.checkpoints.completeness)
 
     @property
@@ -147,18 +153,15 @@ class LocalStepsWorker:
         loaded.clear()
         return written
 
-    def before_resumed_step(self, has_registered_optimizer: bool) -> None:
+    def before_resumed_step(self, lacks_optimizer: bool) -> None:
         """Prepare the first step of a resumed job: mark all trained tensors for a broadcast to the followers.
 
-        It warns unless `has_registered_optimizer`, since the optimizer's state is then lost.
+        `lacks_optimizer` says that the checkpoint had no optimizer state, which a worker that began the job warns of.
         """
         # The followers' script may have loaded its initial weights again, over those of the resumed job.
         self._written.update(self._parameters.tensors)
-        if not has_registered_optimizer:
-            log.warning(
-                "this worker's optimizer starts without state, and its learning-rate schedule restarts: "
-                "local.register_state(optimizer, scheduler) includes them in checkpoints"
-            )
+        if lacks_optimizer and not self.kvstore.replaces:
+            log.warning("this worker's optimizer starts without state, because the job's checkpoint has none for it")
 
     def step(self) -> bool:
         """Count one local step, run the rounds that are due, and return whether the trained parameters were written.
@@ -169,6 +172,8 @@ class LocalStepsWorker:
         if self.checkpoints.late_changes.is_watching:  # A step between rounds runs no checkpoint code.
             self.checkpoints.late_changes.close()
 
+        self._has_new_statistics = True
+
         # Fast path: this step neither starts nor completes a round.
         if not self.engine.syncs_next:
             return self.engine.take_step(self._tensors())
@@ -176,11 +181,22 @@ class LocalStepsWorker:
         self._before_round()
         has_written = self.engine.take_step(self._tensors())
         self._after_round(has_written)
+        if self.engine.is_merged and not running_statistics(self._parameters):
+            self._note_if_merged()
 
         # A checkpoint has copied this step's state, so watch for changes that the script still makes.
         if self.engine.is_at_round and self.kvstore.checkpoints.steps.has_copy:
             self.checkpoints.late_changes.watch()
         return has_written
+
+    def has_uncounted_update(self) -> bool:
+        """Return whether the weights have changed since a round sent all progress, although no step was counted."""
+        return self.engine.has_uncounted_update(self._tensors())
+
+    def _note_if_merged(self) -> None:
+        """Let the process exit with the weights that all workers have, if hooks would see a further optimizer step."""
+        if self._optimizers.given:
+            self.kvstore.participation.is_unmerged = False
 
     def finish(self, idle_step: Callable[[], object], stops_others: bool) -> None:
         """Take idle steps up to the furthest worker's step, and run the last round. `equalize` must be called next.
@@ -195,10 +211,12 @@ class LocalStepsWorker:
         self.untrained.check_stale()
 
         # All workers must run the last round at the same step.
+        has_new_statistics = self._has_new_statistics
         self.engine.reach_last_step(self._tensors(), idle_step, stops_others)
         self._before_round()
         self.engine.finish(self._tensors())
         self._after_round(has_written=True)
+        self._has_new_statistics = has_new_statistics  # Idle steps do not count.
 
     def restart(self, steps: int) -> None:
         """Begin a new run at step `steps`, from rank 0's trained parameters. `equalize` must be called next.
@@ -207,6 +225,8 @@ class LocalStepsWorker:
         broadcast to the followers.
         """
         self.engine.restart(self._tensors(), steps)
+        self._has_new_statistics = False
+        self._note_if_merged()
         self._written.update(self._parameters.tensors)
 
     def equalize(self) -> None:
@@ -220,7 +240,8 @@ class LocalStepsWorker:
         # A straggler's BatchNorm statistics or EMA teacher lag behind the weights.
         lags = self.untrained.is_stale or self.engine.is_straggler
         with self.engine.equalizing(self._tensors()) as in_job_dtypes:
-            untrained = self.final_state.equalize(lags, in_job_dtypes)
+            untrained = self.final_state.equalize(lags, self._has_new_statistics, in_job_dtypes)
+        self._has_new_statistics = False
         self._written.update(self._parameters.tensors, untrained)
 
         # A checkpoint of this very step must get the equalized buffers.
@@ -243,6 +264,7 @@ class LocalStepsWorker:
         """
         tensors = {name: as_stored(self._parameters.tensors[name]) for name in names}
         self.engine.set_weights(tensors)
+        self._has_new_statistics = False
         self._written.update(tensors)
 
     def rebind(self, change: Change, ends_run: bool) -> None:
@@ -280,6 +302,7 @@ class LocalStepsWorker:
 
         It also checks the checkpoints' completeness, and logs the warnings of the job's checks.
         """
+        self.own_data.check_round()
         if has_written:
             self._written.update(self._parameters.tensors)
 

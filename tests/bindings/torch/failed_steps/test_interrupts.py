@@ -86,6 +86,7 @@ def test_ctrl_c_between_two_gradients_aborts_the_step_on_all_ranks(training: Tra
 
 def test_ctrl_c_after_the_last_gradient(training: Training, caplog: pytest.LogCaptureFixture) -> None:
     """Where it is raised if the gradients are computed on a GPU: the others made that step, this rank did not."""
+    caplog.set_level("INFO", "kvstore")
 
     def interrupted(net: Any, optimizer: Any) -> None:
         training.regression.loss(net, 1, 0).backward()
@@ -121,6 +122,7 @@ def test_ctrl_c_while_a_rank_waits_for_the_others(
     training: Training, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, passes: int | None
 ) -> None:
     """They make that step. This rank makes up for it if it had called `step`; else all take rank 0's state."""
+    caplog.set_level("INFO", "kvstore")
     training.passes, wait = passes, Handle.wait
 
     def interrupt(handle: Handle, timeout: float | None = None) -> Any:

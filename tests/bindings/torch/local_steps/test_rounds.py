@@ -104,7 +104,10 @@ def local_job(part: str = "") -> list[float]:
     if part == "first":
         torch.save({"net": net.state_dict(), "inner": inner.state_dict(), "local": local.state_dict()}, rank_file)
         local.kvstore.save(FOLDER.parent / "servers")
-    return [float(value) for weight in net.parameters() for value in weight.detach().flatten()]
+    weights = [float(value) for weight in net.parameters() for value in weight.detach().flatten()]
+    if part != "first":
+        local.finish()
+    return weights
 
 
 def test_a_job_goes_on_bit_for_bit_from_its_files(run_job: Any, preloaded: list[str]) -> None:

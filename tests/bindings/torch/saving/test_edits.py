@@ -127,7 +127,7 @@ def test_a_layer_reinitialized_with_other_seeds_becomes_that_of_rank_0(make_job,
     first, second = make_job(2, 1, timings=NO_WAITS).parallel(train)
     assert_same(first, second, 1e-3 if binding == "delayed" else 0)
     assert (first - linear(70, 70, 7).weight).norm() < 0.05 * first.norm()
-    assert [text for text in warnings_in(caplog) if "rank 0" in text or "worker 0" in text] == warnings_in(caplog) != []
+    assert warnings_in(caplog) == []
 
 
 @pytest.mark.parametrize("binding", ["LocalSteps", "delayed", "servers"])
@@ -147,6 +147,8 @@ def test_a_load_on_rank_0_alone_reaches_all_where_servers_hold_the_weights(make_
 @pytest.mark.parametrize("binding", ["DistributedOptimizer", "Trainer"])
 @pytest.mark.costly
 def test_after_a_load_on_one_rank_all_continue_from_rank_0(make_job, binding, editing, caplog):
+    caplog.set_level("INFO", "kvstore")
+
     def train(store):
         run = Run(binding, store).train(3)
         if store.rank == editing:
@@ -156,7 +158,9 @@ def test_after_a_load_on_one_rank_all_continue_from_rank_0(make_job, binding, ed
     first, second = make_job(2, 1, timings=NO_WAITS).parallel(train)
     assert_same(first, second)
     assert (first - model(1 - editing)[2].weight).norm() < 0.1 * first.norm()
-    assert [text.startswith(f"rank {editing} changed '0.weight'") for text in warnings_in(caplog)] == [True]
+    assert [text.startswith(f"rank {editing} changed '0.weight'") for text in caplog.messages if "changed" in text] == [
+        True
+    ]
 
 
 @pytest.mark.parametrize("binding", ["DistributedOptimizer", "servers"])
@@ -259,7 +263,7 @@ def test_what_a_distributed_optimizer_cannot_follow_is_refused_with_the_remedy()
         run.train(1)
 
 
-def test_local_steps_of_a_list_warns_of_new_parameters_and_takes_them_by_rebind(make_job, caplog):
+def test_local_steps_of_a_list_takes_new_parameters_from_the_optimizer_and_by_rebind(make_job, caplog):
     def train(store):
         run = Run()
         run.rank, run.local = store.rank, LocalSteps(run.net.named_parameters(), 4, store, optimizer=run.optimizer)
@@ -268,7 +272,7 @@ def test_local_steps_of_a_list_warns_of_new_parameters_and_takes_them_by_rebind(
         return run.train(2, True).weights()
 
     assert_same(*make_job(2, 1, timings=NO_WAITS).parallel(train))
-    assert ["call local.rebind(model)" in text for text in warnings_in(caplog)] == [True, True]
+    assert warnings_in(caplog) == []
 
 
 def test_a_checkpoint_without_the_servers_file_is_not_compressed(make_job):
@@ -290,6 +294,8 @@ def test_a_checkpoint_without_the_servers_file_is_not_compressed(make_job):
 @pytest.mark.parametrize("binding", ["LocalSteps", "DistributedOptimizer", "servers"])
 @pytest.mark.costly
 def test_a_resumed_script_that_loads_its_initial_weights_again_keeps_its_progress(make_job, binding, tmp_path, caplog):
+    caplog.set_level("INFO", "kvstore")
+
     def train(store, steps):
         run = Run(binding, store)
         resumed = run.weights()
@@ -305,7 +311,7 @@ def test_a_resumed_script_that_loads_its_initial_weights_again_keeps_its_progres
     for resumed, end in make_job(2, 1, resume=resume_text(latest_whole(tmp_path))).parallel(partial(train, steps=4)):
         assert not torch.equal(resumed["0.weight"], model(1)[0].weight)
         assert_same(end, resumed)
-    assert any("are reset to the job's values" in text for text in warnings_in(caplog))
+    assert any("are reset to the job's values" in text for text in caplog.messages)
 
 
 def test_in_a_resumed_job_the_step_of_another_trainer_is_no_edit(make_job, tmp_path, caplog):

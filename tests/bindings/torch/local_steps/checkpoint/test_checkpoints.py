@@ -343,15 +343,6 @@ def test_the_next_round_follows_the_stores_own_load(tmp_path):
     assert (run.local.steps, run.local.next_round) == (2, 4)
 
 
-def test_a_checkpoint_without_the_inner_optimizer_gets_a_warning(tmp_path, caplog):
-    run = Run(kvstore.create("device")).train(2)
-    run.local.save_checkpoint(tmp_path / "whole", run.optimizer)
-    assert "lacks the state of the inner optimizer" not in caplog.text
-    run.local.save_checkpoint(tmp_path / "incomplete")
-    run.local.checkpoint_dict()
-    assert caplog.text.count("lacks the state of the inner optimizer") == 2
-
-
 @pytest.mark.parametrize("replaced", [[0], [0, 1]])
 def test_replacements_save_a_checkpoint_that_loads(make_job, tmp_path, replaced):
     """A framework saves its own checkpoints in any worker, also after all that began the job are gone."""

@@ -59,11 +59,15 @@ class Run:
 
 
 def assert_all_equal(results, source=0):
-    """The ranks differed, and now have the buffers and the teacher of rank `source`."""
+    """The ranks differed, and now have pooled statistics, and the other buffers and the teacher of rank `source`."""
     before, after = zip(*results, strict=True)
     assert all(state == after[0] for state in after)
-    for name in "student.1.running_mean", "teacher.weight", "last_inputs":
+    for name in "teacher.weight", "last_inputs":
         assert after[0][name] == before[source][name] != before[source - 1][name]
+
+    counts = torch.tensor([float(state["student.1.num_batches_tracked"]) for state in before])
+    means = torch.tensor([state["student.1.running_mean"] for state in before])
+    assert after[0]["student.1.running_mean"] == pytest.approx((counts @ means / counts.sum()).tolist(), abs=1e-6)
 
 
 @JOBS
@@ -120,8 +124,9 @@ def test_after_a_resume_that_leaves_no_step_to_take(make_job, tmp_path):
 
     make_job(2, 1, checkpoint_dir=str(tmp_path), checkpoint_every=2).parallel(first)
     results = make_job(2, 1, resume=resume_text(latest_whole(tmp_path))).parallel(lambda s: Run(s).train(8).finish())
-    (first, final), (second, same) = results
-    assert final == same == first != second
+    assert_all_equal(results)
+    before, after = results[0]
+    assert after["student.0.weight"] == before["student.0.weight"]
 
 
 @pytest.mark.parametrize("editor", [0, 1])
@@ -223,6 +228,8 @@ def test_a_joiner_that_the_scheduler_hears_of_too_late_returns_to_the_last_step(
 
 
 def test_a_loop_that_ignores_the_stop_runs_to_its_end(make_job, caplog):
+    caplog.set_level("INFO", "kvstore")
+
     def work(store):
         run = Run(store).train((3, 18)[store.rank])
         return run.local.should_stop, run.finish(), run.local.steps

@@ -85,6 +85,8 @@ def test_progress_before_freezing_is_averaged_once(make_job, settings):
 
 @pytest.mark.parametrize("settings", [{}, {"delay": 2, "fragments": 2}])
 def test_a_frozen_layer_that_all_ranks_edit_becomes_that_of_rank_0(make_job, settings, caplog):
+    caplog.set_level("INFO", "kvstore")
+
     def train(store):
         run = Run(store, frozen=True, **settings)
         run.train(1)

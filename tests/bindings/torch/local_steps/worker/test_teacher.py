@@ -307,6 +307,7 @@ def test_a_replacement_gets_it_with_its_first_round(make_job, rank, options):
 
 
 def test_a_request_that_is_not_served_is_repeated(make_job, monkeypatch, caplog):
+    caplog.set_level("INFO", "kvstore")
     runs = with_a_replacement(make_job)
     with monkeypatch.context() as patch:
         patch.setattr(StoreGroup, "post", lambda *_: None)
@@ -465,6 +466,7 @@ def test_the_teacher_of_a_replacement_that_is_left_alone_becomes_the_jobs(make_j
 
 
 def test_a_sender_that_has_just_become_faulty_sends_no_teacher(make_job, caplog):
+    caplog.set_level("INFO", "kvstore")
     job = make_job(3, min_workers=1)
     runs = job.parallel(lambda store: Run(store, nan_at=None if store.rank else 15, factor=1e6, late=True).train(12))
     runs[2] = Run(replace(job, 2), late=True)

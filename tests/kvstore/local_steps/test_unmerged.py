@@ -1,0 +1,72 @@
+"""A loop over arrays that leaves out `step` or `finish` gives the merged arrays or fails."""
+
+import sys
+
+import numpy as np
+import pytest
+
+import kvstore
+from tests.kvstore.conftest import make_job
+from tests.launched import Commands
+
+__all__ = ["make_job"]
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("delay", [0, 1])
+@pytest.mark.parametrize("calls", ["uuuf", "ususuuf", "usfuf", "susuf", "ususff"])
+def test_finish_merges_every_update(make_job, calls, delay):
+    """The letters stand for an update, `step` and `finish`."""
+
+    def work(store):
+        weights = {"w": np.zeros(1, np.float32)}
+        local = kvstore.LocalSteps(store, weights, 2, outer_merge="mean", compression_params=None, delay=delay)
+        for call in calls:
+            if call == "u":
+                weights = {"w": weights["w"] + (1 + 2 * store.rank)}
+            else:
+                weights = local.step(weights) if call == "s" else local.finish(weights)
+        return weights["w"].item()
+
+    assert make_job(2).parallel(work) == [2 * calls.count("u")] * 2
+
+
+PROGRAM = """
+import sys, numpy as np, kvstore
+kv = kvstore.create("dist_sync")
+weights = {"w": np.zeros(4, np.float32)}
+local = kvstore.LocalSteps(kv, weights, 2)
+def train(until):
+    while local.steps < until:
+        weights["w"] += 1 + kv.rank
+        local.step(weights)
+train(3)
+"""
+
+
+@pytest.mark.parametrize(
+    ("options", "ending", "error"),
+    [
+        ("", "", "this worker exits with steps that no round has merged"),
+        ("", "kv.close(); sys.exit(0)", "this worker exits with steps that no round has merged"),
+        ("", "local.finish(weights)", None),
+        ("", "local.state_dict()", None),
+        ("--min-workers 1", "", "the last workers have left with steps that no round has merged"),
+        ("--min-workers 1", "kv.rank or (train(7), local.finish(weights))", None),
+    ],
+    ids=["exit", "closed", "finished", "saved", "all leave", "one leaves"],
+)
+@pytest.mark.fresh_processes
+def test_a_job_fails_unless_its_last_workers_finish(options, ending, error):
+    with Commands() as commands:
+        launcher = commands.start_launcher(["-n", "2", *options.split()], [sys.executable, "-c", PROGRAM + ending])
+        output = launcher.finish(code=1 if error else 0)
+    assert (error in output) if error else ("no round has merged" not in output)
+
+
+@pytest.mark.fresh_processes
+def test_an_exception_is_not_reported_as_a_missing_finish():
+    with Commands() as commands:
+        output = commands.start_launcher(["-n", "2"], [sys.executable, "-c", PROGRAM + "1 / 0"]).finish(code=1)
+    assert "ZeroDivisionError" in output and "no round has merged" not in output
