@@ -16,7 +16,7 @@ from torch import nn
 from kvstore.bindings.accelerate import internals
 from kvstore.bindings.accelerate.mesh import check_mesh
 from kvstore.bindings.frameworks.patches import require_version
-from kvstore.bindings.frameworks.wrappers import ddp_around, sharding_of
+from kvstore.bindings.frameworks.wrappers import sharding_of
 from kvstore.bindings.torch.ddp.job.job import has_other_workers, refuse_sharding_under_launch
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.errors import ConfigError, NotSupportedError
@@ -25,8 +25,6 @@ log = logging.getLogger("kvstore")
 
 LAUNCH = "start several processes with `torchrun` or `accelerate launch`"
 _ON_CPU = "on the CPU, also pass TrainingArguments(use_cpu=True) or Accelerator(cpu=True)"
-_SMALL_MODEL_BYTES = 2**24
-"""The model size in bytes up to which accelerate's initial broadcast gets no warning."""
 
 
 def check_compression(accelerator: Any, model: nn.Module) -> None:
@@ -66,14 +64,8 @@ def check_local_steps(accelerator: Any, model: nn.Module, replica_size: int | No
     """Raise NotSupportedError or ConfigError unless the model has replicas that local steps can train.
 
     It refuses DeepSpeed, FSDP1 and model parallelism, and checks FSDP2's device mesh against `replica_size`.
-
-    Warn if several processes have no process group, because they then all get the same batches.
     """
     _check_data_parallel(accelerator, model, "local steps", replica_size)
-    if not dist.is_initialized() and os.environ.get("WORLD_SIZE", "1") != "1":
-        log.warning(
-            "the processes have no process group, so all get the same batches unless you split the data: %s", _ON_CPU
-        )
 
 
 def warn_of_dispatching(loaders: Iterable[Any], remedy: str) -> None:
@@ -83,25 +75,6 @@ def warn_of_dispatching(loaders: Iterable[Any], remedy: str) -> None:
     """
     if dist.is_initialized() and any(map(internals.dispatches_batches, loaders)):
         log.warning("rank 0 broadcasts every batch to all machines, which defeats local steps: pass %s", remedy)
-
-
-def warn_of_initial_broadcast(accelerator: Any, model: nn.Module) -> None:
-    """Warn, in the main process, if `prepare` has broadcast a large model to other machines.
-
-    A model is large if the parameters under its DDP wrappers exceed `_SMALL_MODEL_BYTES`. The advice comes too late for
-    this run, but not for the next.
-    """
-    local_processes = int(os.environ.get("LOCAL_WORLD_SIZE", accelerator.num_processes))
-    crossed_machines = local_processes < accelerator.num_processes and internals.has_initial_broadcast(accelerator)
-    model_bytes = sum(
-        parameter.numel() * parameter.element_size() for ddp in ddp_around(model) for parameter in ddp.parameters()
-    )
-    if crossed_machines and model_bytes > _SMALL_MODEL_BYTES and accelerator.is_main_process:
-        log.warning(
-            "accelerator.prepare has broadcast all %.0f MB of the model to the other machines. To send only what they "
-            "lack, call kvstore.bindings.accelerate.skip_initial_broadcast(accelerator) before it",
-            model_bytes / 1e6,
-        )
 
 
 def _check_data_parallel(accelerator: Any, model: nn.Module, method: str, replica_size: int | None = None) -> None:

@@ -26,9 +26,6 @@ from kvstore.launchers.process_group import StoreExchange
 
 log = logging.getLogger("kvstore")
 
-_SAVE_TIMEOUT = 10.0
-"""The seconds for which rank 0 waits for the other ranks to call `save_state`, before it warns that they have not."""
-
 
 class AcceleratorExtension:
     """gradkv's addition to one accelerator, which extends its `save_state`, `load_state` and `log`.
@@ -45,8 +42,6 @@ class AcceleratorExtension:
         self.patches = Patches()
         self._accelerator = accelerator
         self._metrics: IntervalMetrics | None = None
-        self._warned = False
-        """Whether rank 0 has warned that other ranks did not call `save_state`."""
         self._has_chosen_checkpoint = False
         """Whether this process has taken part in the job's one decision on where to resume from."""
         accelerator.register_save_state_pre_hook(self._save)
@@ -121,17 +116,12 @@ class AcceleratorExtension:
         # A script that passes a numbered directory may take its step count from that number.
         script_counts = input_dir is not None and number_in(Path(input_dir)) is not None
         if flaw is not None:
-            log.warning("%s", flaw)
+            # An interrupted save does not record its step, so it may be ahead of the job.
+            advice = ". If the script counts its steps from that name, move that checkpoint out of its folder"
+            log.warning("%s%s", flaw, advice if script_counts else "")
 
         # The first replica decides whether the job uses this checkpoint or continues from its own state.
         if not cycle.resumes_from_framework(str(input_dir or "the latest checkpoint"), script_counts=True):
-            if flaw is not None and script_counts and not cycle.local.kvstore.replaces:
-                # An interrupted save does not record its step, so it may be ahead of the job.
-                log.warning(
-                    "a script that counts its steps from the name of %s may end before the job does: in that case "
-                    "move that checkpoint out of its folder, and start the job again",
-                    directory,
-                )
             return False
         if not first_checkpoint_loads(cycle, flaw, script_counts):
             return False
@@ -154,7 +144,7 @@ class AcceleratorExtension:
         It first checks that all ranks have called `save_state`. With local steps and replicas of several processes in
         one process group, it ends with a barrier of the store.
         """
-        self._check_all_ranks_save(Path(directory))
+        self._check_all_ranks_save()
         for cycle in self.cycles.values():
             cycle.save(Path(directory))
             if not isinstance(cycle, LocalTraining) or not cycle.local.group_spans_replicas:
@@ -164,29 +154,19 @@ class AcceleratorExtension:
             if cycle.local.replica_size > 1:
                 cycle.local.kvstore.barrier()  # Unlike the script's next collective, it survives a slow download.
 
-    def _check_all_ranks_save(self, directory: Path) -> None:
-        """Check that every rank has called `save_state`, if the other ranks have state of their own to save.
+    def _check_all_ranks_save(self) -> None:
+        """With local steps and replicas of several processes, wait for all ranks to call `save_state`, or raise.
 
-        Many scripts call it in the main process only, which loses that state. With local steps and replicas of several
-        processes, this waits for all ranks, and raises on a timeout. With error feedback, rank 0 only warns, once.
+        Many scripts call it in the main process only, but the processes of a replica have to save together.
         """
-        ranks = range(self._accelerator.num_processes)
-        cycles = self.cycles.values()
+        cycle = self._local_training()
+        if cycle is None or cycle.local.replica_size == 1:
+            return
+
         config = read_config(os.environ, ())
         is_main = self._accelerator.is_main_process
         timeout = max(start_timeout(config), 0 if is_main else config.peer_timeout or 0)  # Rank 0 may be evaluating.
-
-        # Creating a `StoreExchange` announces this rank. Only `values` and `missing` wait for the others.
-        if any(isinstance(cycle, LocalTraining) and cycle.local.replica_size > 1 for cycle in cycles):
-            StoreExchange("accelerator.save_state", None, timeout).values(ranks, timeout)
-        elif len(ranks) > 1 and (compressors := [cycle for cycle in cycles if isinstance(cycle, Compressor)]):
-            rendezvous = StoreExchange(f"accelerator.save_state to {directory.name}", None, timeout)
-            if is_main and not self._warned and any(compressor.has_error_feedback() for compressor in compressors):
-                self._warned = bool(rendezvous.missing([str(rank) for rank in ranks], _SAVE_TIMEOUT))
-                if self._warned:
-                    log.warning(
-                        "%s lacks the error feedback of other ranks: call save_state on every process", directory
-                    )
+        StoreExchange("accelerator.save_state", None, timeout).values(range(self._accelerator.num_processes), timeout)
 
     def _restore(self, directory: Path) -> None:
         """Restore each life cycle from `directory`, after accelerate has loaded its own files.

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
-import logging
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
@@ -14,17 +12,19 @@ from torch import nn
 from kvstore.bindings.accelerate import checks, internals
 from kvstore.bindings.accelerate.compression import prepare_shard, stand_in_for_ddp
 from kvstore.bindings.accelerate.extension import AcceleratorExtension
+from kvstore.bindings.accelerate.other_models import OtherModels
+from kvstore.bindings.accelerate.same_data import TOPIC, refuse_same_data
 from kvstore.bindings.accelerate.shared_data import JobLoader, SingleProcessLoader, check_shared_data, unprepared
 from kvstore.bindings.accelerate.state import include_state
 from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
-from kvstore.bindings.frameworks.local_training import Divergence, LocalTraining
+from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.replica_state import ReplicaState
 from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.communication.store import Compression
 from kvstore.bindings.torch.ddp.buckets import Patterns
-from kvstore.bindings.torch.ddp.job.job import find_job
+from kvstore.bindings.torch.ddp.job.job import JobChannel, find_job
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.averages import Average
 from kvstore.bindings.torch.local_steps.checkpoint.final_model import registered_save
@@ -33,8 +33,6 @@ from kvstore.bindings.torch.model.parameters import refused
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
 from kvstore.local_steps.settings import FixedSettings, Interval
-
-log = logging.getLogger("kvstore")
 
 _WITHOUT_DISPATCHING = "Accelerator(dataloader_config=DataLoaderConfiguration(dispatch_batches=False))"
 
@@ -66,7 +64,8 @@ def compress_gradients(
     """Replace the all-reduce of a model's gradients by a compressed one.
 
     Call it on every process, after `accelerator.prepare` and before `accelerator.load_state`, once for each model. In a
-    single process it only logs a warning. Under `gradkv launch`, also call `share_data`.
+    single process it only logs a warning. Under `gradkv launch`, also call `share_data`, unless each machine has its
+    own dataset.
 
     Args:
         accelerator: The script's `accelerate.Accelerator`.
@@ -122,8 +121,10 @@ def compress_gradients(
 
     if compressor.start(training):
         extension.add(module, compressor)
-        _skip_later_broadcasts(accelerator, model)
+        _skip_later_broadcasts(accelerator)
         stand_in_for_ddp(extension.patches, accelerator, model, compressor)
+        if extension.count(Compressor) == 1 and (everyone := compressor.job_channel()) is not None:
+            _check_data_in_first_step(accelerator, everyone)
 
 
 def share_data(accelerator: Any, loader: Any, seed: int = 0) -> Any:
@@ -253,12 +254,14 @@ def use_local_steps(
         optimizers=lambda: internals.prepared(accelerator).optimizers,
         ddp=ddp_around(model),
     )
+    # Starting may load the optimizer's state from the job's checkpoint.
+    has_earlier_steps = any(state.get("step", 0) for state in optimizer.state.values())
     started = cycle.start(training)
 
     # `started` is False in a single process, which needs none of these hooks.
     if started:
         extension.add(module, cycle)
-        _skip_later_broadcasts(accelerator, model)
+        _skip_later_broadcasts(accelerator)
         # A script may prepare its model again, with a new optimizer, after it has unfrozen layers.
         internals.after_prepare(extension.patches, accelerator, "prepare_model", cycle.add_ddp)
         internals.after_prepare(
@@ -267,7 +270,8 @@ def use_local_steps(
 
         internals.before_backward(extension.patches, accelerator, cycle.record_loss)
         internals.save_state_of_first_replica(extension.patches, accelerator)
-        _warn_of_setup(internals.prepared(accelerator), module, cycle.local)
+        if cycle.local.group_spans_replicas:
+            checks.warn_of_dispatching(internals.prepared(accelerator).loaders, _WITHOUT_DISPATCHING)
 
         # Include the optimizers, the schedulers and accelerate's other state in periodic checkpoints.
         cycle.register(internals.prepared(accelerator).optimizers)
@@ -277,7 +281,7 @@ def use_local_steps(
         internals.after_prepare(extension.patches, accelerator, "prepare_scheduler", register_scheduler)
         include_state(accelerator, cycle, extension.patches)
 
-    return LocalStepsHandle(accelerator, optimizer, cycle if started else None)
+    return LocalStepsHandle(accelerator, optimizer, cycle if started else None, module, has_earlier_steps)
 
 
 class LocalStepsHandle(FixedSettings):
@@ -289,6 +293,8 @@ class LocalStepsHandle(FixedSettings):
         accelerator: The script's `accelerate.Accelerator`.
         optimizer: The prepared optimizer whose steps are counted.
         local: The life cycle of the run, or None in a single process.
+        module: The model that the run synchronizes, without its wrappers.
+        has_earlier_steps: Whether the optimizer had the state of earlier steps when the run began.
 
     Example:
         # gradkv launch -n 2 -- python example.py
@@ -311,22 +317,19 @@ class LocalStepsHandle(FixedSettings):
         print(local.steps)
     """
 
-    def __init__(self, accelerator: Any, optimizer: Any, local: LocalTraining | None) -> None:
-        """Wrap the optimizer's `step` to count steps. With a life cycle, also warn at exit if `finish` is missing."""
+    def __init__(
+        self, accelerator: Any, optimizer: Any, local: LocalTraining | None, module: nn.Module, has_earlier_steps: bool
+    ) -> None:
+        """Wrap the optimizer's `step` to count steps."""
         self._cycle = local
         self._loader: JobLoader | None = None
         self._steps = 0
         self._accelerator = accelerator
         self._optimizer = optimizer
         self._extension = extension = AcceleratorExtension.of(accelerator)
-
-        patches = extension.patches
-        internals.around_update(patches, accelerator, optimizer, self._before_step, self._step)
-        if local is not None:
-            # A bound method would keep the model alive until the process exits.
-            warn = partial(_warn_if_unfinished, local.divergence)
-            atexit.register(warn)
-            patches.callback(atexit.unregister, warn)
+        self._has_earlier_steps = has_earlier_steps
+        self._other_models = OtherModels(module)
+        internals.around_update(extension.patches, accelerator, optimizer, self._before_step, self._step)
 
     @property
     def steps(self) -> int:
@@ -386,7 +389,8 @@ class LocalStepsHandle(FixedSettings):
             ParameterError: An argument is invalid, or the loader cannot be shared.
             MismatchError: The data, `epochs`, `steps` or `seed` differs between processes, or the job has resumed with
                 other data.
-            ConfigError: The accelerator has `split_batches`, the data is shared already, or training has begun.
+            ConfigError: The accelerator has `split_batches`, the data is shared already, training has begun, or a
+                checkpoint was loaded before `use_local_steps`.
         """
         accelerator = self._accelerator
         cycle = self._cycle
@@ -409,6 +413,13 @@ class LocalStepsHandle(FixedSettings):
             single_loader = SingleProcessLoader(accelerator, loader, settings, lambda: self.steps)
             internals.replace_skipping(patches, accelerator, single_loader, single_loader.skipping)
             return single_loader
+
+        if self._has_earlier_steps and not cycle.local.steps and self._optimizer.state:
+            raise ConfigError(
+                "the optimizer had taken steps before use_local_steps, but the job would read its data from the "
+                "beginning. To resume a checkpoint, call accelerator.load_state after share_data. To begin a new "
+                "training, create a new optimizer, or call optimizer.state.clear()"
+            )
 
         # The job divides the whole dataset, so undo the sharding of `prepare`.
         check_shared_data(accelerator)
@@ -439,7 +450,6 @@ class LocalStepsHandle(FixedSettings):
         internals.replace_skipping(
             patches, accelerator, job_loader, lambda _: job_loader
         )  # The job knows the position.
-        internals.before_backward(patches, accelerator, job_loader.before_backward)
         return job_loader
 
     def register_average(self, average: Any) -> None:
@@ -461,7 +471,7 @@ class LocalStepsHandle(FixedSettings):
             self._cycle.local.register_average(average)
 
     def register_export(self, save: Callable[[str], object]) -> None:
-        """Have `gradkv export` give the files that `save` writes, such as a model and its tokenizer.
+        """Add the files that `save` writes, such as a tokenizer, to those that `gradkv export` gives.
 
         In a single process it only validates `save`, which is then never called.
 
@@ -469,7 +479,7 @@ class LocalStepsHandle(FixedSettings):
         empty folder. The first process's files are exported.
 
         Args:
-            save: A function that takes the path of a folder, and writes the final model into it.
+            save: A function that takes the path of a folder, and writes files into it.
 
         Raises:
             ParameterError: `save` is not callable.
@@ -507,6 +517,21 @@ class LocalStepsHandle(FixedSettings):
             if self._cycle.uneven_settings and self._cycle.local.group_spans_replicas:
                 self._decouple_loader(self._cycle.uneven_settings[0])
             self._cycle.handle.schedules.before_update()
+            if self._cycle.local.num_replicas > 1 and not self._cycle.local.group_spans_replicas:
+                self._check_what_prepare_misses(self._cycle)
+
+    def _check_what_prepare_misses(self, cycle: LocalTraining) -> None:
+        """In the first steps, refuse data and models for which the script relies on accelerate to span the job."""
+
+        def all_gather(text: str) -> dict[int, str]:
+            """Return the text of each machine's first process, by rank."""
+            return cycle.handle.in_leader(lambda store: dict(store.group.all_gather(text, TOPIC, str)))
+
+        if self._steps == 0 and self._loader is None and cycle.loader is None:
+            refuse_same_data(
+                self._accelerator, all_gather, "train on the result of local.share_data(loader, epochs=...)"
+            )
+        self._other_models.check(self._steps, internals.prepared(self._accelerator).models, cycle.local.excluded)
 
     def _decouple_loader(self, setting: str) -> None:
         """Stop the active loader from synchronizing its random generators among all processes.
@@ -534,10 +559,21 @@ class LocalStepsHandle(FixedSettings):
             self._loader.after_step(self._optimizer)
 
 
-def _warn_if_unfinished(divergence: Divergence) -> None:
-    """Warn at exit if the replicas have trained since their models were last merged by `finish`."""
-    if divergence.is_unfinished:
-        log.warning("the replicas' models may differ: call finish() on the result of use_local_steps after training")
+def _check_data_in_first_step(accelerator: Any, everyone: JobChannel) -> None:
+    """Have the first step of a prepared optimizer refuse a loader that all machines of a compressing job read whole."""
+    is_checked = False
+
+    def check() -> None:
+        """Compare the data once. The backward pass has ended, so no collective of the hook is under way."""
+        nonlocal is_checked
+        if not is_checked:
+            is_checked = True
+            remedy = "train on the result of kvstore.bindings.accelerate.share_data(accelerator, loader)"
+            refuse_same_data(accelerator, lambda text: everyone.all_gather(text, TOPIC, str), remedy)
+
+    patches = AcceleratorExtension.of(accelerator).patches
+    for optimizer in internals.prepared(accelerator).optimizers:
+        internals.around_update(patches, accelerator, optimizer, check, lambda: None)
 
 
 def _register_scheduler(accelerator: Any, cycle: LocalTraining, prepared: Any) -> None:
@@ -559,12 +595,11 @@ def _accelerated_position(local: LocalSteps, processes: int) -> int:
     return local.steps * processes
 
 
-def _skip_later_broadcasts(accelerator: Any, model: nn.Module) -> None:
-    """Have later calls of `prepare` send only differing weights, and warn if it has broadcast a large model.
+def _skip_later_broadcasts(accelerator: Any) -> None:
+    """Have later calls of `prepare` send only differing weights.
 
     A script may prepare its model again, or prepare further models.
     """
-    checks.warn_of_initial_broadcast(accelerator, model)
     internals.replace_initial_broadcast(accelerator, AcceleratorExtension.of(accelerator).own_tensors)
 
 
@@ -579,30 +614,3 @@ def _check_arguments(accelerator: Any, model: nn.Module) -> None:
     _check_accelerator(accelerator)
     if not isinstance(model, nn.Module):
         raise refused("model", type(model).__name__, "the module that accelerator.prepare returned")
-
-
-def _warn_of_setup(prepared: internals.Prepared, module: nn.Module, local: LocalSteps) -> None:
-    """Warn of a setup that defeats local steps or their resume.
-
-    The cases are a loader that dispatches batches between replicas, trainable parameters in another prepared model, and
-    an optimizer that has already taken steps.
-    """
-    if local.group_spans_replicas:
-        checks.warn_of_dispatching(prepared.loaders, _WITHOUT_DISPATCHING)
-
-    synchronized = set(module.parameters())
-    if any(
-        weight.requires_grad and weight not in synchronized
-        for model in prepared.models
-        for weight in model.parameters()
-    ):
-        log.warning(
-            "another prepared model has trainable parameters, which local steps do not synchronize, and which DDP "
-            "all-reduces in every step: prepare one module that contains all models"
-        )
-
-    if any(state.get("step", 0) for optimizer in prepared.optimizers for state in optimizer.state.values()):
-        log.warning(
-            "the optimizer has already taken steps. To resume local steps from a checkpoint, call "
-            "accelerator.load_state after use_local_steps"
-        )

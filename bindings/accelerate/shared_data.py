@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import logging
 import sys
 from collections.abc import Callable, Generator, Iterator
 from itertools import islice
@@ -17,8 +16,6 @@ from kvstore.bindings.frameworks.patches import require_version
 from kvstore.bindings.torch.local_steps.data.passes import END_OF_PASS
 from kvstore.bindings.torch.local_steps.data.shared_loader import DataSettings, SharedLoader, loader_like, passes_of
 from kvstore.errors import ConfigError
-
-log = logging.getLogger("kvstore")
 
 _RATE_CHANGES = 3
 """A learning rate that changes in this many consecutive steps is taken to be scheduled by steps, not epochs."""
@@ -46,8 +43,7 @@ class JobLoader:
         self._passes = passes_of(shared)
 
         # `_has_taken_last_step`: the job's last optimizer step is done. `_has_finished`: no further `finish` is due.
-        # `_has_backward`: the script has begun its first backward pass.
-        self._has_finished = self._has_taken_last_step = self._has_backward = False
+        self._has_finished = self._has_taken_last_step = False
         self._rates: list[float] = []
         """The learning rates of the first steps, for `_check_schedule`."""
         self._script_accumulation_steps: int = accelerator.gradient_accumulation_steps
@@ -102,15 +98,6 @@ class JobLoader:
             self.finish_at_last_step()
         return END_OF_PASS
 
-    def before_backward(self, loss: Any) -> None:
-        """Before the script's first backward pass, check whether its loop reads batches ahead.
-
-        Later calls do nothing, and `loss` is not used.
-        """
-        if not self._has_backward:
-            self._has_backward = True
-            self._passes.before_first_backward()
-
     def after_step(self, optimizer: Any) -> None:
         """Check the learning-rate schedule in the first steps, and merge the replicas after the job's last step.
 
@@ -138,10 +125,7 @@ class JobLoader:
         self._has_finished = not finishes_again
 
     def _check_schedule(self, group: dict[str, Any]) -> None:
-        """Record the learning rate of `group`, and warn if it follows a schedule of steps that the job does not set.
-
-        It is only a warning, because a schedule that does not depend on the run's length is right as it is.
-        """
+        """Record the rate of `group`, and raise ConfigError for a schedule of steps that the job does not set."""
         self._rates.append(float(group["lr"]) if "initial_lr" in group else 0.0)  # Schedulers add that entry.
 
         local = self._cycle.local
@@ -149,8 +133,8 @@ class JobLoader:
         ends_with_job = passes.drives_schedule or passes.has_announced_true_length or not self._shared.ends_by_data
         has_other_machines = local.num_replicas > 1 and not local.group_spans_replicas
         if len(set(self._rates)) > _RATE_CHANGES and has_other_machines and not ends_with_job:
-            log.warning(
-                "the job does not set this learning-rate schedule, which may therefore not end with the data: create "
+            raise ConfigError(
+                "the job does not set this learning-rate schedule, which would therefore not end with the data: create "
                 "the scheduler before share_data, and pass it to accelerator.prepare or as share_data(scheduler=...)"
             )
 

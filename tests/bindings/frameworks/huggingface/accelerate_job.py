@@ -1,9 +1,7 @@
 """Checks of the binding for accelerate. Each of two ranks runs this program."""
 
 import math
-import os
 import re
-from unittest import mock
 
 import accelerate
 import pytest
@@ -133,9 +131,7 @@ def check_a_save_by_the_main_process_alone_resumes_with_a_warning():
         training = Training(method)
         training.run()
         if dist.get_rank() == 0:
-            with warnings_logged() as messages, mock.patch("kvstore.bindings.accelerate.extension._SAVE_TIMEOUT", 0):
-                training.accelerator.save_state(f"main{number}")
-            assert method == "local" or "main0 lacks the error feedback of other ranks" in messages[0]
+            training.accelerator.save_state(f"main{number}")
         dist.barrier()
         resumed = Training(method)
         with warnings_logged() as messages:
@@ -208,16 +204,13 @@ def check_only_weights_that_differ_are_sent_at_the_start():
         accelerator.free_memory()
 
 
-def check_a_broadcast_of_the_whole_model_is_reported_and_not_repeated():
+def check_a_broadcast_of_the_whole_model_is_not_repeated():
     accelerator, model = Accelerator(cpu=True), Adapted(dist.get_rank())
     with sends_base(1):
         ddp, _ = adapted_training(accelerator, model)
     with pytest.raises(ConfigError, match=r"skip_initial_broadcast before accelerator\.prepare"):
         skip_initial_broadcast(accelerator)
-    small_limit = mock.patch("kvstore.bindings.accelerate.checks._SMALL_MODEL_BYTES", 1000)
-    with warnings_logged() as messages, small_limit, mock.patch.dict(os.environ, LOCAL_WORLD_SIZE="1"):
-        compress_gradients(accelerator, ddp)
-    assert ("has broadcast all 1 MB" in "".join(messages)) == accelerator.is_main_process
+    compress_gradients(accelerator, ddp)
     with sends_base(0):
         adapted_training(accelerator, later := Adapted(dist.get_rank()))
     assert differing(later) == []
@@ -231,11 +224,7 @@ def check_mistakes_are_reported():
         use_local_steps(plain.accelerator, plain.model, plain.optimizer.optimizer)
     with pytest.raises(ParameterError, match="no setting 'outer_rate'; available, closest first: outer_lr"):
         use_local_steps(plain.accelerator, plain.model, plain.optimizer, outer_rate=1)
-    plain.run()
-    plain.accelerator.prepare(torch.nn.Linear(1, 1))
-    with warnings_logged() as messages:
-        use_local_steps(plain.accelerator, plain.model, plain.optimizer, **LOCAL)
-    assert all(text in "".join(messages) for text in ("load_state after use_local_steps", "another prepared model"))
+    use_local_steps(plain.accelerator, plain.model, plain.optimizer, **LOCAL)
     with pytest.raises(ConfigError, match="uses local steps already"):
         use_local_steps(plain.accelerator, plain.model, plain.optimizer, **LOCAL)
     with pytest.raises(ConfigError, match="remove compress_gradients"):

@@ -1,6 +1,5 @@
 """The binding for accelerate in this process: alone, and as the one worker of a job of threads."""
 
-import atexit
 import copy
 import gc
 import itertools
@@ -227,24 +226,20 @@ def test_the_store_takes_periodic_checkpoints_after_local_steps_are_closed(in_jo
     assert latest_whole(tmp_path)
 
 
-@pytest.mark.parametrize("finishes", [False, True])
-def test_a_script_that_exits_without_finish_is_warned(in_job, finishes, caplog):
-    with mock.patch.object(atexit, "register", wraps=atexit.register) as register:
-        script = in_job()
-    script.step()
-    if finishes:
-        script.local.finish()
-    (at_exit,) = register.call_args.args
-    at_exit()
-    assert ("the replicas' models may differ: call finish()" in caplog.text) != finishes
+def test_shared_data_is_refused_after_a_checkpoint_that_was_loaded_too_early(accelerator, make_job, request):
+    from kvstore.bindings.accelerate import use_local_steps
 
+    request.addfinalizer(accelerator.free_memory)
+    model = torch.nn.Linear(1, 1)
+    model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
+    accelerator.backward(model(torch.ones(1)).sum())
+    optimizer.step()
 
-def test_processes_without_a_group_are_told_that_they_get_the_same_batches(accelerator, monkeypatch, caplog):
-    from kvstore.bindings.accelerate.checks import check_local_steps
-
-    monkeypatch.setenv("WORLD_SIZE", "2")
-    check_local_steps(accelerator, torch.nn.Linear(1, 1), None)
-    assert "the processes have no process group, so all get the same batches" in caplog.text
+    local = use_local_steps(accelerator, model, optimizer, kvstore=make_job().stores[0])
+    with pytest.raises(ConfigError, match=r"call accelerator\.load_state after share_data"):
+        local.share_data(torch.utils.data.DataLoader(range(10)), epochs=1)
+    optimizer.state.clear()
+    assert local.share_data(torch.utils.data.DataLoader(range(10)), epochs=1).total_steps == 10
 
 
 def test_swapped_arguments_are_refused(accelerator):

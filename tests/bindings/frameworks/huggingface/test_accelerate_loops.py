@@ -102,13 +102,3 @@ def test_a_loop_may_accumulate_without_the_accelerator(start):
 def test_only_the_accumulation_of_the_accelerator_can_be_divided(start):
     with pytest.raises(ParameterError, match="accumulation_steps: got 2, expected the accelerator's"):
         start(epochs=1, accumulation_steps=2, divide_accumulation=True)
-
-
-@pytest.mark.parametrize("min_workers", [0, 1])
-def test_a_loop_that_reads_ahead_is_warned_if_the_length_may_not_hold(start, min_workers, caplog):
-    script, loader = start({"min_workers": min_workers}, epochs=1, accumulation_steps=2)
-    batches = iter(loader)
-    for _ in range(len(loader) // 2):
-        next(batches), next(batches)
-        script.step()
-    assert caplog.text.count("this loop reads its batches ahead") == min_workers

@@ -108,7 +108,7 @@ def test_a_directory_that_does_not_tell_its_step_is_ignored_with_advice(lose, tm
     script = lose()()
     interrupt_save(tmp_path / "step_13", written=0)
     script.accelerator.load_state(tmp_path / "step_13")
-    assert "step_13 may end before the job does: in that case move that checkpoint" in caplog.text
+    assert "If the script counts its steps from that name, move that checkpoint" in caplog.text
     assert len(script.train(script.loader)) == STEPS - 8
 
 
