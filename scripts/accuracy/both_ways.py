@@ -119,11 +119,11 @@ def work(task: Task, method: str, compression: Any, seed: int) -> dict[str, floa
     torch.manual_seed(seed)
     model, rate = task.model(), task.rates[method]
     with kvstore.create("dist_sync") as store:
-        after_step: Callable[[], None] = lambda: None  # noqa: E731
+        local = None
         optimizer: Any
         if method == "local steps":
             optimizer = torch.optim.AdamW(model.parameters(), rate)
-            after_step = LocalSteps(model, LOCAL_EVERY, store, compression, optimizer=optimizer).step
+            local = LocalSteps(model, LOCAL_EVERY, store, compression, optimizer=optimizer)
         else:
             parameters = model.parameters()
             inner = (
@@ -135,8 +135,11 @@ def work(task: Task, method: str, compression: Any, seed: int) -> dict[str, floa
             optimizer.zero_grad()
             cross_entropy(model(inputs[batch]).flatten(0, -2), targets[batch].flatten()).backward()
             optimizer.step()
-            after_step()
+            if local is not None:
+                local.step()
             schedule.step()
+        if local is not None:
+            local.finish()
         moved = store.stats()["total"]
     with torch.no_grad():
         logits, wanted = model(test_inputs).flatten(0, -2), test_targets.flatten()

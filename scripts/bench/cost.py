@@ -57,10 +57,12 @@ def outer_settings(merge: str) -> dict[str, Any]:
 
 def array_round(way: str, store: Any, arrays: dict[str, Any], merge: str) -> Callable[[], object]:
     import kvstore
+    from kvstore.local_steps.unmerged import cancel_check
 
     keys, values = list(arrays), list(arrays.values())
     if way == "LocalSteps":
         local = kvstore.LocalSteps(store, arrays, **outer_settings(merge))
+        cancel_check()  # The benchmark keeps no model, so it needs no `finish`.
 
         def train() -> None:
             for value in values:

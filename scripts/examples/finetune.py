@@ -124,7 +124,6 @@ def main(
     local = LocalSteps(model, optimizer=optimizer, ddp=ddp, sync_every=sync_every, delay="auto")
 
     # 2. Each machine gets other samples. One that joins or resumes continues at the job's step and learning rate.
-    # `scheduler` also puts its optimizer into checkpoints. Without one, call `local.register_state(optimizer)`.
     loader = local.share_data(torch.utils.data.DataLoader(data, batch), steps=steps, scheduler=schedule)
     local.add_interval(EVALUATE_EVERY)  # a slower machine may skip other steps
 

@@ -25,7 +25,6 @@ loader = torch.utils.data.DataLoader(train, batch_size=32, sampler=sampler)
 net = torch.nn.Sequential(torch.nn.Linear(64, 128), torch.nn.ReLU(), torch.nn.Linear(128, 10))
 inner = torch.optim.AdamW(net.parameters(), lr=0.003)
 local = LocalSteps(net, optimizer=inner, sync_every="auto", kvstore=kv)
-local.register_state(inner)  # included in checkpoints
 
 for epoch in range(local.steps // len(loader), epochs):
     sampler.set_epoch(epoch)

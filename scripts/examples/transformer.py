@@ -53,7 +53,7 @@ net = Transformer()
 inner = torch.optim.AdamW(net.parameters())
 schedule = torch.optim.lr_scheduler.OneCycleLR(inner, max_lr=0.005, total_steps=steps)
 local = LocalSteps(net, optimizer=inner, sync_every="auto")
-local.register_state(inner, schedule)  # included in checkpoints
+local.register_state(schedule)  # included in checkpoints
 kv = local.kvstore
 
 torch.manual_seed(kv.rank)  # each worker samples different batches

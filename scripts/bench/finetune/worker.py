@@ -20,6 +20,7 @@ from safetensors.torch import load_file
 
 import kvstore
 from kvstore.bindings.torch import DistributedOptimizer, LocalSteps
+from kvstore.local_steps.unmerged import cancel_check
 from scripts.bench.finetune.results import ALONE, WITH_WORKER_BATCH, Settings
 from scripts.bench.network import FIRST
 from scripts.bench.systems import wrap_in_ddp
@@ -53,6 +54,7 @@ class Worker:
             every = options["sync_every"]
             # With fragments, some round would always be in flight, and the clock could not stop for an evaluation.
             self._local = LocalSteps(self._model, every, optimizer=self._optimizer, delay="auto", fragments=1)
+            cancel_check()  # The benchmark evaluates the global weights and keeps no model, so it needs no `finish`.
         elif self._system not in ALONE:
             dist.init_process_group("gloo", f"tcp://{FIRST}:29500", rank=self._rank, world_size=self._workers)
             self._wrapped = wrap_in_ddp(self._model, self._system, options["rank"], skip_warm_up=timing_only)

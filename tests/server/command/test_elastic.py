@@ -30,6 +30,7 @@ with kvstore.create("dist_sync") as kv:
         local.step(weights)
         if local.steps % 2 == 0:
             print("step", local.steps, "weight", weights["w"][0], "with", *kv.workers, end=".\\n")
+    local.state_dict()  # it may exit without `finish` once it has taken its state
 """
 
 

@@ -38,6 +38,7 @@ with kvstore.create("dist_sync") as kv:
         local.step(weights)
         if local.steps % 2 == 0:
             print(f"step {local.steps} with {len(kv.workers)} workers\\n", end="")
+    local.state_dict()  # it may exit without `finish` once it has taken its state
 """
 
 

@@ -30,6 +30,7 @@ def train_60_steps(dies: int) -> list[Any]:
         for array in weights.values():
             array += 1
         local.step(weights)
+    local.finish(weights)
     return [kv.rank, first, kv.round, *(float(array.mean()) for array in weights.values())]
 
 

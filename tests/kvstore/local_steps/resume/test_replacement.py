@@ -26,6 +26,7 @@ def replace_with_another_interval():
         elif local.steps == 10 and not kv.replaces:
             os.kill(os.getpid(), 9)
         local.step(weights)
+    local.finish(weights)
     return [refusal and refusal[:2], kv.round]
 
 

@@ -65,6 +65,7 @@ with kvstore.create("dist_sync") as kv:
     local = kvstore.LocalSteps(kv, weights, sync_every=3, compression_params=None, outer_lr=1.0, outer_momentum=0.0)
     if local.steps:
         tell("resumed", [local.steps, float(weights["w"][0])])
+        local.state_dict()  # it may exit without `finish` once it has taken its state
     else:
         for _ in range(10):
             weights["w"] += 1

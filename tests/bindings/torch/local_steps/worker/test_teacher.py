@@ -274,13 +274,13 @@ def test_a_half_precision_teacher_counts_however_little_it_has_moved():
     assert tracker.find() == ["weight"]
 
 
-def test_version_1_of_the_saved_state_loads_and_others_are_refused(caplog):
+def test_version_1_of_the_saved_state_loads_and_others_are_refused():
     teacher = nn.Linear(2, 1).requires_grad_(False)
     frozen = FrozenState(modified.ModifiedFrozen(dict(teacher.named_parameters()), list), teacher)
     state = deserialize(Path(__file__).with_name("frozen_state_v1.safetensors").read_bytes())
-    frozen.load_state_dict(state)
+    with pytest.raises(CheckpointError, match="such as 'gone', are not loaded"):
+        frozen.load_state_dict(state)
     assert teacher.weight.tolist() == [[1, 2]] and frozen.notes == {"settled": ["weight"]}
-    assert "such as 'gone', are not loaded" in caplog.text
     with pytest.raises(CheckpointError, match="version 2"):
         frozen.load_state_dict(state | {"version": 2})
 
@@ -429,12 +429,12 @@ def test_a_teacher_in_half_precision_may_move_in_other_rounds_on_each_rank(make_
     assert first == second == pytest.approx((network()[0].bias * 1.02**3).tolist(), rel=0.02)
 
 
-def test_a_saved_shape_is_given_to_buffers_but_not_to_parameters(caplog):
+def test_a_saved_shape_is_given_to_buffers_but_not_to_parameters():
     tensors = {"queue": torch.zeros(1), "weight": nn.Parameter(torch.zeros(1), requires_grad=False)}
     frozen = FrozenState(modified.ModifiedFrozen(tensors, list), None)
-    frozen.load_state_dict({"version": 1, "notes": {}, "tensors": [(name, torch.ones(2)) for name in tensors]})
+    with pytest.raises(CheckpointError, match="such as 'weight', are not loaded"):
+        frozen.load_state_dict({"version": 1, "notes": {}, "tensors": [(name, torch.ones(2)) for name in tensors]})
     assert [tensor.tolist() for tensor in tensors.values()] == [[1, 1], [0]]
-    assert "such as 'weight', are not loaded" in caplog.text
 
 
 def test_a_new_parameter_and_any_change_of_an_integer_count_as_modified():
