@@ -413,9 +413,6 @@ def refuse_misspelled_variables(environment: Mapping[str, str]) -> None:
         log.debug("%s is not a known variable and is ignored", name)
 
 
-refuse_snapshot_variables = refuse_misspelled_variables
-
-
 def _check(config: Config, gossip: bool) -> None:
     """Raise ParameterError if settings contradict each other, or are invalid in ways that their types allow.
 

@@ -61,7 +61,8 @@ def needs_process_group(case):
 def train_in_threads(case, folder, resumes):
     """Run a job whose scheduler, server and workers are threads, with the settings that a launcher would give it."""
     path = str(folder / "checkpoint")
-    start = find_starting_point(path * (case.way == "periodic"), path * (case.way == "resume" and resumes))
+    is_named = resumes and case.way in ("periodic", "resume")  # the resumed script has other initial weights
+    start = find_starting_point(path * (case.way == "periodic"), path * is_named)
     every = SAVE // SYNC_EVERY + 1 if case.binding.endswith("local_steps") else SAVE  # due only once
     settings = {"checkpoint_dir": start.directory, "checkpoint_every": every, "resume": start.resume}
     job = Job()

@@ -122,7 +122,7 @@ class KeyCreator:
         return {key.key: dtypes[key] for key in floats if key.dtype != dtypes[key]}
 
     def _observe_initial(self, values: Mapping[DistKey, Any]) -> bool:
-        """Show the script's values for new keys to `InitialWeights` if they may be weights. Return whether it took any."""
+        """Show `InitialWeights` the values of new keys that may be weights, and return whether it took any."""
         if (initial := self._checkpoints.initial_weights) is None:
             return False
 

@@ -1,7 +1,7 @@
 """Activates `launch --local-steps` in each Python process of a worker's command, through PYTHONPATH.
 
-Many of those processes never train, and some may run under another Python. So gradkv is imported only after the Trainer,
-a model of transformers or `datasets` has been.
+Many of those processes never train, and some may run under another Python. So gradkv is imported only after the
+Trainer, a model of transformers or `datasets` has been.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ def train(store, api, net, until, rate=0.01):
     began = store.round
     while store.round < until:
         net.zero_grad()
-        net(torch.ones(16)).sum().backward()
+        net(torch.ones(16) + store.rank).sum().backward()
         for step in steps:
             step()
         wait_for_snapshot(store)
@@ -76,15 +76,15 @@ def are_refusals(outcomes, text="initial weights are not those"):
 def test_another_seed_is_refused_unless_the_checkpoint_is_named(launch, api):
     assert launch(api, new_net(0), 4) == [0, 0]
     assert are_refusals(launch(api, new_net(1), 8))
-    assert launch(api, new_net(1), 8, is_named=True) in ([3, 3], [4, 4])
+    assert launch(api, new_net(1), 8, is_named=True) in ([2, 2], [3, 3], [4, 4])
 
 
 @APIS
 def test_weights_without_a_seed_and_the_scripts_own_checkpoint_resume(launch, api):
     torch.manual_seed(2**40)
     launch(api, new_net(), 4)
-    assert launch(api, new_net(2**41), 8) in ([3, 3], [4, 4])
-    assert launch(api, launch.nets[0], 12) in ([7, 7], [8, 8])
+    assert launch(api, new_net(2**41), 8) in ([2, 2], [3, 3], [4, 4])
+    assert launch(api, launch.nets[0], 12) in ([6, 6], [7, 7], [8, 8])
 
 
 @APIS

@@ -120,6 +120,8 @@ def test_another_rate_is_refused_on_a_resume(resumed):
 
 def test_a_worker_with_another_rate_than_the_first_to_step_is_refused(make_job):
     runs = make_job(2).parallel(lambda store: Run(store, rate=1 + store.rank))
+    for run in runs:
+        next(iter(run.loader))
     runs[0].local.step()
     with pytest.raises(MismatchError, match=r"optimizer of worker 1 differs .* lr=2, not 1.*KVSTORE_ALLOW_MISMATCH"):
         runs[1].local.step()

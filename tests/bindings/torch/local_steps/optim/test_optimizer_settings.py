@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.checkpoint.finished import mark_finished
 from kvstore.checkpoint.periodic import latest_whole, named, resume_text
-from kvstore.errors import MismatchError, ParameterError
+from kvstore.errors import CheckpointError, MismatchError, ParameterError
 from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -117,6 +117,9 @@ def test_an_intended_difference_stays_and_is_named(job, caplog, monkeypatch):
 @pytest.mark.parametrize("kind", [other_package.AdamW, torch.optim.NAdam])
 def test_another_optimizer_starts_without_state_and_with_its_own_rate(job, caplog, kind):
     job().parallel(lambda store: Script(store).train(10))
+    for error in job().errors(lambda store: Script(store, 0.03, kind)):
+        assert isinstance(error, CheckpointError) and "--resume" in str(error)
+    caplog.set_level("INFO", "kvstore")
     for script in job(is_named=True).parallel(lambda store: Script(store, 0.03, kind).train()):
         script.assert_settings(0.03)
         assert min(script.seen) > 0
@@ -141,7 +144,7 @@ def test_a_finished_job_refuses_other_settings_unless_its_checkpoint_is_named(jo
     job(1).parallel(lambda store: Script(store).train(STEPS - 2))
     mark_finished(tmp_path, [latest_whole(tmp_path).job])
     [error] = job(1).errors(lambda store: Script(store, rate=0.03).train())
-    assert isinstance(error, MismatchError) and "lr=0.03, not 0.01. That training has finished" in str(error)
+    assert isinstance(error, MismatchError) and re.search("lr=0.03, not 0.01.*That training has finished", str(error))
     [extended] = job(1, is_named=True).parallel(lambda store: Script(store, rate=0.03, steps=2 * STEPS).train())
     extended.assert_settings(0.03)
 
