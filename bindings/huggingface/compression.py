@@ -127,12 +127,14 @@ class CompressionCallback(CommunicationCallback[Compressor]):
             schedulers=[trainer.lr_scheduler],
         )
 
-        # `start` returns False in a single process, where the callback then does nothing.
-        if self._cycle.start(training):
-            stand_in_for_ddp(run, trainer.accelerator, trainer.model_wrapped, self._cycle)
+        # `attach` returns False in a single process, where the callback then does nothing.
+        if self._cycle.attach(training.model, training.remedy):
+            # Runs of different lengths also differ in the schedules that `start` compares, so name that cause first.
             self._cycle.expect_run(
                 state.global_step, state.max_steps, args.gradient_accumulation_steps, self._shards_data()
             )
+            self._cycle.start(training)
+            stand_in_for_ddp(run, trainer.accelerator, trainer.model_wrapped, self._cycle)
             if run.resumed_from is not None:
                 self._cycle.restore(run.resumed_from, state.global_step, strict=True)
 

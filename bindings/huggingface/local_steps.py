@@ -52,8 +52,8 @@ from kvstore.local_steps.settings import FixedSettings, Interface, Interval, set
 
 log = logging.getLogger("kvstore")
 
-_HYPERPARAMETERS = ("lr_scheduler_type", "warmup_steps", "warmup_ratio", "max_grad_norm", "label_smoothing_factor")
-"""The fields of `TrainingArguments` that are compared between machines. A difference gets a warning."""
+_HYPERPARAMETERS = ("lr_scheduler_type", "max_grad_norm", "label_smoothing_factor")
+"""The fields of `TrainingArguments` that are compared between machines. A difference is refused."""
 _OPTIMIZER_ARGUMENTS = ("learning_rate", "weight_decay", "adam_beta1", "adam_beta2")
 """The optimizer's fields of `TrainingArguments`, which are compared too.
 
@@ -262,7 +262,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         else:
             self._register_buffers(args, model)
 
-        # The machines compare these values, and warn of differences.
+        # The machines compare these values, and refuse differences.
         self._cycle.handle.add_hyperparameters({name: getattr(args, name, None) for name in _HYPERPARAMETERS})
         self._cycle.handle.add_hyperparameters(
             {f"args.{name}": getattr(args, name, None) for name in _OPTIMIZER_ARGUMENTS}

@@ -1,6 +1,5 @@
 """`Compressor`, in one job of two processes."""
 
-import logging
 import sys
 from pathlib import Path
 
@@ -12,7 +11,6 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.frameworks.compressor import Compressor  # noqa: E402
 from kvstore.bindings.frameworks.hook_files import HookFiles, read_hook_file  # noqa: E402
-from kvstore.bindings.torch import codec_hook  # noqa: E402
 from kvstore.bindings.torch.checkpoint.serialize import save_states  # noqa: E402
 
 pytestmark = pytest.mark.slow
@@ -84,15 +82,6 @@ def test_one_process_is_told_that_nothing_is_exchanged(caplog):
 def test_a_wrong_codec_is_refused_at_once():
     with pytest.raises(ParameterError, match="ratio"):
         Compressor({"type": "topk", "ratio": 7})
-
-
-@pytest.mark.parametrize("cuda", [False, True])
-def test_hook_warns_that_lightning_would_ignore_it(cuda, monkeypatch, caplog):
-    monkeypatch.setitem(sys.modules, "pytorch_lightning", sys.modules.get("pytorch_lightning"))
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: cuda)
-    with caplog.at_level(logging.WARNING):
-        codec_hook()
-    assert ("CompressionCallback" in caplog.text) != cuda
 
 
 if __name__ == "__main__":

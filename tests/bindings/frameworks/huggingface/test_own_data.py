@@ -7,7 +7,7 @@ from importlib.util import find_spec
 import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from kvstore.errors import JoinError, NotSupportedError
+from kvstore.errors import JoinError, MismatchError, NotSupportedError
 from tests.bindings.frameworks.huggingface.test_callback import torch
 from tests.kvstore.conftest import wait_for_snapshot
 
@@ -95,12 +95,14 @@ def test_a_resume_reads_the_rest_of_the_data(step, options, site, resumed_job, h
         assert trainer.read == uninterrupted(site(**options), step)
 
 
-def test_a_trainer_that_cannot_skip_its_data_resumes_only_with_ignore_data_skip(site, resumed_job, monkeypatch):
+def test_a_trainer_that_cannot_skip_its_data_resumes_only_with_ignore_data_skip(
+    site, resumed_job, make_job, monkeypatch
+):
     monkeypatch.setattr("kvstore.bindings.huggingface.internals.TrainerRun.around_epoch", lambda *_: False)
-    (store,) = resumed_job(6).stores
+    job = resumed_job(6)
     with pytest.raises(NotSupportedError, match=r"continues at step 6, .* only read its data from step 0"):
-        site(store).train()
-    assert site(store, ignore_data_skip=True).train().global_step == 12
+        site(job.stores[0]).train()
+    assert site(make_job(resume=job.config.resume).stores[0], ignore_data_skip=True).train().global_step == 12
 
 
 @pytest.fixture
@@ -128,11 +130,19 @@ def test_the_data_follows_the_checkpoint_that_the_job_takes(checkpoints, step, s
 
 
 @pytest.mark.parametrize("max_steps", [-1, 4])
-def test_sites_of_unequal_size_are_told_to_set_max_steps(max_steps, site, make_job, caplog):
+def test_sites_of_unequal_size_are_told_to_set_max_steps(max_steps, site, make_job):
     job, options = make_job(2), {"num_train_epochs": 1, "max_steps": max_steps, "lr_scheduler_type": "constant"}
     trainers = [site(job.stores[0], **options), site(job.stores[1], ROWS[:4], **options)]
-    job.parallel(lambda store: trainers[store.rank].train())
-    assert ("set the same max_steps on all machines" in caplog.text) == (max_steps < 0)
+
+    def train(store):
+        with store:  # so that the other worker does not wait for one that was refused
+            trainers[store.rank].train()
+
+    errors = job.errors(train)
+    if max_steps < 0:
+        assert any(isinstance(error, MismatchError) and "set the same max_steps" in str(error) for error in errors)
+    else:
+        assert errors == [None, None]
 
 
 def test_a_resume_with_more_epochs_is_no_difference(site, resumed_job, caplog):
