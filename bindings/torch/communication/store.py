@@ -302,7 +302,7 @@ class BindingKeys:
         """Push the gradients, wait, and return the results by name. Names in `sparse` get a `RowSparse`."""
         values = self.exchange_rows_async(gradients, sparse, flags=flags).wait()
         for piggyback in reversed(self._with_statistics(flags)):
-            piggyback.table[:] = values.pop().numpy()
+            piggyback.table[:] = values.pop().tolist()
         self.after_round(flags)
         return dict(zip(gradients, values, strict=True))
 
@@ -501,8 +501,10 @@ def open_store(kvstore: Store, *, for_sums: bool = False) -> KVStore:
             "optimizer, such as 'sgd', or a 'dist_sync' store"
         )
 
+    # With a process group, DDP may average the gradients before a single-process store gets them.
+    has_group = torch.distributed.is_available() and torch.distributed.is_initialized()
     is_beside_job = isinstance(kvstore, KVStore) and _joined_store() is not None
-    if not name.startswith("dist_") and not is_beside_job and (workers := _workers_of_job()) > 1:
+    if not name.startswith("dist_") and not is_beside_job and (workers := _workers_of_job(has_group)) > 1:
         raise ConfigError(
             f"with a {name!r} store, each of this job's {workers} workers would train a model of its own: pass "
             f"kvstore='dist_sync'. If that is intended, first join the job with kvstore.create('dist_sync'), and then "
@@ -517,25 +519,29 @@ def open_store(kvstore: Store, *, for_sums: bool = False) -> KVStore:
     return store
 
 
-def default_store() -> Store:
-    """Return the store of the job that this process belongs to, or its name. Outside a job, return "device"."""
-    return _joined_store() or ("dist_sync" if _workers_of_job() else "device")
+def default_store(model: object) -> Store:
+    """Return the store of the job that this process belongs to, or its name.
+
+    The result is "device" outside a job, and for a `model` whose gradients DDP averages under torchrun or Slurm.
+    """
+    if (store := _joined_store()) is not None:
+        return store
+    return "dist_sync" if _workers_of_job(isinstance(model, torch.nn.parallel.DistributedDataParallel)) else "device"
 
 
 def _joined_store() -> KVStore | None:
     return next((store for name in STORES if (store := joined(name)) is not None), None)
 
 
-def _workers_of_job() -> int:
+def _workers_of_job(uses_process_group: bool) -> int:
     """Return the number of workers that a launcher has started together with this process, or 0 outside a job.
 
-    Under torchrun or Slurm, a single process is no job, and neither are processes that have a process group instead.
+    Under torchrun or Slurm, a single process is no job, and neither are processes that train together through
+    their process group.
     """
     if (workers := os.environ.get("DMLC_NUM_WORKER", "")).isdecimal():
         return int(workers)
-    if torch.distributed.is_available() and torch.distributed.is_initialized():
-        return 0
-    adapter = find_adapter(os.environ)
+    adapter = None if uses_process_group else find_adapter(os.environ)
     return adapter.place.workers if adapter is not None and adapter.place.workers > 1 else 0
 
 

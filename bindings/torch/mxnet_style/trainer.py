@@ -143,7 +143,7 @@ class Trainer:
             raise refused("update_on_kvstore", update_on_kvstore, allowed)
 
         self._check_codec(compression_params)
-        store = open_store(default_store() if kvstore is None else kvstore, for_sums=self.optimizer is not None)
+        store = open_store(default_store(params) if kvstore is None else kvstore, for_sums=self.optimizer is not None)
         check_settings(
             store,
             "Trainer",

@@ -110,6 +110,7 @@ def test_rows_are_exact_beside_compressed_layers_also_in_a_second_binding(make_j
 
 @pytest.mark.parametrize("declared", [False, True])
 def test_the_gradient_of_tied_weights_stays_dense(make_job, regression, caplog, declared):
+    caplog.set_level("DEBUG", "kvstore")
     """Adam would refuse a sparse one. In the last step only the embedding has a gradient."""
 
     def run(net, optimizer, rank):

@@ -345,7 +345,7 @@ def same_batches(step):
 
 
 @pytest.mark.parametrize(
-    ("gradients", "warns"),
+    ("gradients", "is_refused"),
     [
         (same_batches, True),
         (lambda step: [{name: step * each for name, each in own.items()} for own in same_batches(step)], True),
@@ -356,12 +356,13 @@ def same_batches(step):
     ],
     ids=["same batches", "zero at first", "own batches", "one dummy batch", "constant in time", "constant elements"],
 )
-def test_ranks_that_read_the_same_batches_are_warned_once(gradients, warns, caplog):
+def test_ranks_that_read_the_same_batches_are_refused(gradients, is_refused, monkeypatch):
+    monkeypatch.delenv("KVSTORE_ALLOW_SAME_BATCHES", raising=False)
     ranks = Ranks(3, {"type": "fp16"})
     for step in range(5):
-        ranks.mean(gradients(step))
-    found = [text for text in caplog.messages if "DistributedSampler" in text]
-    assert [text.startswith("workers 0, 2 sent identical updates") for text in found] == [True] * warns
+        errors = ranks.errors(gradients(step))
+    assert [str(error).startswith("workers 0, 2 sent identical updates") for error in errors] == [is_refused] * 3
+    assert any(errors) == is_refused
 
 
 def test_memory_is_flat_without_the_garbage_collector():

@@ -187,12 +187,13 @@ def test_a_mismatch_is_found_before_the_sum():
     assert [type(found) for found in Machines("aabb").errors(tensors)] == [MismatchError] * 4
 
 
-def test_the_same_batches_within_a_machine_are_noticed(caplog):
+def test_the_same_batches_within_a_machine_are_refused(monkeypatch):
+    monkeypatch.delenv("KVSTORE_ALLOW_SAME_BATCHES", raising=False)
     machines = Machines("aabb")
     for step in range(3):
         tensors = drawn(3, seed=step)
-        machines.mean([*tensors, tensors[2]])
-    assert sum("workers 2, 3 sent identical updates" in text for text in caplog.messages) == 1
+        errors = machines.errors([*tensors, tensors[2]])
+    assert ["workers 2, 3 sent identical updates" in str(error) for error in errors] == [True] * 4
 
 
 @pytest.mark.parametrize("streams", [False, True])
