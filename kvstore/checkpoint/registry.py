@@ -172,5 +172,3 @@ class Registry:
                 source,
                 len(self.unclaimed),
             )
-
-    warn_of_unclaimed = report_unclaimed

@@ -13,7 +13,6 @@ import contextlib
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from typing import Any
 from unittest import mock
 
@@ -71,9 +70,7 @@ class SimulatedJobs:
                     raise self._error
 
     def _start(self, settings: dict[str, Any]) -> None:
-        # A lost connection may cost a periodic checkpoint, or a worker's part of it. The model expects a whole one.
-        faults = replace(self._faults, disconnect=0.0) if "checkpoint_dir" in settings else self._faults
-        simulator = self.simulator = Simulator(self._seed, faults, tick=0.02, start=time.monotonic())
+        simulator = self.simulator = Simulator(self._seed, self._faults, tick=0.02, start=time.monotonic())
         config = read_config({}, role=Role.SCHEDULER, **settings)
         simulator.add("scheduler", Membership(config, config.job), SCHEDULER, wire=Wire(config.job, config.limits))
         for number in range(config.num_servers):

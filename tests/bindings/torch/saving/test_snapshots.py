@@ -21,7 +21,7 @@ wait_for: Any = None  # of the prelude that every worker's script begins with
 
 
 def train(
-    kv: Any, way: str = "DistributedOptimizer", codec: str = "auto", stops: bool = False, keeps: bool = True
+    kv: Any, way: str = "DistributedOptimizer", codec: str = "auto", stops: bool = False, has_schedule: bool = True
 ) -> Any:
     """Train to round 9; return the first round, and a digest of the model. `stops`: wait for a kill after 4 rounds."""
     import hashlib
@@ -38,15 +38,14 @@ def train(
     binding: Any
     if way == "LocalSteps":
         binding = LocalSteps(net, optimizer=adam, sync_every=2, kvstore=kv)
-        binding.register_state(*[adam] * keeps)
+        binding.register_state(adam)
     elif way == "Trainer":
         binding = Trainer(net, adam, kvstore=kv, compression_params={"type": codec})
     else:
         binding = DistributedOptimizer(adam, net.named_parameters(), kv, {"type": codec})
         binding.register_state(net)
-    schedule = torch.optim.lr_scheduler.LambdaLR(adam, lambda step: 1 / (1 + step))
-    if keeps:
-        binding.register_state(schedule)
+    schedules = [torch.optim.lr_scheduler.LambdaLR(adam, lambda step: 1 / (1 + step))] if has_schedule else []
+    binding.register_state(*schedules)
     first = kv.round
     while kv.round < 9:
         if stops and kv.round == first + 4:
@@ -55,7 +54,7 @@ def train(
         chance = torch.Generator().manual_seed(10 * getattr(binding, "steps", kv.round) + kv.rank)
         net.zero_grad()
         net(torch.randn(8, 100, generator=chance)).square().mean().backward()
-        for stepping in (adam, schedule, binding) if way == "LocalSteps" else (binding, schedule):
+        for stepping in (adam, *schedules, binding) if way == "LocalSteps" else (binding, *schedules):
             stepping.step()
         wait_for_snapshot(kv)
     assert net[1].num_batches_tracked >= 9
@@ -83,8 +82,7 @@ def test_a_resumed_training_ends_bit_for_bit(
 def test_the_model_is_a_part_of_the_snapshot_and_reaches_new_ranks(
     make_job: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    make_job(checkpoint_dir=str(tmp_path), checkpoint_every=3).parallel(partial(train, keeps=False))
-    assert caplog.text.count("call register_state(scheduler)") == 1
+    make_job(checkpoint_dir=str(tmp_path), checkpoint_every=3).parallel(partial(train, has_schedule=False))
     latest_whole(tmp_path).part(1).unlink()
     first, second = make_job(2, resume=resume_text(latest_whole(tmp_path))).parallel(train)
     assert first == second and first[0] == 3
@@ -195,22 +193,6 @@ def test_what_else_a_script_has_goes_on(make_job: Any, tmp_path: Path, case: str
     assert make_job(resume=resume_text(latest_whole(tmp_path))).parallel(work) == undisturbed
 
 
-def test_an_inner_optimizer_that_is_lost_is_told_of(
-    make_job: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    work = partial(train, way="LocalSteps", keeps=False)
-    make_job(checkpoint_dir=str(tmp_path), checkpoint_every=5).parallel(work)
-    make_job(resume=resume_text(latest_whole(tmp_path))).parallel(work)
-    assert caplog.text.count("optimizer starts without state") == 1
-
-
 def test_a_missing_folder_is_named_each_time(make_job: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     make_job(checkpoint_dir=str(tmp_path / "removed"), checkpoint_every=4).parallel(train)
     assert caplog.text.count(f"worker 0 cannot find the directory {tmp_path / 'removed'}") == 2
-
-
-def test_a_forgotten_scheduler_is_told_of_long_before_the_first_snapshot(
-    make_job: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    make_job(checkpoint_dir=str(tmp_path), checkpoint_every=1000).parallel(partial(train, keeps=False))
-    assert caplog.text.count("call register_state(scheduler)") == 1

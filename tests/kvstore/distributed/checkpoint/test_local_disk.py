@@ -140,7 +140,7 @@ def test_a_worker_that_returns_after_the_job_has_resumed_finds_its_state(start):
 def test_a_worker_that_can_never_keep_its_state_fails_the_job(start, state):
     def work(store):
         with store:
-            train(store, 9)
+            train(store, 15)
 
     state.touch()
     other, error = start(2, {1}).errors(work)
