@@ -132,7 +132,7 @@ SMALL_SETTINGS = SETTINGS | {"chunk_elements": SMALL}
 
 
 @pytest.mark.parametrize("by_key", [False, True])
-@pytest.mark.parametrize(("codec", "most_bits"), [("2bit", 2.1), ("1bit", 1.3)])
+@pytest.mark.parametrize(("codec", "most_bits"), [("2bit", 2.1), ("1bit,bucket_size=1024", 1.3)])
 def test_small_keys_get_the_other_workers_pushes(make_job, codec, most_bits, by_key):
     def run(**settings):
         return make_job(2, 1, **SMALL_SETTINGS, **settings).parallel(lambda kv: train_small_keys(kv, codec, 5, by_key))
