@@ -70,9 +70,6 @@ def describe_identical(workers: Mapping[int, Fingerprints], is_refusal: bool = F
     )
 
 
-identical_batches_warning = describe_identical
-
-
 def may_be_identical(workers: Mapping[int, Fingerprints]) -> bool:
     """Return whether some ranks' fingerprints match so far, so that further rounds could show them to be identical."""
     return bool(_groups(workers, _match))

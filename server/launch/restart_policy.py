@@ -228,6 +228,9 @@ class RestartPolicy:
                 return self._service_lost(exit, job, "a worker that the job needs has failed: see its output")
             return self._service_lost(exit, job, "a lost worker cannot be replaced")
 
+        if exit.code == WRONG_SETTINGS and job.roster.has_started:
+            return StopJob("the scheduler has refused the job: see its error", self._plan.grace)
+
         # The scheduler also exits cleanly when it has given up on lost processes.
         if exit.code == 0:
             if not self._scheduler_gave_up(job.roster):

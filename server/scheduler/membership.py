@@ -49,6 +49,7 @@ class Membership:
         job: The job's id.
         started: Whether the rendezvous is over.
         finished: Whether the scheduler should exit.
+        has_refused_job: Whether the workers were dismissed because they train on identical batches.
         restart_reason: Why the launcher has to restart the whole job, or '' if it does not.
         launcher: The latest heartbeat of `gradkv launch`, or None under other launchers.
     """
@@ -63,6 +64,7 @@ class Membership:
 
         self.started = False
         self.finished = False
+        self.has_refused_job = False
         self.restart_reason = ""
         self.launcher: messages.LauncherHeartbeat | None = None
 
@@ -519,6 +521,7 @@ class Membership:
             return []
 
         log.error("%s", text)
+        self.has_refused_job = True
         return self._dismiss(workers, SlotEvent.LOSE, text, now)
 
     def _send_progress(self, now: float) -> list[Action]:

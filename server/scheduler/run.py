@@ -30,6 +30,9 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
+_REFUSED = 2
+"""The exit code for a refused job. As for wrong settings, the launcher then starts no replacement."""
+
 
 def run_scheduler(
     config: Config,
@@ -53,7 +56,7 @@ def run_scheduler(
 
     Returns:
         0 if the job is over, `MUST_RESTART` if all of it must be restarted, and 128 + n if signal n ended it early.
-        Without a launcher, a job that has failed gives 1.
+        Without a launcher, a job that has failed gives 1. One that was refused gives 2.
 
     Raises:
         ConfigError: The scheduler cannot listen on the address.
@@ -105,6 +108,8 @@ def run_scheduler(
                 loop.send(Send(STARTER, scheduler.status(LAST, time.monotonic())))
                 if journal_file is not None:
                     journal_file.remove()
+                if scheduler.has_refused_job:  # The workers of a short job have exited with 0 by now.
+                    return _REFUSED
                 if scheduler.failure and not is_supervised:
                     _log.error(
                         "%s. A process is lost if it fails, is unreachable, or ends without closing its store",
