@@ -80,7 +80,7 @@ class JobProgress:
     def begin_at_jobs_count(self) -> None:
         """Begin the run at the job's step and epoch, whatever Lightning has restored.
 
-        Without shared data, the first epoch skips the batches that precede that step.
+        Without shared data, a resumed run skips the batches of its epoch that precede that step.
         """
         self.take_over()
         internals.forget_restart(self._trainer)
@@ -88,7 +88,9 @@ class JobProgress:
         self._follow_last_step()
         internals.set_epoch(self._trainer, self._epoch(), is_in_epoch=False)
 
-        if self._loader is None and (steps_into_epoch := self._step % (steps_per_epoch(self._trainer) or math.inf)):
+        # A joiner has trained none of its batches, and its first step may not count.
+        steps_into_epoch = self._step % (steps_per_epoch(self._trainer) or math.inf)
+        if self._loader is None and steps_into_epoch and not self._local.kvstore.replaces:
             internals.skip_first_batches(self._patches, self._trainer, int(steps_into_epoch) * self._accumulation)
 
     def take_over(self) -> None:
