@@ -51,8 +51,8 @@ def test_any_number_of_peers(peers: int, links: dict[str, int]) -> None:
 
 def mix(rounds: int) -> list[Any]:
     kv: Any = kvstore.create("dist_gossip", c=1)
-    model = kv.init({"w": np.full(100, 5.0)})
-    model["w"] += kv.rank
+    model = kv.init({"w": np.full(100, 4.0)})
+    model["w"] += 1 + kv.rank
     while kv.round < rounds:
         kv.pushpull(model, out=model)
     final = kv.final_model("w")
