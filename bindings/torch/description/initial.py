@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from itertools import islice
 
+from kvstore.bindings.torch.description.optimizer import has_stepped
 from kvstore.bindings.torch.internals import is_pretrained
 from kvstore.bindings.torch.model.parameters import as_stored
 from kvstore.errors import MismatchError
@@ -28,7 +28,7 @@ def note_origin(
     """
     if (initial := store.checkpoints.initial_weights) is not None:
         initial.pretrained.update(key for key, tensor in tensors.items() if is_pretrained(tensor))
-        initial.script_resumes = script_resumes or any(map(_has_stepped, optimizers))
+        initial.script_resumes = script_resumes or any(map(has_stepped, optimizers))
 
 
 def check_resumed_start(
@@ -77,8 +77,3 @@ def _check_rates(store: KVStore, initial: InitialWeights, optimizer: Optimizer) 
             f"began, and the checkpoint would replace it. Create the optimizer with that rate, and set another in its "
             f"param_groups after resuming{NEW_TRAINING_ADVICE}"
         )
-
-
-def _has_stepped(optimizer: Optimizer) -> bool:
-    """Return whether the optimizer has the state of a step. Some, such as Adagrad, have state from the start."""
-    return any(state and state.get("step", 1) for state in islice(optimizer.state.values(), 1))

@@ -46,6 +46,11 @@ def has_other_class(part: Part, saved: Part) -> bool:
     return any(saved.settings.get(name, value) != value for name, value in part.settings.items() if _is_class(name))
 
 
+def has_stepped(optimizer: Optimizer) -> bool:
+    """Return whether the optimizer has the state of a step. Some, such as Adagrad, have state from the start."""
+    return any(state and state.get("step", 1) for state in islice(optimizer.state.values(), 1))
+
+
 def _is_class(name: str) -> bool:
     """Return whether the setting with this name holds an optimizer's class or kind."""
     return name.rpartition(": ")[2] in ("class", "kind")
@@ -99,7 +104,7 @@ class Hyperparameters:
         self._settings[f"{prefix}class"] = type(optimizer).__name__
         self._settings[f"{prefix}kind"] = kind_of(optimizer) if "." in kind_of(optimizer) else None
 
-        if any(state.get("step", 0) for state in islice(optimizer.state.values(), 1)):
+        if has_stepped(optimizer):
             return  # It has loaded a checkpoint, so the script's values are unknown.
 
         for number, group in enumerate(optimizer.param_groups[:_MAX_DESCRIBED_GROUPS]):

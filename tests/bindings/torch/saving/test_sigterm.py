@@ -45,7 +45,7 @@ def test_the_last_round_is_written_without_another_step(make_job, tmp_path, sche
     settings = {"scheduler_last": True, **schedule}
     job = make_job(2, 2, checkpoint_dir=str(tmp_path), checkpoint_every=NEVER, timings=timings_for(schedule))
     job.parallel(lambda store: Script(store, **settings).train(3 * EVERY - 1))
-    assert not list(tmp_path.iterdir())
+    assert not list(tmp_path.glob("round-*"))
     job.parallel(save)
     assert_resumes_at(make_job, tmp_path, 2 * EVERY, **settings)
 
@@ -114,7 +114,7 @@ def test_one_worker_has_the_others_write_their_files(make_job, tmp_path, rank):
     scripts[1 - rank].step()
     job.parallel(wait_for_snapshot)
     job.parallel(lambda store: scripts[store.rank].train(4 * EVERY + 1))
-    assert {file.name.split(".")[0] for file in tmp_path.iterdir()} == {"round-2"}
+    assert {file.name.split(".")[0] for file in tmp_path.glob("round-*")} == {"round-2"}
     assert_resumes_at(make_job, tmp_path, 2 * EVERY)
 
 
@@ -133,7 +133,7 @@ def test_a_store_that_pushes_in_every_step_takes_a_checkpoint_for_any_worker(mak
     for _ in range(5):
         job.parallel(step)
         job.parallel(wait_for_snapshot)
-    assert [file.name.split(".")[0] for file in tmp_path.iterdir()] == ["round-2"]
+    assert [file.name.split(".")[0] for file in tmp_path.glob("round-*")] == ["round-2"]
     assert latest_whole(tmp_path).read().arrays["w"]["value"].tolist() == [-4] * 4
 
 

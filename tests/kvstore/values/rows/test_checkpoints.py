@@ -84,8 +84,13 @@ def test_a_job_with_other_servers_loads_or_resumes_a_checkpoint(make_job, writte
 
     resume = resume_text(latest_whole(path)) if path.is_dir() else resume_text_of(SavedFile(path))
     kv = make_job(1, 1 if path.is_dir() else 3, resume=resume).stores[0]
-    start(kv, rate=9)  # the saved rate wins
+    start(kv)
     check_last_round(kv, tmp_path)
+
+    kv = make_job(resume=resume).stores[0]
+    start(kv, rate=9)  # a rate that the script has changed wins
+    train(kv, ROUNDS[2:])
+    assert column(kv.pull("own")) == [-8.5625, -0.1875, -1.6875]
 
 
 @pytest.mark.parametrize("name", ["saved.ckpt", "periodic"])
