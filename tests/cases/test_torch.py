@@ -67,7 +67,8 @@ def trained(kv: Any) -> dict[str, Any]:
 
     net, alone = new_net(kv.rank, 5, 9, 1), new_net(0, 5, 9, 1)
     together = train(net, Trainer(net, torch.optim.SGD, {"lr": 0.05}, kv), slice(kv.rank, None, 2))
-    return {"together": together, "alone": train(alone, Trainer(alone, torch.optim.SGD, {"lr": 0.05}), slice(None))}
+    reference = Trainer(alone, torch.optim.SGD, {"lr": 0.05}, kvstore.create("device"))
+    return {"together": together, "alone": train(alone, reference, slice(None))}
 
 
 def several(kv: Any) -> dict[str, Any]:
