@@ -6,6 +6,8 @@ booleans, which no optimizer or codec changes. There are two uses:
 - Integers with a row for each rank, which only that rank fills. The sum is then an all-gather. The row of a worker that
   did not count in the round is zero.
 - Booleans. Their sum is the logical or.
+
+A subclass with floats must define its key with `trainable=False`.
 """
 
 from __future__ import annotations
