@@ -8,7 +8,7 @@ from weakref import WeakKeyDictionary
 from torch import Tensor
 from torch.optim import Optimizer
 
-PREFIX = "outside_model."
+OUTSIDE = "outside_model."
 """The beginning of these tensors' names, which end with a number."""
 
 
@@ -46,6 +46,6 @@ class OutsideParameters:
             not_held = {(t.shape, t.element_size()) for t in in_model if t.requires_grad and id(t) not in held}
             for tensor in new:
                 if not any(shape == tensor.shape and size < tensor.element_size() for shape, size in not_held):
-                    self._found[id(tensor)] = f"{PREFIX}{len(self._found)}", tensor
+                    self._found[id(tensor)] = f"{OUTSIDE}{len(self._found)}", tensor
 
         return [pair for key, pair in self._found.items() if key not in skipped_ids]

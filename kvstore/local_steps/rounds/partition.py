@@ -286,7 +286,8 @@ class Partition:
         converted = {}
         for fragment in self:
             for key, global_array in fragment.global_weights.items():
-                if fragment.origin(key) is global_array and describe(saved[key], key).dtype != templates[key].dtype:
+                is_restored = key in saved and fragment.origin(key) is global_array
+                if is_restored and describe(saved[key], key).dtype != templates[key].dtype:
                     converted[key] = with_same_progress(host_view(saved[key], key), global_array, templates[key].dtype)
         return converted
 

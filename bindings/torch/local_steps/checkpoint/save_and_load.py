@@ -52,6 +52,7 @@ from kvstore.checkpoint.versions import discard, supersede
 from kvstore.errors import CheckpointError
 from kvstore.shared_types import BROADCAST
 from kvstore.store import KVStore
+from kvstore.values.arrays import host_view
 from kvstore.values.dtypes import NDArray
 
 log = logging.getLogger("kvstore")
@@ -630,7 +631,11 @@ class CheckpointReader(_Participant):
         store = worker.kvstore
         retired = worker.engine.release_keys()
         needed = {key for key in store.stats()["keys"] if key not in retired and not str(key).startswith(BROADCAST)}
-        store.load(OuterFile(self._outer_file, self._metadata.outer_summary, self._own, needed, retired))
+
+        # Parameters outside of the model that the file lacks keep their global values.
+        unsaved = sorted(set(worker.trained_names).difference(self._metadata.trained_names))
+        kept = retired | {name: host_view(store.pull(name), name) for name in unsaved}
+        store.load(OuterFile(self._outer_file, self._metadata.outer_summary, self._own, needed, kept))
         worker.checkpoints.restore_user_state(self._metadata.user_state)
         worker.checkpoints.restore(progress)
 

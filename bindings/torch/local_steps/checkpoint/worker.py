@@ -6,7 +6,7 @@ A worker's *progress* in a checkpoint is its weights, and the `state_dict` of `k
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -15,6 +15,7 @@ from kvstore.bindings.torch.communication.store import BindingKeys
 from kvstore.bindings.torch.local_steps.checkpoint.completeness import CheckpointCheck
 from kvstore.bindings.torch.local_steps.checkpoint.late_changes import LateChanges
 from kvstore.bindings.torch.local_steps.worker.untrained_state import UntrainedState
+from kvstore.bindings.torch.model.outside import OUTSIDE
 from kvstore.bindings.torch.model.parameters import Parameters, trained_tensors
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.local_steps.loop_engine import LoopEngine
@@ -142,7 +143,20 @@ class WorkerCheckpoints:
         A saved name that is only frozen now is no mismatch. The result is the alphabetically first such name, or None.
         """
         lacking = set(trained_names) - self._parameters.tensors.keys() - self._parameters.frozen.keys()
-        return min(lacking | (self._parameters.tensors.keys() - set(trained_names)), default=None)
+        return min(lacking | (set(self._required_in(trained_names)) - set(trained_names)), default=None)
+
+    def _required_in(self, saved_names: Collection[str]) -> list[str]:
+        """Return the names of the trained tensors that a checkpoint with these names must have.
+
+        Those outside of the model may be missing, as in files of gradkv 0.10 and earlier, and then keep their values.
+        """
+        return [name for name in self._parameters.tensors if name in saved_names or not name.startswith(OUTSIDE)]
+
+    def _load_weights(self, progress: Mapping[str, Any]) -> None:
+        """Copy the weights of `progress` into the trained tensors."""
+        tensors = self._tensors()
+        required = self._required_in(dict(progress["weights"]["tensors"]))
+        NamedTensors(lambda: {name: tensors[name] for name in required}).load_state_dict(progress["weights"])
 
     def restore_user_state(self, user_state: UserState) -> None:
         """Set the store's `user_state`, and have the engine follow its entries, such as the round length.
@@ -167,7 +181,7 @@ class WorkerCheckpoints:
 
         `restart` is called with the saved step count. All workers must pass the same values.
         """
-        NamedTensors(self._tensors).load_state_dict(progress["weights"])
+        self._load_weights(progress)
         restart(progress["counts"]["steps"])
         self.restore_user_state({name: value for name, value in user_state.items() if name != LAST_ROUND})
 
@@ -183,7 +197,7 @@ class WorkerCheckpoints:
         """Load the engine's state and the trained weights from `progress`, and correct those of another dtype."""
         arrays = {part: dict(pairs) for part, pairs in progress["arrays"].items()}
         self._engine.load_state_dict({**progress["counts"], **arrays})
-        NamedTensors(self._tensors).load_state_dict(progress["weights"])
+        self._load_weights(progress)
         self._engine.convert_restored(self._tensors(), dict(progress["weights"]["tensors"]))
 
     def restore_saved(self, checkpoint: Checkpoint) -> None:

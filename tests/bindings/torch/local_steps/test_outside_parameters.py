@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.checkpoint.periodic import latest_whole, resume_text
+from kvstore.checkpoint.periodic import latest_whole, named, resume_text
 from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -26,10 +26,11 @@ class Run:
         else:
             self.optimizers.append(torch.optim.SGD(self.loss.parameters(), 1))
 
-        given = self.optimizers[:1] if way == "added later" else self.optimizers
+        given = self.optimizers[:1] if way in ("added later", "not given") else self.optimizers
         settings = {"compression_params": None, "outer_momentum": 0, "exclude": exclude(self.loss)}
         self.local = LocalSteps(self.net, 2, store, optimizer=given, **settings)
-        self.local.add_optimizer(*self.optimizers)
+        if way == "added later":
+            self.local.add_optimizer(*self.optimizers)
 
     def train(self, until):
         while self.local.steps < until:
@@ -61,6 +62,23 @@ def test_a_resumed_job_continues_them(make_job, tmp_path):
     make_job(2, checkpoint_dir=str(tmp_path), checkpoint_every=1).parallel(lambda store: Run(store).train(5))
     job = make_job(2, resume=resume_text(latest_whole(tmp_path)))
     assert job.parallel(lambda store: (run := Run(store)).local.steps and run.train(7).finish()) == [(14, 14)] * 2
+
+
+@pytest.mark.parametrize("is_periodic", [True, False])
+def test_a_checkpoint_that_lacks_them_resumes_with_the_values_of_rank_0(make_job, tmp_path, is_periodic):
+    def save(store):
+        run = Run(store, "not given").train(4)
+        return run.train(5) if is_periodic else run.local.save_checkpoint(tmp_path)
+
+    def resume(store):
+        run = Run(store, "own optimizer")
+        if not is_periodic:
+            run.local.load_checkpoint(tmp_path)
+        return run.local.steps, run.train(7).finish()
+
+    make_job(2, **{"checkpoint_dir": str(tmp_path), "checkpoint_every": 2} if is_periodic else {}).parallel(save)
+    job = make_job(2, **{"resume": named(resume_text(latest_whole(tmp_path)))} if is_periodic else {})
+    assert job.parallel(resume) == [(4, (14, 6))] * 2
 
 
 def test_a_parameter_that_the_model_has_replaced_is_left_out(make_job):

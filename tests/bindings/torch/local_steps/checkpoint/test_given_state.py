@@ -1,7 +1,10 @@
 """Checkpoints have the optimizers and buffers that `LocalSteps` was given, and an unsaved scheduler is refused."""
 
+from pathlib import Path
+
 import pytest
 
+import kvstore
 from kvstore.checkpoint.periodic import latest_whole, named, resume_text
 from kvstore.errors import ConfigError
 from tests.kvstore.conftest import NO_WAITS, wait_for_snapshot
@@ -91,6 +94,13 @@ def test_the_scripts_own_checkpoints_have_the_optimizers(make_job, tmp_path, cal
         return run.train(7).values()
 
     assert make_job(2).parallel(save) == make_job(2).parallel(load)
+
+
+def test_the_stored_entries_of_given_optimizers_load():
+    """`save_checkpoint` wrote the files after three steps of a `Run` on the store "device"."""
+    run = Run(kvstore.create("device"))
+    run.local.load_checkpoint(Path(__file__).with_name("given_optimizers"))
+    assert [int(state["step"]) for optimizer in run.optimizers for state in optimizer.state.values()] == [3] * 4
 
 
 @pytest.mark.parametrize("workers", [1, 2])
