@@ -451,6 +451,7 @@ class LocalSteps(FixedSettings):
         if self._optimizers.add(optimizers):
             self._copies.align()
         self._outside.add(map(unwrap, optimizers))
+        self._steps.hyperparameters.add(optimizers)
         self._steps.settings.add(optimizers)
         self._steps.scale_optimizers()
         self._save_optimizers(optimizers)
