@@ -144,14 +144,14 @@ def test_the_old_first_machine_gets_neither_machines_nor_files_of_the_new_one(st
     second.expect("resuming from")
     old = job.launch_first()
     assert old.token == job.first.token
-    before = {path: path.read_bytes() for path in (tmp_path / "first/saved").iterdir()}
+    before = {path: path.read_bytes() for path in (tmp_path / "first/saved").rglob("*") if path.is_file()}
 
     refusal = job.join("second", old.token).finish(2)
     assert "this machine has trained in run" in refusal and "begins at" not in refusal
     [copy] = (tmp_path / "third/state").iterdir()
     mixed = ["launch", "-n", "1", "--resume", copy, "--checkpoint-dir", tmp_path / "first/saved", "--", sys.executable]
     assert "of a run that does not continue" in job.on("third", *mixed).finish(2)
-    assert {path: path.read_bytes() for path in (tmp_path / "first/saved").iterdir()} == before
+    assert {path: path.read_bytes() for path in (tmp_path / "first/saved").rglob("*") if path.is_file()} == before
 
 
 def test_a_machine_may_decline_the_copy(start, tmp_path):
