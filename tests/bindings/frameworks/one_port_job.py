@@ -195,7 +195,7 @@ def check_lightning():
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), 0.1)
 
-    def trained(codec, resume=None, share_data=True):
+    def trained(codec, resume=None, share_data=None):
         saver = lightning.pytorch.callbacks.ModelCheckpoint(report.folder, "{epoch}", save_top_k=-1)
         trainer = lightning.Trainer(
             accelerator="cpu", devices=2 - machine, max_epochs=2, accumulate_grad_batches=2, gradient_clip_val=0.5,
