@@ -35,7 +35,7 @@ def test_header_is_the_documented_msgpack_map_and_frames_are_not_copied() -> Non
             "type": "push",
             "sequence": 7,
             "rank": 1,
-            "entries": [["w", 0, 3, "2bit", {"n": 64, "t": 0.5}, False, None, 1, None, [], None, None, None, None]],
+            "entries": [["w", 0, 3, "2bit", {"n": 64, "t": 0.5}, False, None, 1, None, [], *[None] * 4, False]],
             "pull": None,
         },
     }

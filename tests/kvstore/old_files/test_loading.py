@@ -54,6 +54,7 @@ def content(path: Path) -> dict[str, Any]:
     found = {(kind, key, part): tensors.pop(name) for name, kind, key, part in manifest.pop("tensors")}
     assert set(tensors) == {"digest"} and manifest.pop("save")
     manifest["extra"].setdefault("user_state", {})  # older files have none
+    assert manifest["extra"].pop("ranks with files", [0, 1]) == [0, 1]  # nor do they have this
     manifest["steps"], manifest["rounds"] = sorted(manifest["steps"], key=repr), sorted(manifest["rounds"], key=repr)
     arrays = {place: (array.dtype.name, array.shape, array.tolist()) for place, array in found.items()}
     return {**manifest, "arrays": arrays}
