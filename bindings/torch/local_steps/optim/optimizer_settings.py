@@ -60,7 +60,7 @@ class _Watched:
     """The script's betas, by parameter group."""
     had_state: bool
     script_settings: _Loaded
-    has_adopted: bool = False
+    adopted: _Loaded | None = None
 
 
 class OptimizerSettings:
@@ -153,7 +153,7 @@ class OptimizerSettings:
                 and len(job_settings.groups) == len(optimizer.param_groups)
             ):
                 self._adopt(optimizer, job_settings)
-                self._optimizers[optimizer].has_adopted = True
+                self._optimizers[optimizer].adopted = job_settings
         self.update_schedules()
 
     def update_schedules(self) -> None:
@@ -162,7 +162,10 @@ class OptimizerSettings:
         Call this after a scheduler has been registered.
         """
         for optimizer, watched in self._optimizers.items():
-            if watched.has_adopted and all("initial_lr" in group for group in optimizer.param_groups):
+            # A scheduler's checkpoint entry brings back the optimizer's saved settings.
+            if watched.adopted and watched.adopted.is_override:
+                self._adopt(optimizer, watched.adopted)
+            if watched.adopted and all("initial_lr" in group for group in optimizer.param_groups):
                 self._schedules.recompute(optimizer, [float(group["initial_lr"]) for group in optimizer.param_groups])
 
     def _repair(self, optimizer: Optimizer, script_betas: list[Any]) -> None:

@@ -95,6 +95,30 @@ def test_the_scripts_new_rate_applies_on_all_machines_if_the_checkpoint_is_named
     assert "differs between machines" not in caplog.text
 
 
+def test_the_scripts_new_rate_outlasts_a_scheduler_that_is_registered_last(job):
+    """The Trainer registers in this order."""
+
+    def train(store, rate, until):
+        net = torch.nn.Linear(2, 2)
+        optimizer = torch.optim.AdamW(net.parameters(), lr=rate)
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.5)
+        local = LocalSteps(net, kvstore=store, optimizer=optimizer, sync_every=4)
+        local.register_state(optimizer)
+        loader = local.share_data(torch.utils.data.DataLoader(torch.ones(64, 2)), steps=until)
+        local.register_state(scheduler)
+        for batch in loader:
+            net(batch).sum().backward()
+            optimizer.step()
+            scheduler.step()
+            local.step()
+            wait_for_snapshot(store)
+        local.finish()
+        return optimizer.param_groups[0]["lr"]
+
+    job(1).parallel(lambda store: train(store, 0.02, 12))
+    assert job(1, is_named=True).parallel(lambda store: train(store, 0.06, 20)) == [0.03]
+
+
 def test_the_saved_rate_holds_on_a_new_machine_too(job, caplog, monkeypatch):
     monkeypatch.setenv("KVSTORE_ALLOW_MISMATCH", "1")
     caplog.set_level("INFO", "kvstore")
