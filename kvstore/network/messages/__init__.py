@@ -114,7 +114,7 @@ __all__ = [
     "WriteState",
 ]
 
-PROTOCOL_VERSION = 25
+PROTOCOL_VERSION = 26
 
 Message: TypeAlias = (
     Register
