@@ -144,6 +144,7 @@ def script_of(package, name, function, **options):
 )
 def test_one_collection_frees_the_model_and_the_optimizer(package, script, periodic, make_job, tmp_path, monkeypatch):
     monkeypatch.setenv(ENVIRONMENT["root_uri"], "127.0.0.1")  # otherwise Lightning trains alone
+    (tmp_path / "saved").mkdir()
     settings = {"checkpoint_dir": str(tmp_path / "saved"), "checkpoint_every": 1} if periodic else {}
     importlib.import_module(package)
     gc.freeze()  # collecting takes long among the objects of a freshly imported package
