@@ -92,12 +92,14 @@ class RosterView:
 
     @property
     def ended_unmerged(self) -> bool:
-        """Whether a worker of the latest round has left with unmerged local steps, and none has left after `finish`."""
-        reports = [slot.report for slot in self.workers(SlotState.LEFT).values() if slot.report is not None]
-        latest_round = max((report.round for report in reports), default=0)
-        latest = [report for report in reports if report.round == latest_round]
-        has_final_model = any(report.has_finished and not report.lacks_finish for report in latest)
-        return any(report.lacks_finish for report in latest) and not has_final_model
+        """Whether a worker has left with unmerged local steps, and none has gone on to a later round or to `finish`."""
+        left = [slot.report for slot in self.workers(SlotState.LEFT).values() if slot.report is not None]
+        latest_round = max((report.round for report in left), default=0)
+
+        # A worker that was lost after `finish` has merged the model too.
+        reports = [slot.report for slot in self.slots if slot.report is not None and slot.report.round >= latest_round]
+        has_final_model = any(report.has_finished and not report.lacks_finish for report in reports)
+        return any(report.lacks_finish and report.round == latest_round for report in left) and not has_final_model
 
     @property
     def tally(self) -> Tally | None:
