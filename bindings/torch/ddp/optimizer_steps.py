@@ -15,17 +15,17 @@ from kvstore.bindings.torch.internals import after_backward, at_end_of_pass, is_
 from kvstore.compression.optimizers import check_optimizer
 from kvstore.compression.registry import codec_fields
 from torch import Tensor
-from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 _WATCHERS: WeakSet[OptimizerWatcher] = WeakSet()
 _LOCK = threading.Lock()
-"""Guards `_WATCHERS`, and the first call of `_register_hook`."""
+"""Guards `_WATCHERS`, and the first call of `_register_hooks`."""
 
 
 class OptimizerWatcher:
     """Refuses an optimizer that does not suit a hook's codec, and reports each step to its `DiscardedGradients`.
 
-    It uses a pre-hook on the steps of all optimizers of the process. The default codec needs none.
+    It uses hooks on the steps of all optimizers of the process. The default codec needs none.
     """
 
     def __init__(self, compression: Compression | None, discards: DiscardedGradients) -> None:
@@ -47,28 +47,48 @@ class OptimizerWatcher:
         if self._may_conflict or self._discards.awaits_step:
             self._names.update((id(parameter), name) for name, parameter in parameters.items())
             with _LOCK:
-                _register_hook()
+                _register_hooks()
                 _WATCHERS.add(self)
 
     def before_step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Record the step of any of the hook's parameters. Raises ConfigError if the codec does not suit it."""
-        for group in optimizer.param_groups:
-            names = [self._names[id(tensor)] for tensor in group["params"] if id(tensor) in self._names]
-            if names and optimizer not in self._checked:
-                check_optimizer(self._compression, group)
-            if names and not is_skipped_by_scaler(optimizer):
-                self._discards.applied(names)
-        self._checked.add(optimizer)
+        """Raise ConfigError if the optimizer trains some of the hook's parameters, and the codec does not suit it."""
+        if optimizer in self._checked:
+            return
+
+        groups = [group for group in optimizer.param_groups if self._names_in(group)]
+        for group in groups:
+            check_optimizer(self._compression, group)
+        if groups:
+            self._checked.add(optimizer)
+
+    def after_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Record that the optimizer has applied its gradients, which a closure computes only within the step."""
+        self.before_step(optimizer)  # Until the first closure has run, the hook does not know its parameters.
+        if not is_skipped_by_scaler(optimizer):
+            self._discards.applied(name for group in optimizer.param_groups for name in self._names_in(group))
+
+    def _names_in(self, group: Mapping[str, Any]) -> list[str]:
+        """Return the names of the hook's parameters in one of an optimizer's groups."""
+        return [self._names[id(tensor)] for tensor in group["params"] if id(tensor) in self._names]
 
 
 @cache
-def _register_hook() -> None:
-    """Register `_before_step` for all optimizers of this process, once. It runs eagerly in a compiled step too."""
+def _register_hooks() -> None:
+    """Have the steps of all optimizers of this process notify the watchers. That runs eagerly in a compiled step."""
     register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))
+    register_optimizer_step_post_hook(torch.compiler.disable(_after_step))
 
 
 def _before_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
-    with _LOCK:
-        watchers = list(_WATCHERS)
-    for watcher in watchers:
+    for watcher in _watchers():
         watcher.before_step(optimizer)
+
+
+def _after_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
+    for watcher in _watchers():
+        watcher.after_step(optimizer)
+
+
+def _watchers() -> list[OptimizerWatcher]:
+    with _LOCK:
+        return list(_WATCHERS)

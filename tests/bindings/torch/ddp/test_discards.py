@@ -61,6 +61,18 @@ def test_applied_gradients_keep_their_residual_with_or_without_an_optimizer(hook
     assert weight.unique().tolist() == [-1]
 
 
+def test_a_gradient_that_a_closure_computes_keeps_its_residual(hooked):
+    ddp = hooked("2bit,threshold=1")
+    optimizer = torch.optim.SGD(ddp.parameters(), 1.0)
+    for _ in range(5):
+        # This is how Lightning accumulates two batches.
+        ddp.zero_grad()
+        with ddp.no_sync():
+            backward(ddp, 0.11)
+        optimizer.step(lambda: backward(ddp, 0.11))
+    assert ddp.module.weight.unique().tolist() == [-1]
+
+
 def test_the_first_step_refuses_an_optimizer_that_the_codec_does_not_suit(hooked):
     ddp = hooked("dgc")
     backward(ddp, 1)
