@@ -19,7 +19,7 @@ class Entered(NamedTuple):
 
 UNMERGED = (
     "with steps that no round has merged, so a model that the script has saved lacks other workers' training. Call "
-    "finish() on every worker after the last optimizer step, and before saving the model"
+    "local.finish() on every worker after the last optimizer step, and before saving the model"
 )
 """The end of the error message about a missing `finish`."""
 
