@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from kvstore.bindings.torch.description.optimizer import as_saved, has_other_class
+from kvstore.errors import MismatchError
 from kvstore.group.description import Part, Subject, compare_in, decode, differences, encode, refuse_or_warn, report
 from kvstore.group.mismatch import NEW_TRAINING_ADVICE, RESUME_ADVICE, accepts_mismatch
 from kvstore.store import KVStore
@@ -78,8 +79,8 @@ class JobDescription:
         """
         saved = self._saved.get(Subject.OPTIMIZER, Part())
         text = report(Subject.OPTIMIZER, "this run", as_saved(own), "its checkpoint", saved)
-        if not (accepts_mismatch() or self._store.checkpoints.is_named):
-            refuse_or_warn(Subject.OPTIMIZER, text, is_accepted=False, alternative=_FINISHED + RESUME_ADVICE)
+        if text and not (accepts_mismatch() or self._store.checkpoints.is_named):
+            raise MismatchError(f"{text}{_FINISHED}{RESUME_ADVICE}")
 
     def overrides_settings(self, own: Part) -> bool:
         """Return whether the script's optimizer settings, `own`, take precedence over those that a checkpoint restores.
