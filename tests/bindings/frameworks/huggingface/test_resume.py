@@ -15,7 +15,7 @@ from transformers.trainer_utils import get_last_checkpoint  # noqa: E402
 
 from kvstore.bindings.huggingface import LocalStepsCallback  # noqa: E402
 from kvstore.bindings.huggingface.resume import checkpoint_to_resume  # noqa: E402
-from kvstore.checkpoint.periodic import latest_whole, resume_text  # noqa: E402
+from kvstore.checkpoint.periodic import latest_whole, named, resume_text  # noqa: E402
 from kvstore.distributed.store import DistStore  # noqa: E402
 from tests.bindings.frameworks.huggingface.test_job_progress import DATA, Model  # noqa: E402
 from tests.kvstore.conftest import Job, wait_for_snapshot  # noqa: E402
@@ -211,7 +211,8 @@ def test_the_first_machine_continues_from_the_periodic_checkpoint(make_job, out,
     interrupt_save(out / "checkpoint-4")
     for name in {"checkpoint-2", "checkpoint-4"}.difference(left):
         shutil.rmtree(out / name)
-    [resumed] = make_job(checkpoint_dir=str(saved), resume=resume_text(latest_whole(saved))).stores
+    resume = named(resume_text(latest_whole(saved)))  # this Trainer has another output_dir
+    [resumed] = make_job(checkpoint_dir=str(saved), resume=resume).stores
     assert first_step(out, resumed, True) == 6
 
 
