@@ -1,7 +1,8 @@
-"""Observes one process of a program: the lines that it prints, its steps, batches and samples, and its final model."""
+"""Observes one process of a program: the lines that it prints, its steps, batches and samples, warnings and final model."""
 
 import hashlib
 import json
+import logging
 import os
 import sys
 from collections import Counter
@@ -13,6 +14,8 @@ import numpy as np
 class Probe:
     def __init__(self):
         self.printed, self.batches, self.steps, self.first_layer = [], [], Counter(), None
+        self.warnings = []
+        logging.getLogger("kvstore").addFilter(self._note_warning)
         np.random.seed(self.rank)
         if torch := sys.modules.get("torch"):  # the fork server has imported it
             from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -31,6 +34,11 @@ class Probe:
         if module is self.first_layer and sys.modules["torch"].is_grad_enabled():
             self.batches.append(len(inputs[0]))
 
+    def _note_warning(self, record):
+        if record.levelno >= logging.WARNING and record.module != "peer_wait":  # a busy machine causes long waits
+            self.warnings.append(record.getMessage())
+        return True
+
     def print(self, *words):
         self.printed.append(" ".join(map(str, words)))
 
@@ -41,5 +49,5 @@ class Probe:
         model = hashlib.sha256()
         for weight in names["model"].parameters() if "model" in names else ():
             model.update((weight.to_local() if hasattr(weight, "to_local") else weight).detach().numpy().tobytes())
-        report = {"printed": self.printed, "model": model.hexdigest(), "counts": counts}
+        report = {"printed": self.printed, "model": model.hexdigest(), "counts": counts, "warnings": self.warnings}
         Path(f"report.{self.rank}.json").write_text(json.dumps(report))

@@ -59,6 +59,7 @@ def run_with_probe(code, python, folder, kernels):
 
     command = [*COMMAND.findall(code), "python train.py"][0]
     options = {"folder": folder, "kernels": kernels, "ACCELERATE_USE_CPU": "1", "HF_HUB_OFFLINE": "1", **TIMINGS}
+    options["KVSTORE_ALLOW_SAME_BATCHES"] = "0"
     match shlex.split(command):
         case ["python", _]:
             output = run(*python[1:], str(script), **options)

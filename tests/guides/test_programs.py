@@ -138,6 +138,7 @@ def test_program(name, tmp_path, request):
         for (line,) in (report["printed"] for report in reports):
             assert float(line.partition("loss ")[2]) <= expected.max_loss, output
 
-    assert "single process" not in output
+    assert [warning for report in reports for warning in report["warnings"]] == []
+    assert "single process" not in output and "identical updates" not in output
     if "--max-workers" in expected.before:
         assert "gradkv join" in output and "samples trained" in output and "gradkv/sent_bytes" not in output

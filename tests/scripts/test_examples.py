@@ -70,7 +70,10 @@ def test_example(name: str, preloaded: list[str], tmp_path: Path) -> None:
         need_hugging_face()
         write_language_model(tmp_path / "tiny")
         (tmp_path / "book.txt").write_text(BOOK)
-    output = run_program(f"{line} train.py", path, preloaded, *SMALL.get(name, ["4"]), folder=tmp_path)
+    variables = {"KVSTORE_ALLOW_SAME_BATCHES": "0", "KVSTORE_LOG": "info"}  # at that level, each line names its own
+    output = run_program(f"{line} train.py", path, preloaded, *SMALL.get(name, ["4"]), folder=tmp_path, **variables)
+    warnings = re.findall(r" WARNING kvstore.*", output)
+    assert [text for text in warnings if not re.search("has waited|has not started", text)] == []  # on a busy machine
     if name == "lora.py":
         before, after = re.findall(r"loss (\d\.\d+) before, (\d\.\d+) after", output)[0]
         assert float(after) < float(before) - 0.02
