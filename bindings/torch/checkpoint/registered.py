@@ -153,14 +153,16 @@ class RegisteredState:
     def add_given(self, name: str, stateful: Any, periodic: Any = None) -> bool:
         """Register an object that was passed to the binding itself, and return whether saved state was loaded into it.
 
-        It is held weakly, and replaces any earlier object of this `name`. It does not shift the order of the script's
-        `objects`. A checkpoint may lack it, as those of earlier releases do, and it then keeps its state. Periodic
-        checkpoints save the object `periodic` in its place, if there is one.
+        It replaces any earlier object of this `name`, and is held weakly unless it is replicated. It does not shift the
+        order of the script's `objects`. A checkpoint may lack it, as those of earlier releases do, and it then keeps
+        its state. Periodic checkpoints save the object `periodic` in its place, if there is one.
         """
         self.drop_given(name)
         optimizer = optimizer_in(represented(stateful))
         label = name if optimizer is None else type(optimizer).__name__
-        entry = self._new_entry(stateful, label, self._replicated, periodic, is_weak=True)
+
+        # The store keeps replicated entries beyond their binding's life, so those must hold their objects.
+        entry = self._new_entry(stateful, label, self._replicated, periodic, is_weak=not self._replicated)
         entry.is_optional = True
 
         self.given[name] = stateful
