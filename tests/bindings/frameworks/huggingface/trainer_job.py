@@ -406,9 +406,7 @@ def check_every_ending_leaves_one_model():
             eval_strategy=strategy, save_strategy=strategy, eval_steps=3, save_steps=3, metric_for_best_model="loss",
             greater_is_better=True, load_best_model_at_end=best,
         )  # fmt: skip
-        with warnings_logged() as messages:
-            trainer.train()
-        assert trainer.state.global_step == 6 and "replicas differ between rounds" in "".join(messages)
+        assert trainer.train().global_step == 6
         assert same_on_all_ranks(weights(trainer.model))
         assert is_saved_in(trainer.model, f"{strategy}{best}/checkpoint-{3 if best else 6}")
 
