@@ -1,4 +1,4 @@
-"""Observes one process of a program: the lines that it prints, its steps, batches and samples, warnings and final model."""
+"""Observes one process of a program: its output, warnings, steps, batches and samples, and its final model."""
 
 import hashlib
 import json
