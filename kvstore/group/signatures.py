@@ -136,7 +136,8 @@ def _differing(first: Signature, second: Signature) -> NDArray:
     # A weight that was computed has the rounding error of a typical one even if it is small. float16 has no numbers
     # much smaller than 1e-7.
     bounds = tolerance * (np.abs(first.values) + first.spread / 2) + 1e-7
-    return np.greater(np.abs(first.values - second.values), bounds)
+    is_different: NDArray = np.abs(first.values - second.values) > bounds
+    return is_different
 
 
 def _leeway(count: int) -> float:

@@ -24,11 +24,11 @@ _EXTRA_COLUMNS = 3
 
 
 class _Statistics(NamedTuple):
-    """One layer's `_BUFFERS`, as float64 arrays on the host. `count` has one element."""
+    """One layer's `_BUFFERS`, as float64 arrays on the host. `batches` has one element."""
 
     mean: NDArray
     variance: NDArray
-    count: NDArray
+    batches: NDArray
 
 
 def tracks_statistics(module: nn.Module) -> bool:
@@ -101,10 +101,10 @@ class PooledStatistics(Piggyback):
 
             # The mean has moved by `weight` times its distance from the new batches' mean. The square of that distance
             # is this rank's term of the spread between the ranks.
-            weight = _weight_of_new_batches(layer.momentum, int(pooled.count[0]), int(own.count[0]))
+            weight = _weight_of_new_batches(layer.momentum, int(pooled.batches[0]), int(own.batches[0]))
             spread = (own.mean - pooled.mean) ** 2 / weight if weight else 0
             is_changed = not self._pooled or not all(map(np.array_equal, own, pooled))
-            row += [own.mean, own.variance + spread, own.count, [weight, is_changed]]
+            row += [own.mean, own.variance + spread, own.batches, [weight, is_changed]]
 
         self.own[0] = self.samples * np.concatenate([*row, [1]])
         return self.own
