@@ -16,6 +16,7 @@
 | `_optimizer_step_pre_hooks`, `_optimizer_step_post_hooks` | read, reordered | hooks cannot be given a place |
 | `_schedulers` | read, if it exists | `SequentialLR` and `ChainedScheduler` do not list their parts |
 | `_wrapped_by_lr_sched` of an optimizer's `step` | read | an optimizer does not know its schedulers |
+| `ReduceLROnPlateau.__init__` | wrapped in the class | unlike other schedulers, it leaves no mark on its optimizer |
 | a scheduler's `_last_lr` | set in its state | its base rates have no setter |
 | gloo's `_Options`, `_devices`; `_timeout` | set | a backend without a process group takes them in no other way |
 | `_world`, `_get_sequence_number_for_group` | read, if they exist | nothing else counts collectives without a patch |
@@ -43,7 +44,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 from datetime import timedelta
 from typing import Any
-from weakref import WeakMethod
+from weakref import WeakMethod, WeakSet
 
 import torch
 import torch.distributed as dist
@@ -54,6 +55,8 @@ WRAPPER_PREFIX = re.compile(r"^(module\.|_orig_mod\.)+")
 """Matches the prefixes that DDP and `torch.compile` add to the names of a model's parameters."""
 LAST_RATES = "_last_lr"
 """The entry of a scheduler's state that `get_last_lr` returns."""
+_WITH_PLATEAU_SCHEDULER: WeakSet[Any] = WeakSet()
+"""The optimizers for which a `ReduceLROnPlateau` was created since `note_plateau_schedulers`."""
 
 # Autograd
 
@@ -216,7 +219,20 @@ def make_innermost(optimizer: Any, pre_hook: Any, post_hook: Any) -> None:
 
 def has_scheduler(optimizer: Any) -> bool:
     """Return whether a scheduler of `torch.optim` was created for this very object, as opposed to a wrapper of it."""
-    return hasattr(optimizer.step, "_wrapped_by_lr_sched")
+    return hasattr(optimizer.step, "_wrapped_by_lr_sched") or optimizer in _WITH_PLATEAU_SCHEDULER
+
+
+def note_plateau_schedulers() -> None:
+    """Let `has_scheduler` see each `ReduceLROnPlateau` that this process creates from now on. Call it once."""
+    original = torch.optim.lr_scheduler.ReduceLROnPlateau.__init__
+
+    @functools.wraps(original)
+    def initialize(scheduler: Any, *args: Any, **kwargs: Any) -> None:
+        """Call PyTorch's constructor, and note the scheduler's optimizer."""
+        original(scheduler, *args, **kwargs)
+        _WITH_PLATEAU_SCHEDULER.add(scheduler.optimizer)
+
+    torch.optim.lr_scheduler.ReduceLROnPlateau.__init__ = initialize
 
 
 def inner_schedulers(scheduler: object) -> list[Any]:

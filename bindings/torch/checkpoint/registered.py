@@ -23,7 +23,7 @@ from kvstore.bindings.torch.checkpoint.serialize import (
 )
 from kvstore.bindings.torch.communication.store import BindingKeys
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
-from kvstore.bindings.torch.internals import has_scheduler
+from kvstore.bindings.torch.internals import has_scheduler, note_plateau_schedulers
 from kvstore.bindings.torch.model.parameters import (
     Parameters,
     Source,
@@ -41,6 +41,7 @@ from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
 
 log = logging.getLogger("kvstore")
+note_plateau_schedulers()  # A script may create its scheduler before the binding, but usually after its imports.
 
 _BINDINGS: WeakKeyDictionary[KVStore, WeakSet[Parameters]] = WeakKeyDictionary()
 """The parameters of each store's bindings. A tensor that one binding trains and saves may be frozen to another."""

@@ -1,5 +1,7 @@
 """A job's checkpoints hold all that a binding was given, and a scheduler that they would lack is refused."""
 
+from functools import partial
+
 import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
@@ -51,13 +53,16 @@ class ScriptState:
 
 
 @pytest.mark.parametrize("scheduled", ["wrapper", "inner", "Trainer"])
-def test_the_first_step_refuses_a_scheduler_until_it_is_registered(make_job, tmp_path, scheduled):
+@pytest.mark.parametrize("kind", ["StepLR", "ReduceLROnPlateau"])
+def test_the_first_step_refuses_a_scheduler_until_it_is_registered(make_job, tmp_path, scheduled, kind):
+    create = partial(getattr(torch.optim.lr_scheduler, kind), **{"step_size": 1} if kind == "StepLR" else {})
+
     def train(store):
         model = network()
         inner = torch.optim.SGD(model.parameters(), 0.1)
         is_trainer = scheduled == "Trainer"
         binding = Trainer(model, inner, kvstore=store) if is_trainer else DistributedOptimizer(inner, model, store)
-        scheduler = torch.optim.lr_scheduler.StepLR(binding if scheduled == "wrapper" else inner, 1)
+        scheduler = create(binding if scheduled == "wrapper" else inner)
         binding.register_state(torch.optim.lr_scheduler.StepLR(torch.optim.SGD([torch.ones(1)]), 1))
 
         model(torch.eye(2)).sum().backward()
