@@ -318,7 +318,12 @@ class LocalStepsHandle(FixedSettings):
     """
 
     def __init__(
-        self, accelerator: Any, optimizer: Any, local: LocalTraining | None, module: nn.Module, has_earlier_steps: bool
+        self,
+        accelerator: Any,
+        optimizer: Any,
+        local: LocalTraining | None,
+        module: nn.Module,
+        has_earlier_steps: bool = False,
     ) -> None:
         """Wrap the optimizer's `step` to count steps."""
         self._cycle = local
