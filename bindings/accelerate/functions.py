@@ -470,9 +470,8 @@ class LocalStepsHandle(FixedSettings):
         Raises:
             ParameterError: `average` holds no tensors, or its tensors are sharded.
         """
-        if self._cycle is None:
-            Average(average)  # Validate the argument, so that a trial in one process finds a mistake.
-        else:
+        self._other_models.ignore(Average(average))  # This also validates the argument in a single process.
+        if self._cycle is not None:
             self._cycle.local.register_average(average)
 
     def register_export(self, save: Callable[[str], object]) -> None:

@@ -8,6 +8,7 @@ from torch import Tensor, nn
 
 from kvstore.bindings.torch.edits.fingerprints import checksums
 from kvstore.bindings.torch.internals import local_part
+from kvstore.bindings.torch.local_steps.averages import Average
 from kvstore.errors import ConfigError
 
 _COMPARED_STEPS = (0, 2, 10)
@@ -24,6 +25,12 @@ class OtherModels:
         self._synchronized = synchronized
         self._checksums: dict[int, int] = {}
         """The checksum of each watched parameter at the last reading, by its `id`."""
+        self._averaged: set[int] = set()
+        """The memory addresses of the tensors in registered moving averages."""
+
+    def ignore(self, average: Average) -> None:
+        """Stop watching the tensors of a registered moving average, which `finish` makes equal on all machines."""
+        self._averaged.update(tensor.data_ptr() for tensor in average.tensors())
 
     def check(self, steps: int, models: Iterable[nn.Module], excluded: Mapping[str, Tensor]) -> None:
         """Raise ConfigError if a watched parameter of `models` has changed. `steps` counts this process's steps."""
@@ -32,6 +39,7 @@ class OtherModels:
 
         known = {*self._synchronized.parameters(), *excluded.values()}
         watched = [each for model in models for each in model.parameters() if each.requires_grad and each not in known]
+        watched = [each for each in watched if local_part(each).data_ptr() not in self._averaged]
         earlier = self._checksums
         values = checksums(local_part(parameter.detach()) for parameter in watched)
         self._checksums = dict(zip(map(id, watched), values, strict=True))
@@ -39,5 +47,5 @@ class OtherModels:
             raise ConfigError(
                 "the script trains another prepared model, which local steps do not synchronize, so the machines' "
                 "versions of it would differ: prepare one module that contains all models, and pass it to "
-                "use_local_steps. If that model is a moving average, call its requires_grad_(False)"
+                "use_local_steps. If that model is a moving average, pass it to register_average"
             )

@@ -45,6 +45,10 @@ class Average:
         """Return the wrapped object's `state_dict()`, or the wrapped list or dict itself."""
         return self._given.state_dict() if self._is_stateful else self._given
 
+    def tensors(self) -> list[Tensor]:
+        """Return the average's tensors, which share memory with the wrapped object's."""
+        return list(_tensors_in(self.state_dict()).values())
+
     def load_state_dict(self, state: Any) -> None:
         """Copy the tensors of `state` into the average in place, and load its other entries.
 

@@ -15,7 +15,7 @@ METHOD = sys.argv[1]
 MACHINE = int(os.environ["DMLC_WORKER_ID"])
 
 
-def train(data_seed, trains_other_model=False):
+def train(data_seed, trains_other_model=False, is_average=False):
     """Train for one epoch of a shuffled, prepared loader, with a second prepared model that requires gradients."""
     accelerator = Accelerator(cpu=True)
     data = torch.randn(32, 8, generator=torch.Generator().manual_seed(data_seed))
@@ -27,6 +27,8 @@ def train(data_seed, trains_other_model=False):
     other_optimizer = torch.optim.SGD(other.parameters(), 0.1 * trains_other_model)
     if METHOD == "local":
         local = use_local_steps(accelerator, model, optimizer)
+        if is_average:
+            local.register_average(other)
     else:
         compress_gradients(accelerator, model)
 
@@ -47,5 +49,6 @@ with pytest.raises(ConfigError, match=r"all machines have the same dataset.*shar
 if METHOD == "local":
     with pytest.raises(ConfigError, match="trains another prepared model"):
         train(data_seed=MACHINE, trains_other_model=True)
+    train(data_seed=MACHINE, trains_other_model=True, is_average=True)
 train(data_seed=MACHINE)
 sys.stdout.write("trained on its own data\n")
