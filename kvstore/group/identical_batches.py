@@ -58,8 +58,9 @@ def describe_identical(workers: Mapping[int, Fingerprints], is_refusal: bool = F
 
     advice = remedy(
         script="Pass share_data=True to a framework's callback, or with local steps call local.share_data(loader). "
-        "Otherwise shard the data by rank, as DistributedSampler does, or add the rank to the data's seed. With a "
-        "store, use kv.rank and kv.num_workers: `gradkv launch` and `join` do not set RANK",
+        "Otherwise shard the data by rank, as DistributedSampler does, or add the rank to the data's seed, or to "
+        "that of random inputs such as a GAN's noise. With a store, use kv.rank and kv.num_workers: `gradkv launch` "
+        "and `join` do not set RANK",
         command=f"Use {setting('share_data', True)}, or give each machine data or a data_seed of its own",
     )
     if is_refusal:
