@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.checkpoint.periodic import latest_whole
+from kvstore.checkpoint.periodic import complete, latest_whole, parts_in
 from tests.launched import Commands
+from tests.server.command.stop.jobs import until
 from tests.server.command.test_elastic import launch
 
 pytestmark = pytest.mark.slow
@@ -44,6 +45,7 @@ def test_each_leaver_has_the_last_round_written_and_the_others_go_on(tmp_path, m
         assert "has written its part of the checkpoint of round 2" in first.finish(143)
         (tmp_path / "goes on").touch()
         second.expect("step 9[.]")
+        until(lambda: complete(parts_in(folder)))  # only the leader waits for the server's file
         checkpoint = latest_whole(folder)
         assert (checkpoint.round, checkpoint.ranks()) == (2, {0, 1})
 

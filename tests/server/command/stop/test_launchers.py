@@ -249,16 +249,16 @@ def test_the_coordinator_of_a_gossip_job(commands, tmp_path):
 
 SLOW_DISK = """
 import os, pathlib, time
-from kvstore.server.shard.checkpoint import periodic
+from kvstore.server.shard import node
 
-def write_part(*arguments, write=periodic.write_part, **keywords):
+def write_part(*arguments, write=node.write_part, **keywords):
     here = pathlib.Path(os.environ["HERE"])
     (here / "writes").touch()
     while not (here / "go").exists():
         time.sleep(0.02)
     write(*arguments, **keywords)
 
-periodic.write_part = write_part
+node.write_part = write_part
 """
 DIES_AT_ONCE = f"""{PRELUDE}
 signal.signal(signal.SIGTERM, lambda *_: os._exit(143))
