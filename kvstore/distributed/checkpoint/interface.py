@@ -104,7 +104,8 @@ class DistCheckpoints(Checkpoints):
             if self.was_finished and not (self.is_named or Subject.DATA in decode(self.library_state.description)):
                 log.warning(
                     "the training in %s has already finished, and gradkv cannot see whether this run has the same "
-                    "data. It continues from the last checkpoint. For a new training, choose an empty directory",
+                    "data. It continues from the last checkpoint. For a new training, choose an empty directory. To "
+                    "confirm a longer run, name this one with --resume",
                     checkpoint.folder,
                 )
 
