@@ -59,7 +59,8 @@ def test_a_loop_that_merely_ends_fails_alone(make_job, tmp_path, batches):
 
 
 @pytest.mark.costly
-def test_a_machine_whose_own_data_has_ended_does_not_end_the_others(make_job, tmp_path):
+def test_a_machine_whose_own_data_has_ended_does_not_end_the_others(make_job, tmp_path, monkeypatch):
+    monkeypatch.setenv("KVSTORE_ALLOW_MISMATCH", "1")  # runs of such different lengths are refused otherwise
     trainers = []
     for store, size in zip(make_job(2).stores, (160, 40), strict=True):
         args = transformers.TrainingArguments(str(tmp_path / str(size)), num_train_epochs=1, use_cpu=True, **QUIET)

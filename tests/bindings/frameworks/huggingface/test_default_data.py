@@ -107,7 +107,8 @@ def test_a_resume_reads_the_data_as_its_checkpoint_did(make_job, trainers_of, tm
     trainers = trainers_of(job, data, share_data=was_shared)
     for trainer in trainers:
         trainer.interrupted_at = 5
-    job.errors(lambda store: trainers[store.rank].train())
+    errors = job.errors(lambda store: trainers[store.rank].train())
+    assert list(map(type, errors)) == [InterruptedError] * 2, errors
     before = [sample for trainer in trainers for sample in trainer.read[:8]]
 
     # Of the Trainer's checkpoints, only the first machine's is left.
