@@ -9,7 +9,8 @@ from kvstore.bindings.torch import Trainer  # noqa: E402
 pytestmark = pytest.mark.slow
 
 
-def test_the_saved_rate_replaces_the_scripts_with_a_warning_that_names_both(tmp_path, caplog):
+def test_the_saved_rate_replaces_the_scripts_with_a_message_that_names_both(tmp_path, caplog):
+    caplog.set_level("INFO", "kvstore")
     saved, resumed = (Trainer(torch.nn.Linear(1, 1), "sgd", {"learning_rate": 1.0}, "local") for _ in range(2))
     saved.set_learning_rate(0.5)
     saved.save_states(tmp_path / "states")

@@ -143,7 +143,7 @@ def check_a_compiled_wrapper_trains(fullgraph):
 
 def check_the_model_is_freed_without_close():
     net = Scale()
-    LocalSteps(net, kvstore="device", optimizer=(), **EXACT)
+    LocalSteps(net, kvstore=create("device"), optimizer=(), **EXACT)
     reference = weakref.ref(net)
     del net
     gc.collect()
@@ -159,6 +159,7 @@ os.environ |= {"MASTER_ADDR": "127.0.0.1", "DMLC_NUM_SERVER": "1"}
 early = DistributedDataParallel(Scale())
 early_forward = early.forward
 
+from kvstore import create  # noqa: E402
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
 from kvstore.errors import ConfigError  # noqa: E402
 

@@ -72,4 +72,4 @@ def test_one_worker_warns_once_against_sharding_by_rank(make_job, elastic, caplo
             local.step()
 
     (elastic(2) if is_elastic else make_job(2, 1)).parallel(work)
-    assert caplog.text.count("Do not shard the data by rank and num_workers") == int(is_elastic and not has_sampler)
+    assert caplog.text.count("this elastic job does not share its data") == int(is_elastic and not has_sampler)
