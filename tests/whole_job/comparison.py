@@ -75,20 +75,24 @@ class Comparison:
                 return
 
     def rates(self):
-        """At each share of the data, the rate is that of one machine. A changed rate does not apply to a resume."""
+        """At each share of the data, the rate is that of one machine. With `--resume`, a changed rate applies."""
         rates, trained = [one.rate for one in self.alone], len(self.before)
         for one in self.steps:
             window = rates[one.step : one.step + 1]
             if self.command.samples:
                 window = rates[max(min(int(trained), len(rates) - 1) - self.slack, 0) : int(trained) + self.slack]
-            if not window or not min(window) * 0.999 <= one.rate <= max(window) * 1.001:
+            if not window or not min(window) * 0.999 <= one.rate / self.rate_factor(one.run) <= max(window) * 1.001:
                 yield f"machine {one.machine} has {one.rate:.4g} in step {one.step}, after {trained} steps' samples"
                 return
             trained += len(one.samples) / self.command.per_step
 
+    def rate_factor(self, run):
+        """The factor by which the resumes up to this run have changed the rate."""
+        return 3 ** sum(event.kind == "resume" and event.change == "rate" for event in self.restarts[:run])
+
     def last_rate(self):
         """A script's own limit does not cut its schedule short. The job's last step stands for one of each machine."""
-        last, right = self.steps[-1].rate, self.alone[-2 * SLOTS].rate
+        last, right = self.steps[-1].rate / self.rate_factor(self.steps[-1].run), self.alone[-2 * SLOTS].rate
         if self.command.shape and last > right:
             yield f"the schedule ends at {last:.4g}, and alone at {self.alone[-1].rate:.4g}"
 

@@ -232,15 +232,17 @@ class _Driver:
             self.command = msgspec.structs.replace(self.command, load=notes(self.history, "saved")[-1].values["saved"])
         self.history.is_finishing = False
         self.gate.run += 1
-        self.launch(event.machines)
+        self.launch(event.machines, names_checkpoint=event.kind == "resume" and event.change in changes)
 
-    def launch(self, numbers, arguments=None):
+    def launch(self, numbers, arguments=None, names_checkpoint=False):
         self.gate.settings = msgspec.to_builtins(self.command)
         self.gate.step = max(self.history.step, self.first_step) + 1
         self.gate.write(self.folder)
         known, first = len(self.tokens()), self.machines[self.first]
         options = f"-n {len(numbers)} --remote-workers {len(numbers) - 1} --max-workers {SLOTS}"
         options += f" --host {first.address} --checkpoint-dir {self.directory} --checkpoint-every 2"
+        if names_checkpoint:  # a changed command is refused otherwise
+            options += f" --resume {self.directory}"
         with suppress(OSError):
             self.earlier_jobs |= {one.job for one in parts_in(first.work / self.directory)}
         self.launchers.append(self.first)
