@@ -568,7 +568,7 @@ def _check_data_in_first_step(accelerator: Any, everyone: JobChannel) -> None:
     is_checked = False
 
     def check() -> None:
-        """Compare the data once. The backward pass has ended, so no collective of the hook is under way."""
+        """Compare the data once. The backward pass has ended, so no collective of the hook is in flight."""
         nonlocal is_checked
         if not is_checked:
             is_checked = True

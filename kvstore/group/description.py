@@ -50,7 +50,11 @@ class Subject(StrEnum):
     WEIGHTS = "frozen model"
     DATA = "data"
     OPTIMIZER = "optimizer"
-    """It is known only at a worker's first step, so each is compared with the first that took one, without waiting."""
+    """The optimizer's class, settings and schedule.
+
+    A worker knows them only at its first step. So that no worker waits, each compares its own with those of the worker
+    that stepped first.
+    """
 
     @property
     def topic(self) -> str:

@@ -96,7 +96,7 @@ def foreign_keys(tensors: Sequence[Versions]) -> list[Key]:
     is_reseeded = any(tensor.original.seed != tensor.script.seed for tensor in changed)
     foreign = [tensor for tensor in changed if is_reseeded or not _may_be_redrawn(tensor)]
 
-    # A script may draw a part of a pretrained model anew, such as its head or the rows of added tokens, but not most.
+    # A script may reinitialize a part of a pretrained model, such as its head or added tokens' rows, but not most.
     pretrained = [tensor for tensor in tensors if tensor.is_pretrained and tensor.script.spread]
     if (
         pretrained

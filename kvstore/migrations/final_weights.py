@@ -58,7 +58,7 @@ class FinalModelV1Description(msgspec.Struct):
 
 
 def unverified_tensors(manifest: Manifest, values: Mapping[str, NDArray]) -> dict[str, NDArray]:
-    """Return those of the servers' `values` whose bytes are not all in the files of `manifest`."""
+    """Return the trained tensors among `values` that the exported files of `manifest` lack, wholly or in part."""
     pieces = (piece for file in manifest.files for piece in file.pieces if isinstance(piece, Slice))
     sizes = {(str(piece.key), piece.start): piece.stop - piece.start for piece in pieces}
     used: Counter[str] = Counter()

@@ -756,7 +756,7 @@ class Supervision:
         if self.plan.remote_workers and self.roster.all_workers_lost:
             refused = self.ranks_in(CommandState.REFUSED)
             self.fail_at_end(f"worker {min(refused)} {REFUSED}" if refused else ALL_LOST, 1)
-        may_leave = self.plan.tolerates_lost_workers  # In any other job, an unmerged worker fails by itself.
+        may_leave = self.plan.tolerates_lost_workers  # In any other job, an unmerged worker exits with 1.
         if may_leave and self.roster.has_finished and self.roster.ended_unmerged and not self.is_stopped:
             self.fail_at_end(f"the last workers have left {UNMERGED}", 1)
         if self.roster.has_finished and (tally := self.roster.tally) and tally.falls_short:

@@ -1,6 +1,6 @@
 """Pools the running statistics of normalization layers, such as BatchNorm, over all ranks in every step.
 
-A binding that exchanges gradients is not told which step is the last, so the statistics travel with each step's
+A binding that exchanges gradients is not told which step is the last, so the statistics are sent with each step's
 gradients. They take eight bytes for each channel, and no extra round trip.
 """
 

@@ -39,7 +39,7 @@ T = TypeVar("T")
 class Saver:
     """One rank's part in one collective `save`.
 
-    Each step ends with an agreement of the ranks that are left, so a save succeeds or fails on all of them alike.
+    Each step ends with an agreement of the ranks that are left, so a save has the same outcome on all of them.
     """
 
     def __init__(self, worker: WorkerState, push_error: KVStoreError | None = None) -> None:

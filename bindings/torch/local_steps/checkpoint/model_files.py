@@ -43,7 +43,7 @@ def pretrained_model(parameters: Parameters) -> Any:
 
 
 def companions_of(model: Any) -> list[str]:
-    """Return what a result of `pretrained_model` needs to prepare its inputs: "processor", "tokenizer" or both."""
+    """Return the kinds of preprocessor that a transformers or PEFT model needs: "processor", "tokenizer" or both."""
     if model is None:
         return []
     base = model.get_base_model() if is_peft_model(model) else model
