@@ -105,7 +105,7 @@ def average(kv: KVStore, tree: Any, name: str = "") -> Any:
 
     # Unless the store averages, the servers only sum the pushes. Float16 comes back as the mean.
     sums = kv.pushpull(keys, leaves) if keys else []
-    divisor = 1 if kv.average else kv.num_workers
+    divisor = 1 if kv.average else kv.num_slots
     return structure.unflatten([total if total.dtype == jnp.float16 else total / divisor for total in sums])
 
 

@@ -106,9 +106,14 @@ class BaseStore(ABC):
         return self._local_rank
 
     @property
-    @abstractmethod
     def num_workers(self) -> int:
         """The number of workers in the job, including lost ones (see `num_dead_node`); 1 on local stores."""
+        return self.num_slots
+
+    @property
+    @abstractmethod
+    def num_slots(self) -> int:
+        """The number of ranks that workers can have. In an elastic job, this is `--max-workers`."""
 
     @property
     @abstractmethod
@@ -205,7 +210,7 @@ class BaseStore(ABC):
         if self._key_table is None:
             return super().__repr__()
 
-        facts = [f"rank {self.rank} of {self.num_workers}"] if self._process is not None else []
+        facts = [f"rank {self.rank} of {self.num_slots}"] if self._process is not None else []
         if self._closed:
             facts.append("closed")
         else:

@@ -257,7 +257,7 @@ def _with_local_rank(store: _Store, config: Config) -> _Store:
     from kvstore.network.addresses import is_loopback
 
     # The sources are in order of precedence.
-    on_one_machine = is_loopback(config.root_uri) or store.num_workers == 1
+    on_one_machine = is_loopback(config.root_uri) or store.num_slots == 1
     candidates = config.local_rank, foreign_local_rank(os.environ), store.rank if on_one_machine else None
     store._local_rank = next((number for number in candidates if number is not None), None)
     return store

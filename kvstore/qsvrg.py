@@ -194,7 +194,7 @@ class QSVRG:
                 iterate_sum[name] += value
             at_x, at_y = self._sample_grad(x, self.y, int(self._random.integers(self._drawn)))
             sums = self._reduce("inner", {name: self._weight * (at_x[name] - at_y[name]) + h[name] for name in x})
-            x = {name: value - self.lr / self.kv.num_workers * sums[name] for name, value in x.items()}
+            x = {name: value - self.lr / self.kv.num_slots * sums[name] for name, value in x.items()}
 
         keeps_last = self.average == "last"
         self.y = x if keeps_last else {name: value / self.epoch_len for name, value in iterate_sum.items()}
@@ -289,7 +289,7 @@ class QSVRG:
         `samples` is this worker's count. Raises ParameterError if the store has an optimizer.
         """
         kv = self.kv
-        workers = self.kv.num_workers
+        workers = self.kv.num_slots
 
         kv.init(_SCALARS, np.zeros(1))
         for name, value in self.y.items():

@@ -297,7 +297,7 @@ class KVStore(BaseStore):
 
         Check it between two steps to decide whether to reshard the data.
         """
-        return tuple(range(self.num_workers))
+        return tuple(range(self.num_slots))
 
     @public
     def on_change(self, callback: Callable[[tuple[int, ...]], object]) -> None:

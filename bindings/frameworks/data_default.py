@@ -40,7 +40,7 @@ def shares_by_default(store: KVStore, checkpoint: Path | None = None) -> bool:
         store: The job's store.
         checkpoint: The directory of the framework's checkpoint that this worker resumes from, if any.
     """
-    if store.num_workers == 1:
+    if store.num_slots == 1:
         return False
     if store in _DECIDED:
         return _DECIDED[store]

@@ -222,13 +222,13 @@ class DistStore(KVStore):
         return self._checkpoints.resumption
 
     @property
-    def num_workers(self) -> int:
+    def num_slots(self) -> int:
         return self._config.num_workers
 
     @property
     def workers(self) -> tuple[int, ...]:
         roster = self._member.roster
-        return tuple(rank for rank in range(self.num_workers) if rank == self.rank or roster.worker(rank).in_rounds)
+        return tuple(rank for rank in range(self.num_slots) if rank == self.rank or roster.worker(rank).in_rounds)
 
     def num_dead_node(self, role: str | None = None, timeout: float | None = None) -> int:
         self._check_open()
@@ -307,7 +307,7 @@ class DistStore(KVStore):
         return dict(zip(pulled_names, finish_all(destinations), strict=True))
 
     def differing_dtypes(self, arrays: Mapping[Any, Any]) -> dict[Any, DType]:
-        if not arrays or (self.num_workers == 1 and not self.replaces):
+        if not arrays or (self.num_slots == 1 and not self.replaces):
             return {}
         with self._opened():
             return self._definitions.differing_dtypes(arrays, self.replaces)
@@ -456,7 +456,7 @@ class DistStore(KVStore):
         self, params: Mapping[str, Any] | str, per_key: Mapping[str, Mapping[str, Any] | str] | None = None
     ) -> None:
         policy = CompressionPolicy.parse(params, per_key)
-        policy.check_workers(self.num_workers, self._member.min_workers > 0)
+        policy.check_workers(self.num_slots, self._member.min_workers > 0)
         if not self._sync:
             policy.check_asynchronous(self.type)
         warm_up(policy, announce=self.rank == 0)

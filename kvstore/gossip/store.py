@@ -176,7 +176,7 @@ class GossipStore(BaseStore):
         return self._thread.state_machine.rank
 
     @property
-    def num_workers(self) -> int:
+    def num_slots(self) -> int:
         """The number of workers at the time this worker joined."""
         return self._thread.state_machine.num_workers
 

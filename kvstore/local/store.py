@@ -100,7 +100,7 @@ class LocalStore(KVStore):
         return 0
 
     @property
-    def num_workers(self) -> int:
+    def num_slots(self) -> int:
         return 1
 
     @property

@@ -91,7 +91,7 @@ class Departure:
         """
         schedule = self.schedule
         step = schedule.steps
-        may_be_awaited = self._kv.num_workers > 1 and not (self.catch_up.is_behind or self.finishes)
+        may_be_awaited = self._kv.num_slots > 1 and not (self.catch_up.is_behind or self.finishes)
 
         # Follow the other workers' steps until they stop too. They must not begin a round that this worker has not
         # begun.

@@ -110,7 +110,7 @@ class Engine:
         self.recovery = "Reset its inner optimizer's state, which may be corrupt too, when `times_left_out` rises"
 
         # Set up the clock, the profiler's labels and the store's interface for periodic checkpoints.
-        self._times = source_for(kv.timings, kv.rank, kv.num_workers)
+        self._times = source_for(kv.timings, kv.rank, kv.num_slots)
         self.clock = self._times.now
         self._label = label
         self._checkpoints = kv.checkpoints.steps
@@ -169,7 +169,7 @@ class Engine:
 
         # The token shows later whether a newer `LocalSteps` has taken over the store.
         self._token = take_over(kv, settings.outer, settings.compression_params)
-        self.schedule = schedule = Schedule(settings, kv.rank, kv.num_workers, self.clock())
+        self.schedule = schedule = Schedule(settings, kv.rank, kv.num_slots, self.clock())
         self._reports = ScheduleReporter(kv, schedule, settings)
         self._planned_end: int | None = None  # The job's last step, known only with shared data.
         if not kv.checkpoints.resuming:
@@ -191,7 +191,7 @@ class Engine:
         self._phase = ResumePhase.TRAINING
         self._synced = True
         """Whether all workers have the same weights, once they have applied the result of the last round."""
-        kv.participation.is_unmerged = kv.num_workers > 1  # Updates of the arrays cannot be seen.
+        kv.participation.is_unmerged = kv.num_slots > 1  # Updates of the arrays cannot be seen.
 
         # A joiner, a replacement or a resumed worker continues at the job's step count.
         self._catch_up = CatchUp(kv, self._partition, settings.round_deadline)
@@ -222,10 +222,10 @@ class Engine:
         kv = self.kvstore
         settings = self.settings
         schedule = self.schedule
-        if settings.wants_auto_scale and kv.num_workers > 1:
-            auto_scale = schedule.auto_scale or MachineCounter(kv.rank, kv.num_workers, len(kv.workers), schedule.time)
+        if settings.wants_auto_scale and kv.num_slots > 1:
+            auto_scale = schedule.auto_scale or MachineCounter(kv.rank, kv.num_slots, len(kv.workers), schedule.time)
             auto_scale.outer_obstacle = outer_obstacle(kv, settings.outer)
-            schedule.scale_by(auto_scale, Diversity(kv.rank, kv.num_workers) if settings.follows_diversity else None)
+            schedule.scale_by(auto_scale, Diversity(kv.rank, kv.num_slots) if settings.follows_diversity else None)
         self._partition.attach_schedule()
 
     def restart(self, arrays: Arrays, steps: int) -> Arrays:
@@ -318,7 +318,7 @@ class Engine:
 
         `finish` would skip its round, so the caller has to count a step first.
         """
-        if not self._synced or self.kvstore.num_workers == 1 or not is_owner(self.kvstore, self._token):
+        if not self._synced or self.kvstore.num_slots == 1 or not is_owner(self.kvstore, self._token):
             return False
         weights = self._validate(arrays)
         return any(fragment.unsent_norm(weights) for fragment in self._partition)
@@ -358,7 +358,7 @@ class Engine:
             weights = self._validate(arrays)
 
         self._count_step(weights)
-        self.kvstore.participation.is_unmerged = self.kvstore.num_workers > 1
+        self.kvstore.participation.is_unmerged = self.kvstore.num_slots > 1
         self._reports.after_step()
 
         # A step makes the workers' weights differ, unless it starts a round that synchronizes all of them.

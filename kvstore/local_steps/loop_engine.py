@@ -231,7 +231,7 @@ class LoopEngine(Engine):
     @property
     def _balances_by_default(self) -> bool:
         """Whether `balance` is unset, the round length is automatic, and there are several workers."""
-        return self.settings.balance is None and self.schedule.length_adapts and self.kvstore.num_workers > 1
+        return self.settings.balance is None and self.schedule.length_adapts and self.kvstore.num_slots > 1
 
     def _configure_from_loop(self) -> None:
         """Configure the schedule from what is known about the script's loop: scaling obstacle, balancing and standby.
@@ -246,7 +246,7 @@ class LoopEngine(Engine):
 
         if schedule.balancer is None and self._balances_by_default and self._job_runs_loop:
             # The balancer gets no key of its own, so that checkpoints load with and without it.
-            schedule.balance_by(Balancer(kv.rank, kv.num_workers, schedule.time, key=None))
+            schedule.balance_by(Balancer(kv.rank, kv.num_slots, schedule.time, key=None))
             self._partition.attach_schedule()
 
         if (balancer := schedule.balancer) is not None:
@@ -421,7 +421,7 @@ class LoopEngine(Engine):
         target_step = self.steps
 
         # Idle up to the target, then ask the scheduler for the furthest step. Stop when no worker is further.
-        while self.kvstore.num_workers > 1:
+        while self.kvstore.num_slots > 1:
             with schedule.idling():
                 while schedule.steps < max(target_step, schedule.common_step()):
                     idle_step()

@@ -34,7 +34,7 @@ def check_at_exit(kv: KVStore) -> None:
         return
 
     cancel_check()
-    if kv.num_workers > 1 and not kv.checkpoints.workers_replaceable:
+    if kv.num_slots > 1 and not kv.checkpoints.workers_replaceable:
         _check.append(AtExit(partial(_fail_if_unmerged, kv.participation)))
 
 

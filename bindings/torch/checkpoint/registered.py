@@ -463,7 +463,7 @@ class RegisteredState:
 
         They are read only once, so that all objects are restored from the same files.
         """
-        others = [rank for rank in range(self._store.num_workers) if rank != self._store.rank]
+        others = [rank for rank in range(self._store.num_slots) if rank != self._store.rank]
         return [self._checkpoints.latest_worker_state(ranks) for ranks in ([self._store.rank], others)]
 
     def release_checkpoints(self) -> None:

@@ -107,7 +107,7 @@ def equalize_workers(
         stale: The names for which this worker's values are used only if no other worker has good ones.
         any_precision: Whether floating-point dtypes may differ between the workers.
     """
-    if not tensors or store.num_workers == 1:
+    if not tensors or store.num_slots == 1:
         return []
     if not store.checkpoints.workers_replaceable:
         return equalize(store.group_at_round(), tensors, topic, stale=stale, any_precision=any_precision).differed

@@ -143,7 +143,7 @@ class BindingKeys:
         Some workers may have completed that step and others not, so their models may differ. Every later exchange
         therefore fails with the same error. It is always False with a single worker.
         """
-        return self._failure is not None and self.store.num_workers > 1
+        return self._failure is not None and self.store.num_slots > 1
 
     def compress(self, params: Compression | None) -> None:
         """Set the compression of this binding's gradients from the next push on. None means uncompressed.
@@ -245,7 +245,7 @@ class BindingKeys:
         All ranks call this, with equal statistics. A lone or asynchronous worker sends nothing.
         """
         statistics = PooledStatistics(str(self.number), layers) if layers else None
-        is_shared = self.store.num_workers > 1 and not self.store.type.endswith("_async")
+        is_shared = self.store.num_slots > 1 and not self.store.type.endswith("_async")
         self.statistics = statistics if is_shared else None
         if self.statistics is not None:
             self.statistics.define(self.store)
@@ -263,7 +263,7 @@ class BindingKeys:
 
         It is 1 if the servers have divided already: in a store with `average=True`, and for float16.
         """
-        return 1 if self.store.average or gradient.dtype == torch.float16 else self.store.num_workers
+        return 1 if self.store.average or gradient.dtype == torch.float16 else self.store.num_slots
 
     def set_value(self, tensors: Mapping[str, Tensor]) -> None:
         """Overwrite the store's values for these parameter names. See `KVStore.set_value`."""
@@ -401,7 +401,7 @@ class BindingKeys:
         The returned handle fails with the error that the other ranks get. With only one worker, it succeeds.
         """
         handle = Handle("exchange of gradients")
-        if self.store.num_workers == 1:
+        if self.store.num_slots == 1:
             handle.resolve(None)
         else:
             assert isinstance(self.store, DistStore), "no other store sums over workers"

@@ -59,7 +59,7 @@ class WeightSync:
         self._edited: list[str] = []
 
         # A lone worker has no other to differ from. In a resumed job, it still undoes early edits.
-        enabled = detect_edits and (store.num_workers > 1 or store.joined_at > 0)
+        enabled = detect_edits and (store.num_slots > 1 or store.joined_at > 0)
         self._edits = EditDetector(parameters, resumed=bool(store.joined_at), enabled=enabled)
         self._frozen_edits = FrozenEdits(frozen, enabled, parameters)
         self._observers = _OBSERVERS.setdefault(store, WeakSet())

@@ -46,7 +46,7 @@ class StoreView:
         self._link = link
         self.type = name
         self.rank = layout.rank
-        self.num_workers = layout.processes
+        self.num_workers = self.num_slots = layout.processes
         self._layout = layout
         self._finish_load = finish_load
 

@@ -253,7 +253,7 @@ class Module:
         # With a torch optimizer, this worker keeps stepping until no worker has a batch left.
         steps_jointly = self.trainer.optimizer is not None
         count_factor = (
-            self.kvstore.num_workers if self.kvstore.average else 1
+            self.kvstore.num_slots if self.kvstore.average else 1
         )  # This cancels an averaging store's division.
 
         for batch in chain(loader, repeat(None)) if steps_jointly else loader:
@@ -275,7 +275,7 @@ class Module:
                 samples_of_all = int(total_handle.wait())
                 if not samples_of_all:
                     break
-                share = samples * self.kvstore.num_workers / samples_of_all
+                share = samples * self.kvstore.num_slots / samples_of_all
 
             if loss is not None:
                 (loss * share).backward()
@@ -288,7 +288,7 @@ class Module:
 
         store = self.kvstore
         # The epochs of a replacement worker end at other steps than those of the workers that began the job.
-        if store.num_workers > 1 and not store.type.endswith("_async") and not store.replaces:
+        if store.num_slots > 1 and not store.type.endswith("_async") and not store.replaces:
             self._equalize_buffers()
 
     def _equalize_buffers(self) -> None:

@@ -34,7 +34,7 @@ class StoredWeights:
         self._edits = EditDetector(parameters, resumed=bool(store.joined_at), enabled=detect_edits)
         self._flags: Piggyback | None = None
         """One flag that reports an edit of tensors that no pull overwrites: frozen ones, and rows of sparse ones."""
-        if (detect_edits or keys.statistics) and store.num_workers > 1 and not store.type.endswith("_async"):
+        if (detect_edits or keys.statistics) and store.num_slots > 1 and not store.type.endswith("_async"):
             self._flags = keys.define_flags(1)
         self._frozen_edits = FrozenEdits(parameters.frozen, detect_edits and self._flags is not None, parameters)
         self._versions = parameters.versions()

@@ -162,7 +162,7 @@ class Trainer:
 
             # As in MXNet, no loaded file replaces this factor.
             self._scale = float(self._optimizer.params["rescale_grad"])
-            store.set_optimizer(self._optimizer, rescale_grad=self._scale * self._store_factor(store.num_workers))
+            store.set_optimizer(self._optimizer, rescale_grad=self._scale * self._store_factor(store.num_slots))
         self._define(self._parameters.tensors)
 
         # In a resumed job, the learning rate may have changed since the training began.
@@ -191,8 +191,8 @@ class Trainer:
             self._registered_state.after_load(self._loaded)
         else:
             self._weights = WeightSync(store, self._parameters, self._parameters.frozen, self.optimizer, detect_edits)
-            if store.num_workers > 1:
-                self._flags = StepTable(str(self._keys.number), store.rank, store.num_workers)
+            if store.num_slots > 1:
+                self._flags = StepTable(str(self._keys.number), store.rank, store.num_slots)
                 self._flags.define(store)
             _observe_steps(self.optimizer, self._weights, self._keys, self._parameters)
             self._registered_state.after_load(self._weights.loaded)
@@ -262,7 +262,7 @@ class Trainer:
 
         self._registered_state.release_checkpoints()
         self._follow_model()
-        scale_gradients(self._parameters.tensors.values(), self.kvstore.num_workers / divisor)
+        scale_gradients(self._parameters.tensors.values(), self.kvstore.num_slots / divisor)
         # A parameter that was frozen is left out, or momentum and weight decay would keep moving it.
         trained = [name for name, t in self._parameters.tensors.items() if t.requires_grad or t.grad is not None]
         gradients = {name: self._parameters.gradient(name) for name in trained}
@@ -285,7 +285,7 @@ class Trainer:
         # The servers return the mean of float16 gradients, even if the store does not average.
         for gradient in self._parameters.gradients().values():
             if self._keys.divisor(gradient) != self._workers_in_sum():
-                scale(gradient, self.kvstore.num_workers)
+                scale(gradient, self.kvstore.num_slots)
         self._keys.discards.after_exchange(self._parameters.tensors)
 
     def _allreduce(self, batch_size: float) -> None:
@@ -343,7 +343,7 @@ class Trainer:
         """
         self._torch_optimizer("update")
         size = self._checked_size(batch_size)
-        if batch_size is not None and self.kvstore.num_workers > 1:
+        if batch_size is not None and self.kvstore.num_slots > 1:
             size = statistics.mean(self.kvstore.group.all_gather(size, "the batch size of update", float).values())
         self._update(size, lambda gradient: self._workers_in_sum())
 
@@ -352,7 +352,7 @@ class Trainer:
 
         `to_mean` returns the number that would divide a gradient to get the workers' mean.
         """
-        workers = self.kvstore.num_workers
+        workers = self.kvstore.num_slots
         scale_gradients(self._parameters.tensors.values(), workers / size)
         for gradient in self._parameters.gradients().values():
             scale(gradient, workers // to_mean(gradient) / size)
@@ -533,7 +533,7 @@ class Trainer:
 
         Raises ParameterError unless it is a positive number.
         """
-        size = self.kvstore.num_workers if batch_size is None else batch_size
+        size = self.kvstore.num_slots if batch_size is None else batch_size
         return float(convert_value(size, Annotated[float, Meta(gt=0)], "batch_size", "Trainer"))
 
     def _store_factor(self, divisor: float) -> float:
@@ -541,11 +541,11 @@ class Trainer:
 
         A store with `average=True` has already divided them by the number of workers.
         """
-        return (self.kvstore.num_workers if self.kvstore.average else 1) / divisor
+        return (self.kvstore.num_slots if self.kvstore.average else 1) / divisor
 
     def _workers_in_sum(self) -> int:
         """Return the ratio of the results of `allreduce_grads` to the workers' mean."""
-        return 1 if self.kvstore.average else self.kvstore.num_workers
+        return 1 if self.kvstore.average else self.kvstore.num_slots
 
     def _check_codec(self, params: Compression | None) -> None:
         """Raise ConfigError if the codec's defaults do not suit the torch optimizer. A store checks its own."""

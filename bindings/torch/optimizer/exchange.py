@@ -132,7 +132,7 @@ class GradientExchange:
         self._flags: Piggyback | None = None
         self._flags_handle: Handle | None = None
         """The handle of the exchange that carries this step's flags."""
-        if keys.store.num_workers > 1:
+        if keys.store.num_slots > 1:
             self._flags = keys.define_flags(_IS_LATE + 1 + len(parameters.tensors), name="/gradients")
 
         weak_callback = WeakMethod(self._accumulated)  # The parameters may outlive this exchange.
@@ -184,7 +184,7 @@ class GradientExchange:
             # An aborted round, as after NaN, is skipped by all ranks. Any other error is fatal, and is reported first.
             if errors := self._wait():
                 fatal = [error for error in errors if not is_aborted(error)]
-                if self._keys.store.num_workers == 1 or not fatal:  # All ranks are at the same step, and may continue.
+                if self._keys.store.num_slots == 1 or not fatal:  # All ranks are at the same step, and may continue.
                     self._reset_step()
                 raise _explained([*fatal, *errors][0])
             self._conclude()

@@ -33,7 +33,7 @@ class MeanLoss:
         self._key = f"closure/{keys.prefix}loss"
 
         # A row has 9 integers: 1 if the rank has a loss, and then the loss's 8 bytes.
-        self._shape = (self._store.num_workers, 9)
+        self._shape = (self._store.num_slots, 9)
         self._store.broadcast(self._key, np.zeros(self._shape, np.int32))
 
     def of(self, loss: Any) -> Any:

@@ -125,7 +125,7 @@ class OptimizerStepHooks:
         self._stop_refusing: Callable[[], object] = lambda: None
         if module is not None:
             self._add_buffers(module, are_equal=module is model)
-        elif store.num_workers > 1 or store.checkpoints.periodic:
+        elif store.num_slots > 1 or store.checkpoints.periodic:
             self._stop_refusing = refuse_unseen_statistics(self, [tensor for _, tensor in named])
         self.registered_state.after_load(self._accept_statistics)
         self.registered_state.after_load(self.keys.discards.forget)
@@ -277,7 +277,7 @@ class OptimizerStepHooks:
         """
         if self.exchange.in_flight:  # Backward ran before `step`, and the optimizer may use these gradients first.
             self.exchange.finish()
-        if self._mean_loss is None and self.keys.store.num_workers > 1 and may_read_loss(self.optimizer):
+        if self._mean_loss is None and self.keys.store.num_slots > 1 and may_read_loss(self.optimizer):
             self._mean_loss = MeanLoss(self.keys)
 
         evaluated = False
@@ -326,7 +326,7 @@ def refuse_steps_alone(optimizer: torch.optim.Optimizer) -> None:
     def refuse(stepped: object, *_: object) -> None:
         """Raise ConfigError if this process is one of several workers."""
         store = joined("dist_sync") or joined("dist_device_sync")
-        if store is not None and store.num_workers > 1:
+        if store is not None and store.num_slots > 1:
             raise ConfigError(
                 f"the copy of a DistributedOptimizer is a plain {type(stepped).__name__}, which would train this "
                 "rank's model alone: wrap it again. If that is intended, copy `optimizer.wrapped` instead"

@@ -83,7 +83,7 @@ class ServerTable:
         """
         # Unless the store averages, the servers only sum the pushes.
         if not self.store.average:
-            self.scale(1 / self.store.num_workers)
+            self.scale(1 / self.store.num_slots)
         parts = self._gradients or [(torch.empty(0, dtype=torch.int64), torch.empty(0, self._shape[1]))]
         ids, gradients = zip(*parts, strict=True)
         self.discard()

@@ -78,7 +78,7 @@ def find_peers(store: DistStore, machine: str) -> MachinePeers | None:
     machine or has no rounds, or it has joined the running job.
     """
     # Summing helps only with two workers on one machine and a third elsewhere.
-    if store.num_workers < 3 or store.type.endswith("_async"):
+    if store.num_slots < 3 or store.type.endswith("_async"):
         return None
     if store.replaces:
         _warn_if_machine_is_shared(store)

@@ -43,7 +43,7 @@ class RoundFacts(Piggyback):
 
     def __init__(self, store: KVStore) -> None:
         """Create a table with a row for each of the store's workers, and mark this worker's row as `PRESENT`."""
-        super().__init__("facts", (store.num_workers, len(Fact)))
+        super().__init__("facts", (store.num_slots, len(Fact)))
         self._rank = store.rank
         self.set(Fact.PRESENT, 1)
 

@@ -441,8 +441,8 @@ class Fragment:
         since no other worker sends one.
         """
         non_finite = [key for key, norm in norms.items() if not math.isfinite(norm)]
-        is_checked = self._outlier_factor is not None and self._kv.num_workers >= MIN_WORKERS
-        if self._kv.num_workers == 1 or not (is_checked or non_finite):
+        is_checked = self._outlier_factor is not None and self._kv.num_slots >= MIN_WORKERS
+        if self._kv.num_slots == 1 or not (is_checked or non_finite):
             return None
 
         factor = self._outlier_factor or math.inf

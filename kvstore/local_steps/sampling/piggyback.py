@@ -103,14 +103,14 @@ class LedgerPiggyback(Piggyback):
         """
         # Every worker that the job may have needs two shards, so that shards can change owners.
         kv.group.check_settings("the shared data", data_settings(size, seed))
-        if kv.num_workers > MAX_WORKERS:
+        if kv.num_slots > MAX_WORKERS:
             allowed = f"at most {MAX_WORKERS} workers: lower -n or --max-workers"
-            raise wrong_parameter("share_data or ElasticSampler", "num_workers", kv.num_workers, allowed)
+            raise wrong_parameter("share_data or ElasticSampler", "num_workers", kv.num_slots, allowed)
 
         is_stream = isinstance(size, ShardCount)
-        if is_stream and size < 2 * kv.num_workers:
+        if is_stream and size < 2 * kv.num_slots:
             allowed = (
-                f"at least {2 * kv.num_workers}, two for each worker that the job may have: split the data into more "
+                f"at least {2 * kv.num_slots}, two for each worker that the job may have: split the data into more "
                 "files, or lower --max-workers"
             ) + remedy(
                 script=". reshard() and to_iterable_dataset(num_shards=...) make more shards. In datasets 5.0, "
@@ -119,22 +119,20 @@ class LedgerPiggyback(Piggyback):
             )
             raise wrong_parameter("share_data", "loader.dataset.num_shards", size, allowed)
 
-        if isinstance(size, BatchCount) and size < 2 * kv.num_workers:
-            allowed = (
-                f"at least {2 * kv.num_workers} batches, two for each worker: lower the batch size or --max-workers"
-            )
+        if isinstance(size, BatchCount) and size < 2 * kv.num_slots:
+            allowed = f"at least {2 * kv.num_slots} batches, two for each worker: lower the batch size or --max-workers"
             raise wrong_parameter("share_data", "len(loader)", size, allowed)
 
-        if size < 2 * kv.num_workers:
+        if size < 2 * kv.num_slots:
             allowed = (
-                f"at least {2 * kv.num_workers} samples, two for each worker that the job may have: use more data, "
+                f"at least {2 * kv.num_slots} samples, two for each worker that the job may have: use more data, "
                 "or lower --max-workers"
             )
             raise wrong_parameter("share_data or ElasticSampler", "len(dataset)", size, allowed)
 
         # A row has the ledger's columns, and then those of the plan.
         ledger_type, reader_type = (StreamLedger, StreamReader) if is_stream else (Ledger, SampleReader)
-        self.reader = reader_type.new(ledger_type.new(int(size), seed, kv.num_workers), kv.rank)
+        self.reader = reader_type.new(ledger_type.new(int(size), seed, kv.num_slots), kv.rank)
         workers, self._ledger_columns = self.reader.ledger.table_shape
         super().__init__("sampler", (workers, self._ledger_columns + plan.COLUMNS))
 
@@ -555,9 +553,9 @@ class LedgerPiggyback(Piggyback):
                     "data and its epochs from the beginning"
                 )
             inform("the data and its epochs start from the beginning: the checkpoint has no state for %s", data)
-            saved = _saved(current.new(current.size, current.seed, kv.num_workers))
-        if saved.ledger.workers != kv.num_workers:
-            saved = _saved((saved.arrived or saved.ledger).dealt_evenly(kv.num_workers))
+            saved = _saved(current.new(current.size, current.seed, kv.num_slots))
+        if saved.ledger.workers != kv.num_slots:
+            saved = _saved((saved.arrived or saved.ledger).dealt_evenly(kv.num_slots))
 
         # Another rank's reader is of no use here, so a new one starts from the newest ledger.
         if saved.reader is not None and saved.reader.rank == kv.rank:

@@ -81,6 +81,6 @@ class ScheduleReporter:
 
         A job with a single worker slot logs nothing.
         """
-        if advice and self._kv.num_workers > 1 and self._kv.rank == self._kv.workers[0]:
+        if advice and self._kv.num_slots > 1 and self._kv.rank == self._kv.workers[0]:
             emit = inform if is_routine else log.warning
             emit("%s", advice)

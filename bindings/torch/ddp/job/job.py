@@ -223,7 +223,7 @@ class MachineInJob:
 
         self.store = store
         sizes = store.group.all_gather(self.local.size, "the processes of each machine", int)
-        return store.rank, [sizes[rank] for rank in range(store.num_workers)]
+        return store.rank, [sizes[rank] for rank in range(store.num_slots)]
 
 
 def _is_used_by_script() -> bool:

@@ -89,7 +89,7 @@ class StoreChannel(BaseChannel):
 
     def __init__(self, store: KVStore, ranks: Sequence[int] | None = None) -> None:
         """Create the channel, which shares its lanes with the store's other channels. No key is created yet."""
-        super().__init__(store.rank, store.num_workers, ranks)
+        super().__init__(store.rank, store.num_slots, ranks)
         self._store = store
         self._busy = _BUSY_LANES.setdefault(store, [])
         self._peers = [rank for rank in range(self.size) if rank != self.rank]

@@ -86,7 +86,7 @@ class CheckpointCheck:
             when_known: Called with whether all workers have saved, if that becomes known. A single worker calls it at
                 once.
         """
-        if self._store.num_workers == 1:
+        if self._store.num_slots == 1:
             when_known(True)
             return
 

@@ -30,10 +30,10 @@ def count_shards(source: Any, store: KVStore, replica_size: int) -> int:
         first = list(source[:_INDICES_READ])
         for processes in (replica_size, 1):
             start = store.rank * processes
-            stride = store.num_workers * processes
+            stride = store.num_slots * processes
             is_index = all(type(index) is int for index in first)
             if is_index and first == list(range(start, start + _INDICES_READ * stride, stride)):
-                return store.num_workers * replica_size
+                return store.num_slots * replica_size
 
     return max((count_shards(part, store, replica_size) for part in parts if part is not None), default=1)
 

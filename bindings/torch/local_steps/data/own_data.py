@@ -43,7 +43,7 @@ class OwnDataChecks(Piggyback, StepObserver):
 
     def __init__(self, store: KVStore) -> None:
         """Create an empty table. In an elastic job, begin to note the loaders that this process iterates over."""
-        super().__init__("first gradients", (store.num_workers, _STEPS * _NUMBERS), np.int32)
+        super().__init__("first gradients", (store.num_slots, _STEPS * _NUMBERS), np.int32)
         self._store = store
         self._sources: dict[int, Any] = {}
         """The loaders and samplers that have begun a pass before the first step, by `id`."""
@@ -66,15 +66,15 @@ class OwnDataChecks(Piggyback, StepObserver):
             refuse_fixed_shards(source, store, replica_size)
 
         # A slice such as `data[rank::num_workers]` cannot be told from a machine's own data.
-        has_vacant_slots = store.checkpoints.elastic and len(store.workers) < store.num_workers
+        has_vacant_slots = store.checkpoints.elastic and len(store.workers) < store.num_slots
         if has_vacant_slots and store.rank == store.workers[0] and not store.replaces:
             log.warning(
                 "this elastic job does not share its data. That is right if each worker has its own data or seed. But "
                 "num_workers counts all %d slots, so if the script shards by it, data stays unread: use share_data",
-                store.num_workers,
+                store.num_slots,
             )
 
-        if store.num_workers > 1 and may_refuse() and not getattr(store, "expects_identical_pushes", False):
+        if store.num_slots > 1 and may_refuse() and not getattr(store, "expects_identical_pushes", False):
             self._hooks = StepHooks(self)
             for optimizer in list(optimizers)[:1]:
                 self._hooks.add(optimizer)

@@ -29,7 +29,7 @@ def watches_frozen(store: KVStore) -> bool:
     To a worker that has joined later, a parameter that changes all the time, such as an EMA teacher's, looks like a new
     edit. So that worker reports none, and follows the others.
     """
-    return store.num_workers > 1 and not store.replaces
+    return store.num_slots > 1 and not store.replaces
 
 
 def serve_leader(edits: ProcessEdits, gathered: GatheredParameters) -> None:

@@ -33,7 +33,7 @@ class ScheduleReports(Piggyback):
 
     def __init__(self, store: KVStore) -> None:
         """Define the piggyback "schedules", with room for `MAX_SCHEDULERS` reports from each worker of `store`."""
-        super().__init__("schedules", (store.num_workers, MAX_SCHEDULERS, len(SchedulerReport._fields)))
+        super().__init__("schedules", (store.num_slots, MAX_SCHEDULERS, len(SchedulerReport._fields)))
         self._rank = store.rank
         self._pushed_step = 0
 

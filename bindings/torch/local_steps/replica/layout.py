@@ -238,7 +238,7 @@ class Layout:
         """Open the store if necessary, and make this process a replica of its own, with the store's rank and size."""
         self.store = self.store or open_store(kvstore)
         self.rank = self.index = self.store.rank
-        self.processes = self.count = self.store.num_workers
+        self.processes = self.count = self.store.num_slots
 
     def _join_existing(self, kvstore: Store, ddps: list[Any], shards: list[int]) -> None:
         """Join a job whose workers are already determined: as one worker for the process group, or as one per process.
@@ -307,7 +307,7 @@ class Layout:
         self.replica.run_on_all_ranks(partial(self._open_in_leader, kvstore))
 
         # Only the leader has a store, so it tells the followers the replica's index and the number of replicas.
-        place = None if self.store is None else (self.store.rank, self.store.num_workers)
+        place = None if self.store is None else (self.store.rank, self.store.num_slots)
         self.index, self.count = self.replica.leader_value(place)
         self.rank = self.index * size + rank
         self.processes = self.count * size

@@ -56,7 +56,7 @@ class FinalState:
         buffers = shared_buffers(self._parameters)
         changed: list[str] = []
 
-        if self._store.num_workers > 1:
+        if self._store.num_slots > 1:
             changed = self._changed_on_any_worker()
             changed_frozen = {name: frozen[name] for name in changed}
             untrained = {**buffers, **changed_frozen}

@@ -64,7 +64,7 @@ class UntrainedState:
         self._description = description
 
         # The servers leave a faulty worker out of a round only if there are enough workers to compare it with.
-        self._may_be_left_out = store.num_workers >= MIN_WORKERS and settings.outlier_factor is not None
+        self._may_be_left_out = store.num_slots >= MIN_WORKERS and settings.outlier_factor is not None
 
         if settings.sync_frozen:
             broadcast_in_any_precision(store, parameters.frozen)

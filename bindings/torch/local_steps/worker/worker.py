@@ -72,7 +72,7 @@ class LocalStepsWorker:
         # Piggybacks are small tables that are sent with each round, so that every worker receives every worker's row.
         self.facts = RoundFacts(store)
         self.schedule_reports = ScheduleReports(store)
-        self.checks = JobChecks(store.rank, store.num_workers)
+        self.checks = JobChecks(store.rank, store.num_slots)
         self.own_data = OwnDataChecks(store)
 
         try:
@@ -117,7 +117,7 @@ class LocalStepsWorker:
         """
 
         # This is a collective, so it also holds all workers until the slowest has the model.
-        peer_tables = (self.facts, self.schedule_reports, self.own_data) if store.num_workers > 1 else ()
+        peer_tables = (self.facts, self.schedule_reports, self.own_data) if store.num_slots > 1 else ()
         self.engine.attach(*peer_tables, self.checks)
 
         self.final_state = FinalState(store, parameters, self.untrained.frozen.modified, settings.round_deadline)
@@ -274,7 +274,7 @@ class LocalStepsWorker:
         was sharded after this object was created, in a job of several workers.
         """
         is_split = any(map(_is_split, self._parameters.tensors.values()))
-        if is_split and not self._was_sharded and self.kvstore.num_workers > 1:
+        if is_split and not self._was_sharded and self.kvstore.num_slots > 1:
             raise ConfigError("the model was sharded after LocalSteps was created: call fully_shard first")
 
         self.engine.rebind(self._tensors(), ends_run)

@@ -22,7 +22,7 @@ class Worker:
 
         group = SimpleNamespace(check_settings=lambda *_: None, all_gather=all_gather)
         checkpoints = Checkpoints()
-        store = SimpleNamespace(rank=rank, num_workers=job.slots, group=group, checkpoints=checkpoints)
+        store = SimpleNamespace(rank=rank, num_slots=job.slots, group=group, checkpoints=checkpoints)
         store.participation = Participation()
         timing = Settings(job.every, delay=job.delay, fragments=1, balance=job.speeds is not None)
         self.job, self.per_step, self.uncounted, self.is_pending = job, per_step, [], False

@@ -176,7 +176,7 @@ def test_progress_is_constant_outside_of_a_plan():
 
 def test_more_workers_than_the_ledger_has_shards_for_are_refused():
     with pytest.raises(kvstore.ParameterError, match=f"at most {MAX_WORKERS} workers"):
-        LedgerPiggyback(Mock(num_workers=MAX_WORKERS + 1), 10**6, 0, Schedule(Settings(10), 0, 1, 0.0))
+        LedgerPiggyback(Mock(num_slots=MAX_WORKERS + 1), 10**6, 0, Schedule(Settings(10), 0, 1, 0.0))
 
 
 def test_after_an_aborted_round_a_worker_reads_all_its_shards_again():

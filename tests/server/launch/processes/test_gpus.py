@@ -87,7 +87,7 @@ def test_a_launcher_without_workers_needs_no_gpu():
 def test_the_local_rank_of_a_worker_that_was_started_by_hand(monkeypatch):
     def local_rank(root, **variables):
         monkeypatch.setattr(os, "environ", variables)
-        store = _with_local_rank(SimpleNamespace(rank=3, num_workers=4), kvstore.Config(root_uri=root))
+        store = _with_local_rank(SimpleNamespace(rank=3, num_slots=4), kvstore.Config(root_uri=root))
         return kvstore.KVStore.local_rank.fget(store)
 
     assert kvstore.create("device").local_rank == 0
