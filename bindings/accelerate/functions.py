@@ -521,7 +521,7 @@ class LocalStepsHandle(FixedSettings):
             if self._cycle.uneven_settings and self._cycle.local.group_spans_replicas:
                 self._decouple_loader(self._cycle.uneven_settings[0])
             self._cycle.handle.schedules.before_update()
-            if self._cycle.local.num_replicas > 1 and not self._cycle.local.group_spans_replicas:
+            if self._cycle.local.num_slots > 1 and not self._cycle.local.group_spans_replicas:
                 self._check_what_prepare_misses(self._cycle)
 
     def _check_what_prepare_misses(self, cycle: LocalTraining) -> None:

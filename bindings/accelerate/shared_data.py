@@ -131,7 +131,7 @@ class JobLoader:
         local = self._cycle.local
         passes = self._passes
         ends_with_job = passes.drives_schedule or passes.has_announced_true_length or not self._shared.ends_by_data
-        has_other_machines = local.num_replicas > 1 and not local.group_spans_replicas
+        has_other_machines = local.num_slots > 1 and not local.group_spans_replicas
         if len(set(self._rates)) > _RATE_CHANGES and has_other_machines and not ends_with_job:
             raise ConfigError(
                 "the job does not set this learning-rate schedule, which would therefore not end with the data: create "

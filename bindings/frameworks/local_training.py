@@ -221,7 +221,7 @@ class LocalTraining(LifeCycle):
             advice = f"With {setting('share_data', False)}, each machine reads its own data, with its own data_seed"
             raise ParameterError(f"{error}. {advice}", **error.facts) from None
 
-        if self.local.num_replicas > 1:
+        if self.local.num_slots > 1:
             gather = self.handle.replica_group.all_gather_bytes
             self._randomness = randomness = OwnRandomness(self.local.replica, self._training.device, gather)
             self.loader.before_step = lambda: randomness.seed_stage("loading", self.local.steps)

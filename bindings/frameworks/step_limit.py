@@ -27,7 +27,7 @@ def explain_step_limit(cycle: LocalTraining, max_steps: int, may_divide: bool = 
     if loader is None or loader.ends_by_data or cycle.settings.divide_accumulation is False:
         return
     speaks_for_job = local.replica == 0 and cycle.handle.replica_group.position == 0 and not local.kvstore.replaces
-    if local.num_replicas == 1 or not speaks_for_job:
+    if local.num_slots == 1 or not speaks_for_job:
         return
 
     # Suggest dividing the accumulation only if the settings, the model's sharding and the dataset allow it.

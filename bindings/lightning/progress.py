@@ -229,7 +229,7 @@ class JobProgress:
             return lambda: self._epoch() // config.frequency
 
         # 'epoch' is the default interval, so it does not say when the script steps the scheduler.
-        if stretches and self._local.num_replicas > 1:
+        if stretches and self._local.num_slots > 1:
             self._manual_positions[config.scheduler] = [config.scheduler.last_epoch]
         return None
 

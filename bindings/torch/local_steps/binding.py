@@ -165,7 +165,7 @@ class LocalSteps(FixedSettings):
 
     Attributes:
         replica: The index of this process's replica, from 0.
-        num_replicas: The number of replicas.
+        num_slots: The number of replicas that the job can have. In an elastic job, this is `--max-workers`.
         replica_size: The number of processes in this replica.
         group_spans_replicas: Whether the default process group reaches other replicas. It does under `torchrun`, and
             does not under `gradkv launch -- torchrun --standalone`.
@@ -259,7 +259,7 @@ class LocalSteps(FixedSettings):
             settings = settings_for_shards(settings)
 
         self.replica = layout.index
-        self.num_replicas = layout.count
+        self.num_slots = layout.count
         vars(self)["replica_size"] = layout.replica.size  # `FixedSettings` refuses a plain assignment.
         _, group_size = rank_and_size() or (0, 1)
         self.group_spans_replicas = group_size > self.replica_size
@@ -353,6 +353,11 @@ class LocalSteps(FixedSettings):
             True if there is at least one such file.
         """
         return any(Path(directory).glob(PATTERN))
+
+    @property
+    def num_replicas(self) -> int:
+        """The number of replicas. As with `KVStore.num_workers`, an elastic job refuses to shard its data by it."""
+        return self.num_slots
 
     @property
     def kvstore(self) -> KVStore:
@@ -687,7 +692,7 @@ class LocalSteps(FixedSettings):
                 f"this job resumed from a periodic checkpoint at step {self.steps}, but the framework did not resume: "
                 "launch without --checkpoint-dir, --resume and KVSTORE_CHECKPOINT_DIR, and use its own checkpoints"
             )
-        if self.num_replicas > 1:
+        if self.num_slots > 1:
             self._rank_allocation.refuse()
         if self._auto_resume and not self._steps.has_stepped:
             optimizers = [*self._optimizers.given, *self._checkpoints.given.values(), *self._checkpoints.registered]
