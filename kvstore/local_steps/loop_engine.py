@@ -145,12 +145,12 @@ class LoopEngine(Engine):
         """
         self._intervals.add(interval)
 
-    def allow_skipping(self) -> None:
-        """Allow a straggler to skip step counts, except the multiples that were passed to `visit_multiples`.
+    def allow_skipping(self, is_allowed: bool = True) -> None:
+        """Set whether a straggler may skip step counts, except the multiples that were passed to `visit_multiples`.
 
-        Call this if the script misses nothing at the other step counts.
+        Allow it if the script misses nothing at the other step counts. While any worker forbids it, none skips.
         """
-        self._may_skip = True
+        self._may_skip = is_allowed
         self._configure_from_loop()
 
     def note_obstacle(self, reason: str | None) -> None:

@@ -79,14 +79,14 @@ class FrameworkHandle:
         """
         self._link.run(lambda worker: worker.engine.visit_multiples(steps))
 
-    def allow_skipping(self) -> None:
-        """Let stragglers skip the step counts that were not passed to `visit_multiples`.
+    def allow_skipping(self, is_allowed: bool = True) -> None:
+        """Set whether stragglers may skip the step counts that were not passed to `visit_multiples`.
 
         It runs in the worker's engine through `WorkerLink.run`, so every process of the replica must call it.
 
         The callbacks of skipped steps are lost, unless the binding runs them.
         """
-        self._link.run(lambda worker: worker.engine.allow_skipping())
+        self._link.run(lambda worker: worker.engine.allow_skipping(is_allowed))
 
     def note_exception(self) -> None:
         """Report that an exception has ended the loop, so that this replica leaves the job if others wait for it.
