@@ -30,7 +30,6 @@ A call never waits for a peer, since ranks may produce their gradients in differ
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 import os
 import threading
@@ -57,8 +56,6 @@ from kvstore.values.arrays import host_view, sum_in_order, write_into
 from kvstore.values.dtypes import NDArray
 from kvstore.values.machine_sum import MachineSum
 
-log = logging.getLogger("kvstore")
-
 POLL_SECONDS = 0.2
 """The interval at which a waiting caller checks deadlines and the job's membership."""
 
@@ -78,27 +75,9 @@ def find_peers(store: DistStore, machine: str) -> MachinePeers | None:
     machine or has no rounds, or it has joined the running job.
     """
     # Summing helps only with two workers on one machine and a third elsewhere.
-    if store.num_slots < 3 or store.type.endswith("_async"):
-        return None
-    if store.replaces:
-        _warn_if_machine_is_shared(store)
+    if store.num_slots < 3 or store.type.endswith("_async") or store.replaces:
         return None
     return connect(store.group, store.job_id, machine, store.timeout)
-
-
-def _warn_if_machine_is_shared(store: DistStore) -> None:
-    """Warn if this late joiner shares its host with some but not all workers, and so adds to its traffic.
-
-    It asks the scheduler for the workers' hosts.
-    """
-    hosts = store.hosts_of_workers()
-    neighbors = [rank for rank, host in hosts.items() if host == hosts.get(store.rank)]
-    if 1 < len(neighbors) < len(hosts):
-        log.warning(
-            "rank %d has joined the running job, so it cannot take part in the sum within its machine, and sends a "
-            "whole gradient of its own. To send one gradient per machine again, restart the job from its checkpoint",
-            store.rank,
-        )
 
 
 class MachineReducer:
@@ -126,7 +105,6 @@ class MachineReducer:
         self._lock = threading.RLock()
         self._running: list[Reduction] = []
         """The reductions that are not done yet, in the order of their start."""
-        self._has_warned = False
 
     def assign(self, sizes: Mapping[Key, int]) -> None:
         """Give each new key in `sizes` (elements by key) to the worker that owns the fewest elements so far."""
@@ -140,22 +118,13 @@ class MachineReducer:
 
         A key that `assign` has not given an owner is not covered.
 
-        A codec such as `ef21` is not suitable, because its state on the servers is per worker. That is logged once.
+        A codec such as `ef21` is not suitable, because its state on the servers is per worker.
         """
-        gone = self._peers.ended()
-        if key not in self._owners or self._owners[key] in gone:
+        if key not in self._owners or self._owners[key] in self._peers.ended():
             return False
 
         params = self._store.compression_of(key)
-        if params is not None and codec_class(params.type).accumulates:
-            self._warn_once(
-                f"compression {params.type!r} keeps state for each worker, so the workers of rank {self._rank}'s "
-                "machine cannot sum their gradients first, and each sends its own. To send one gradient per machine, "
-                "choose another codec, such as 'auto'",
-                gone,
-            )
-            return False
-        return True
+        return params is None or not codec_class(params.type).accumulates
 
     def all_reduce(self, values: Mapping[Key, Any], outs: Mapping[Key, Any], priority: int, place: Place) -> Handle:
         """Start summing `values` over all workers into `outs`, like `pushpull_async`, and return the handle.
@@ -236,21 +205,6 @@ class MachineReducer:
         """Advance the reductions for a caller that is blocked in `run`. This is a hook for subclasses."""
         self.advance()
 
-    def _warn_once(self, text: str, gone: set[int]) -> None:
-        """Log `text` if this is the first warning, and this is the machine's lowest rank that is not `gone`."""
-        if not self._has_warned and self._rank == min(set(self._peers.ranks) - gone):
-            self._has_warned = True
-            log.warning("%s", text)
-
-    def _warn_of_lost_owners(self, gone: set[int]) -> None:
-        """Warn once if peers are `gone` and several workers remain, since these then send the same keys."""
-        if gone and len(self._peers.ranks) - len(gone) > 1:
-            self._warn_once(
-                f"worker {min(gone)} is gone, so the other workers of its machine each send their own gradients of the "
-                "keys that it summed. To send one gradient per machine again, restart the job from its checkpoint",
-                gone,
-            )
-
     def _timed_out(self, awaited: set[int], seconds: float) -> OperationTimeoutError:
         """Return the error for a wait of `seconds` for the `awaited` ranks of this machine."""
         return OperationTimeoutError(
@@ -306,8 +260,6 @@ class MachineReducer:
         """
         start_pushpull = partial(self._pushpull, parts, priority)
 
-        # Look now, since a peer may finish the training before this call ends.
-        gone = self._peers.ended()
         arrays = {key: host_view(value, key) for key, value in values.items() if self.covers(key)}
         self._store.fingerprint_gradients(arrays)
         self._rounds.update(arrays.keys())
@@ -345,7 +297,6 @@ class MachineReducer:
 
         for key, total in totals.items():
             write_into(outs[key], total, key)
-        self._warn_of_lost_owners(gone)
 
         # Wait until the peers' data is sent, because the process may exit next.
         while peers := self._peers.sending_to():

@@ -118,17 +118,14 @@ def test_two_bits_cross_between_machines(on_machines, dtype):
 
 
 @pytest.mark.parametrize(
-    ("machines", "compression", "warnings"),
-    [("aaa", TOPK, 0), ("aab", {"type": "ef21"}, 1)],
-    ids=["one machine", "ef21"],
+    ("machines", "compression"), [("aaa", TOPK), ("aab", {"type": "ef21"})], ids=["one machine", "ef21"]
 )
-def test_where_each_worker_sends_its_own_gradients(on_machines, caplog, machines, compression, warnings):
+def test_where_each_worker_sends_its_own_gradients(on_machines, machines, compression):
     def train(store, **options):
         return Run(store, compression, **options).train(range(2))
 
     plain = on_machines(machines, partial(train, hierarchical=False))
     the_same([*plain, *on_machines(machines, train)])
-    assert caplog.text.count("To send one gradient per machine, choose another codec") == warnings
 
 
 def test_a_codec_of_whole_keys(on_machines):

@@ -28,7 +28,6 @@ pytestmark = pytest.mark.slow
 
 SIZE = 4096
 PATIENCE = 60.0
-REMEDY = "restart the job from its checkpoint"
 
 
 class Worker:
@@ -97,7 +96,7 @@ def means(*gradients_of_keys):
     ],
     ids=["nothing sent", "empty push", "gradient to the owner", "sum to the servers"],
 )
-def test_a_round_is_the_mean_of_the_gradients_that_arrive(make_job, caplog, last_act, counted, average):
+def test_a_round_is_the_mean_of_the_gradients_that_arrive(make_job, last_act, counted, average):
     def train(store):
         worker = Worker(store, "aab")
         np.testing.assert_allclose(worker.step(), means([1, 10, 100], [1, 10, 100]), rtol=1e-6)
@@ -111,7 +110,6 @@ def test_a_round_is_the_mean_of_the_gradients_that_arrive(make_job, caplog, last
         return worker.sent() - before
 
     assert make_job(3, 2, min_workers=1, average=average, chunk_elements=1024).parallel(train)[::2] == [8 * SIZE] * 2
-    assert REMEDY not in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -152,7 +150,7 @@ def test_a_round_that_has_lost_all_its_gradients_is_zero(make_job):
     np.testing.assert_allclose(make_job(3, 1, min_workers=1).parallel(train)[0], [means([1], [0]), means([1], [1])])
 
 
-def test_several_survivors_still_sum_their_own_keys_and_warn_once(make_job, caplog):
+def test_several_survivors_still_sum_their_own_keys(make_job):
     def train(store):
         worker = Worker(store, "aaab")
         worker.step()
@@ -166,7 +164,6 @@ def test_several_survivors_still_sum_their_own_keys_and_warn_once(make_job, capl
         return (worker.sent() - before) / (2 * 4 * SIZE)
 
     assert make_job(4, 1, min_workers=1).parallel(train) == [None, 2, 2, 3]
-    assert caplog.text.count("worker 0 is gone, so the other workers of its machine") == caplog.text.count(REMEDY) == 1
 
 
 def test_an_interrupted_owner_aborts_the_round_although_the_job_tolerates_loss(make_job):
@@ -212,8 +209,7 @@ def test_a_worker_that_is_lost_after_only_one_peer_has_dialed_it(make_job, monke
     assert job.parallel(train) == [2, 1, None, 3]
 
 
-@pytest.mark.parametrize(("host", "warnings"), [("a", 1), ("c", 0)])
-def test_a_replacement_warns_if_it_shares_a_machine(make_job, monkeypatch, caplog, host, warnings):
+def test_a_replacement_exchanges_its_own_gradients(make_job):
     job = make_job(3, 1, min_workers=1)
 
     def train(store):
@@ -224,12 +220,7 @@ def test_a_replacement_warns_if_it_shares_a_machine(make_job, monkeypatch, caplo
 
     job.parallel(train)
     job.stores[1] = DistStore("dist_sync", replace(job.config, worker_id=1))
-    hosts = job.stores[1].hosts_of_workers()
-    assert hosts.keys() == {0, 1, 2} and find_peers(job.stores[1], "a") is None
-    assert REMEDY not in caplog.text, "all workers share one host"
-    monkeypatch.setattr(job.stores[1], "hosts_of_workers", lambda: {0: "a", 1: host, 2: "b"})
-    assert find_peers(job.stores[1], host) is None
-    assert caplog.text.count("rank 1 has joined the running job") == caplog.text.count(REMEDY) == warnings
+    assert find_peers(job.stores[1], "a") is None
 
 
 # --- real processes ---------------------------------------------------------------------------------------------------
@@ -283,7 +274,7 @@ def test_launch_restarts_the_job_for_each_worker_of_a_machine_and_keeps_the_sum(
         options=["--max-restarts", "2", "--checkpoint-every", "3"], timeout=200.0,
     )  # fmt: skip
     assert job.ok() == RESTARTED
-    assert job.output.count("restarting the job") == 2 and REMEDY not in job.output
+    assert job.output.count("restarting the job") == 2
 
 
 @pytest.mark.parametrize("lost", [0, 1])
