@@ -283,8 +283,6 @@ class LosslessReceiver(Receiver):
         # Count the chunk-sized arrays that a copy may have, within the spare memory and one frame.
         arrays_that_fit = min(spare_bytes / ((stop - start) * self._wide.itemsize), self._max_arrays)
         max_arrays = max(int(arrays_that_fit), 0)
-        if not max_arrays and copy is None:
-            memory.warn_once()
 
         # A worker that skips rounds, or asks before it has the previous answer, could not use a copy. It takes only one
         # that is no larger than the plain value.

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from kvstore.compression.sent_share import share_of
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.worker import WorkerStateMachine
-from kvstore.network.report import Exchanges, KeyGroup, Report
+from kvstore.network.report import KeyGroup, Report
 from kvstore.runtime.member import LEAVING
 from kvstore.runtime.termination import SIGTERM_RECEIVED
 from kvstore.values.dtypes import is_float
@@ -31,18 +31,16 @@ class Reporter:
         logged: LoggedMetrics,
         state_machine: WorkerStateMachine,
         participation: Participation,
-        is_remote: bool = False,
         failed_checkpoints: Callable[[], tuple[int, str]] = lambda: (0, ""),
     ) -> None:
         """Keep the sources of the report's figures, and start the clock of its `seconds`. Nothing is built yet.
 
-        `keys` returns the store's current keys. `is_remote` says whether a server is reached over a network.
+        `keys` returns the store's current keys.
         """
         self._keys = keys
         self._logged = logged
         self._state_machine = state_machine
         self._participation = participation
-        self._is_remote = is_remote
         self._failed_checkpoints = failed_checkpoints
         self._joined = time.monotonic()
         self._next = 0.0
@@ -96,20 +94,15 @@ class Reporter:
             sent=dict(sent_by_codec),
             raw_pulled_bytes=sum(key.raw_pulled_bytes for key in keys),
             pulled_bytes=sum(counts.pulled_bytes for counts in counters),
-            local_pulled_bytes=session.local_pulled_bytes if session else 0,
             only_zeros=bool(gradient_keys) and all(key.encoder.sent.only_zeros for key in gradient_keys),
             logged=self._logged.take(),
             groups=_groups(keys) if reports_groups else [],
             non_finite=self._logged.non_finite,
             left_out=_left_out(keys),
-            exchanges=session.exchanges if session else Exchanges(),
-            peak_bandwidth=session.peak_bandwidth if session else 0.0,
             takes_fewer_steps=self._participation.takes_fewer_steps,
             straggler_seconds=self._participation.straggler_seconds,
-            server_link_suffices=self._participation.server_link_suffices,
             samples=self._participation.samples,
             first_step=self._participation.first_step,
-            is_remote=self._is_remote,
             tally=self._participation.tally,
             has_finished=self._participation.has_finished,
             lacks_finish=self._participation.lacks_finish and not SIGTERM_RECEIVED.is_set(),

@@ -180,7 +180,6 @@ class DistStore(KVStore):
             logged=self._logged,
             state_machine=state_machine,
             participation=self._participation,
-            is_remote=bool(remote_ranks),
             failed_checkpoints=self._checkpoints.failures.worst,
         )
         self._key_table = self._keys

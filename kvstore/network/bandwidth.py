@@ -43,8 +43,6 @@ class LinkEstimate:
     def __init__(self) -> None:
         """Start with an infinite `round_trip`, no delivered bytes, and a bandwidth of 0, which means unknown."""
         self.round_trip = math.inf
-        self.peak = 0.0
-        """The highest `bandwidth` so far."""
         self._delivered = 0
         self._delivered_at = 0.0
         self._rate = self._previous_rate = 0.0  # The highest delivery rates of the current and the previous window.
@@ -109,4 +107,3 @@ class LinkEstimate:
         self._delivered_at = now
         if now > departure.delivered_at:
             self._rate = max(self._rate, (self._delivered - departure.delivered) / (now - departure.delivered_at))
-            self.peak = max(self.peak, self._rate)

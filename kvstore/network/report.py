@@ -30,14 +30,6 @@ class KeyGroup(Entry, frozen=True):
     unsent: float
 
 
-class Exchanges(Entry, frozen=True):
-    """Totals of a worker's completed pushpulls: `seconds` in flight, and `bytes` in the larger direction."""
-
-    count: Count = 0
-    seconds: float = 0.0
-    bytes: Count = 0
-
-
 class Report(Entry, frozen=True):
     """The monitoring counters that a worker sends with a heartbeat. A server fills in only `staleness`.
 
@@ -58,15 +50,9 @@ class Report(Entry, frozen=True):
         staleness: Pairs of an age in updates and the number of pushes of that age.
         non_finite: The number of logged values that were NaN or infinite, by name.
         left_out: The rounds of local steps in which its push was faulty.
-        peak_bandwidth: The highest rate, in bytes per second, at which it has pushed through a launcher's gateway. It
-            is 0 for other workers.
         takes_fewer_steps: Whether it is a straggler under `balance`.
-        server_link_suffices: Whether its local steps would gain little from a faster link at the servers.
-        is_remote: Whether its store is synchronous, and reaches a server over a network.
         failed_checkpoints: How many of the latest checkpoints have failed, and the last cause.
         link_seconds: The time that its pushes take at the link's best recent rate.
-        local_pulled_bytes: The part of `pulled_bytes`, and of `raw_pulled_bytes`, that came uncompressed from servers
-            on its own host, if it also has remote servers.
     """
 
     seconds: float = 0.0
@@ -84,14 +70,10 @@ class Report(Entry, frozen=True):
     staleness: list[tuple[Count, Count]] = []
     non_finite: dict[str, Count] = {}
     left_out: LeftOut | None = None
-    exchanges: Exchanges = Exchanges()
-    peak_bandwidth: float = 0.0
     takes_fewer_steps: bool = False
-    server_link_suffices: bool = False
     samples: Count = 0
     first_step: Count | None = None
     straggler_seconds: float = 0.0
-    is_remote: bool = False
     tally: Tally | None = None
     has_finished: bool = False
     lacks_finish: bool = False
@@ -100,7 +82,6 @@ class Report(Entry, frozen=True):
     overhead_seconds: float = 0.0
     shortfall: str = ""
     link_seconds: float = 0.0
-    local_pulled_bytes: Count = 0
 
     @property
     def sent_bytes(self) -> int:

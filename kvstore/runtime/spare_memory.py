@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from collections.abc import Callable
 
 from kvstore.runtime.resources import free_memory
-from kvstore.wording import describe_size
-
-log = logging.getLogger("kvstore")
 
 MAX_FREE_MEMORY_SHARE = 0.25
 """The share of the remaining free memory that a process's copies may take.
@@ -63,7 +59,6 @@ class SpareMemory:
         self._free = math.inf
         self._next_look = -math.inf
         self._used_at_look = 0
-        self._has_warned = False
 
     @classmethod
     def unlimited(cls) -> SpareMemory:
@@ -89,18 +84,7 @@ class SpareMemory:
         return self.used > self._free
 
     def reserve(self, size: int) -> Reservation | None:
-        """Return a `Reservation` of `size` bytes. If there is no room, warn once and return None."""
+        """Return a `Reservation` of `size` bytes, or None if there is no room."""
         if size <= self.room():
             return Reservation(self, size)
-        self.warn_once()
         return None
-
-    def warn_once(self) -> None:
-        """Warn, at most once, that some pulls are uncompressed for lack of memory."""
-        if not self._has_warned:
-            self._has_warned = True
-            log.warning(
-                "only %s of host memory are free, too little for the copies that lossless pulls need. Some pulls are "
-                "uncompressed, which takes longer on a slow link but gives the same values",
-                describe_size(self._free),
-            )

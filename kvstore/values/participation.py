@@ -37,8 +37,6 @@ class Participation:
     """Whether `balance` has given this worker fewer steps than the fastest one."""
     straggler_seconds = 0.0
     """The time that its local steps have waited for other workers in the current training run. See `TimeSplit`."""
-    server_link_suffices = False
-    """Whether its local steps would gain little from a faster link at the servers."""
     samples = 0
     """The number of samples of shared data that it has trained on, or of batches if those are shared whole."""
     tally: Tally | None = None

@@ -17,8 +17,7 @@ from kvstore.compression.registry import codec_fields
 from kvstore.network.bandwidth import FAR_ROUND_TRIP_SECONDS
 from kvstore.network.tunnel.stream import MAX_CONNECTIONS
 from kvstore.server.measure.coding import HANDLING_FACTOR, UNCOMPRESSED, CodecCost, lossless_pull
-from kvstore.server.measure.job import PlannedJob
-from kvstore.server.observe.traffic import gigabytes_per_hour
+from kvstore.server.measure.job import PlannedJob, gigabytes_per_hour
 
 BACKWARD = 2 / 3
 """The fraction of a training step that `backward` takes, with twice the multiplications of `forward`."""

@@ -6,7 +6,6 @@ import math
 from dataclasses import dataclass
 
 from kvstore.local_steps.auto_scale.division import Division, next_division
-from kvstore.server.observe.traffic import HEADERS
 
 PACKET = 1448
 """Bytes of payload in a TCP packet."""
@@ -14,6 +13,14 @@ FIRST_WINDOW = 10 * PACKET
 """Bytes in flight on a TCP connection after a pause."""
 MAX_WINDOW_BYTES = 3e6
 """The maximum bytes in flight on a TCP connection, with the buffers of a stock Linux."""
+HEADERS = 1.065
+"""Bytes on a link for each byte of payload: Ethernet, IP and TCP add their headers, and acknowledgements come back."""
+
+
+def gigabytes_per_hour(payload: float, seconds: float) -> str:
+    """Format `payload` bytes in `seconds` as 'N GB per hour', including headers and rounded to two digits."""
+    rounded = float(f"{HEADERS * payload / seconds * 3600 / 1e9:.2g}")
+    return f"{rounded:g} GB per hour"
 
 
 @dataclass(frozen=True)

@@ -19,9 +19,8 @@ from kvstore.network.tunnel.stream import MAX_CONNECTIONS
 from kvstore.server.measure.coding import HANDLING_FACTOR, CodecCost
 from kvstore.server.measure.cpu_times import measure_merge
 from kvstore.server.measure.every_step import EveryStepMethod
-from kvstore.server.measure.job import PlannedJob
+from kvstore.server.measure.job import PlannedJob, gigabytes_per_hour
 from kvstore.server.measure.speedup import describe_speedup, speedup_range
-from kvstore.server.observe.traffic import gigabytes_per_hour
 from kvstore.wording import describe_size
 
 DEFAULT_CODEC = "auto"

@@ -26,7 +26,7 @@ from kvstore.server.measure.every_step import (
     powersgd_hook,
     servers,
 )
-from kvstore.server.measure.job import FIRST_WINDOW, MAX_WINDOW_BYTES, PACKET, PlannedJob
+from kvstore.server.measure.job import FIRST_WINDOW, HEADERS, MAX_WINDOW_BYTES, PACKET, PlannedJob
 from kvstore.server.measure.launched import (
     BLOCKED_PER_PARAMETER,
     DEFAULT_CODEC,
@@ -38,7 +38,6 @@ from kvstore.server.measure.launched import (
     launched_round,
     percent,
 )
-from kvstore.server.observe.traffic import HEADERS
 from kvstore.server.tables import console, table
 from kvstore.validation import wrong_parameter
 

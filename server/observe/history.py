@@ -10,7 +10,6 @@ from typing import NamedTuple
 
 from kvstore.network.messages import ProcessStatus, Status
 from kvstore.network.report import Report
-from kvstore.server.observe.shared_link import shared_link_warning
 from kvstore.server.observe.shares import TimeShares, find_stragglers, has_slow_link, spent
 from kvstore.shared_types import Role
 from kvstore.values.magnitude import LeftOut
@@ -242,12 +241,6 @@ class JobHistory:
         live_ranks = {worker.rank for worker in self.workers if worker.state not in GONE_STATES}
         latest = {rank: report for rank, report in self._samples[-1].reports.items() if rank in live_ranks}
         return spent(self._samples[0].reports, latest, together=self.is_synchronous)
-
-    def shared_link_warning(self) -> str | None:
-        """Return a warning if the first machine's link has limited the job in the recent window, or else None."""
-        if not self._samples:
-            return None
-        return shared_link_warning(self._samples[0].reports, self.live_reports)
 
     @property
     def live_reports(self) -> dict[int, Report]:

@@ -1,11 +1,9 @@
-"""Produces a job's periodic progress lines, and its warnings about workers and traffic."""
+"""Produces a job's periodic progress lines, and its warnings about workers."""
 
 from __future__ import annotations
 
 from kvstore.server.observe.history import PACE, JobHistory
-from kvstore.server.observe.pulls import PullNote
 from kvstore.server.observe.shares import NOTABLE_SHARE
-from kvstore.server.observe.traffic import TrafficNote
 from kvstore.server.observe.view import JobView, view_of
 from kvstore.server.tables import plain
 
@@ -43,9 +41,6 @@ class ProgressReporter:
         self._alerted: set[str] = set()  # The logged names whose NaN has been announced.
         self._left_out: dict[int, int] = {}
         self._first_steps: dict[int, int | None] = {}
-        self._has_named_link = False
-        self._traffic = TrafficNote()
-        self._pulls = PullNote()
 
     def lines(self, history: JobHistory) -> list[str]:
         """Return the lines to print now: new joiners, new warnings, and the progress line if it is due.
@@ -53,8 +48,7 @@ class ProgressReporter:
         It prints nothing itself, but remembers the returned lines as shown.
 
         The first NaN under each logged name is announced immediately. So is a faulty worker, and again whenever the
-        number of its faulty rounds has doubled. The notes on the shared link, the traffic and large pulls are included
-        when due.
+        number of its faulty rounds has doubled.
         """
         names = {name for report in history.reports.values() for name in report.non_finite}
         alerts = [] if names <= self._alerted else [f"warning: {plain(text)}" for text in history.non_finite_values()]
@@ -66,14 +60,6 @@ class ProgressReporter:
         newly_faulty = [rank for rank, count in counts.items() if count != self._left_out.get(rank)]
         alerts += [f"warning: {faulty[rank].describe(rank)}" for rank in newly_faulty]
         self._left_out = counts
-
-        if not self._has_named_link and (text := history.shared_link_warning()):
-            self._has_named_link = True
-            alerts.append(f"warning: {text}")
-        if text := self._traffic.take(history.live_reports):
-            alerts.append(text)
-        if text := self._pulls.take(history.live_reports):
-            alerts.append(f"warning: {text}")
 
         return self._joiners(history) + alerts + self._periodic(history)
 

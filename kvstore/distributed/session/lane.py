@@ -366,11 +366,6 @@ class Lane:
         self._stretched = min(self._stretched * 2, MAX_STRETCH) if self._pulls.queue and self._pulls.flights else 1
 
     @property
-    def peak_bandwidth(self) -> float:
-        """The highest rate of pushes in bytes per second, if they cross a launcher's gateway, and otherwise 0."""
-        return self._pushes.link.peak if self._config.gateway else 0.0
-
-    @property
     def bytes_in_flight(self) -> int:
         """The bytes of the unanswered pushes, pulls and requests. Pulls count with their uncompressed size."""
         return self._pushes.bytes + self._pulls.bytes + sum(request.size for request in self.requests.values())

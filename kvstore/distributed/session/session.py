@@ -78,7 +78,6 @@ from kvstore.network.messages import (
     Values,
 )
 from kvstore.network.messages.rows import ROWS
-from kvstore.network.report import Exchanges
 from kvstore.network.wire import frame_bytes
 from kvstore.runtime.peer_wait import Stall
 from kvstore.runtime.state_machine import SCHEDULER, Action, server_address
@@ -131,8 +130,6 @@ class Session:
         self._downlink = LinkEstimate()
         """The rate of the encoded results of pushpulls, as `_uplink` is that of pushes. All lanes share one link."""
         self._pumped_at = 0.0
-        self.exchanges = Exchanges()
-        self._exchanged_at = -math.inf
 
         self.progressed_at = -math.inf
         """When a transfer of this worker last made progress."""
@@ -150,8 +147,6 @@ class Session:
         """By rank, a key whose pull by that rank waits for a push of this worker. Any push clears this."""
         self._remote: frozenset[str] = frozenset()
         self._link_timer: LinkTimer | None = None
-        self.local_pulled_bytes = 0
-        """The uncompressed bytes from servers on this host, in a job that also has remote ones."""
 
     def watch_links(self, remote: Collection[int], costs: PullCosts | None) -> None:
         """Record the ranks of the servers that are across a network, and time their answers if there are `costs`."""
@@ -259,11 +254,6 @@ class Session:
         for lane in self._lanes.values():
             lane.stretch()
         return self._pump(self._lanes.values(), now)
-
-    @property
-    def peak_bandwidth(self) -> float:
-        """The highest rate of pushes through a gateway that any lane has reached, in bytes per second."""
-        return max(lane.peak_bandwidth for lane in self._lanes.values())
 
     def transfer(self) -> Transfer | None:
         """Return the progress of the oldest partly finished operation, or None if there is no long transfer.
@@ -398,7 +388,7 @@ class Session:
         # Update the estimates of the link.
         if fills and (first_pull := fills[0][0]).operation.pushed_bytes:
             self._downlink.deliver(first_pull.departure, sum(map(frame_bytes, frames)), now)
-        if fills and self._remote:
+        if fills and lane.address in self._remote:
             self._note_transfer(lane, fills, sent_at, now)
 
         # Decode the values into their targets.
@@ -424,10 +414,8 @@ class Session:
     def _note_transfer(
         self, lane: Lane, fills: Sequence[tuple[PullPart, ValueEntry, Frame]], sent_at: float, now: float
     ) -> None:
-        """Count the uncompressed bytes of a message from a nearby server, or time a message from a remote one."""
-        if lane.address not in self._remote:
-            self.local_pulled_bytes += sum([frame_bytes(frame) for _, value, frame in fills if value.codec == "none"])
-        elif self._link_timer is not None:
+        """Time a message from a remote server, if this worker times its links."""
+        if self._link_timer is not None:
             chunks = [(value.asked.key, value.asked.chunk) for pull, value, _ in fills if pull.receiver.times_link]
             received_bytes = sum([frame_bytes(frame) for _, _, frame in fills])
             saved_bytes = sum(
@@ -509,8 +497,7 @@ class Session:
     def _part_done(self, operation: Operation, now: float, count: int = 1) -> None:
         """Count `count` parts of `operation` as done, which resolves its handle after the last one.
 
-        An operation that has ended is forgotten. If it has both pushed and pulled, its handle gets the link's time, and
-        a successful one is added to `exchanges`.
+        An operation that has ended is forgotten. If it has both pushed and pulled, its handle gets the link's time.
         """
         # Just before a pushpull's last part is done, give its handle the time that the link needed for it.
         if operation.parts <= count and operation.pushed_bytes and operation.pulled_bytes:
@@ -519,17 +506,8 @@ class Session:
             operation.handle._link_seconds = max(self._uplink.seconds_for(operation.pushed_bytes), pull_seconds)
 
         operation.part_done(count)
-        if not operation.done:
-            return
-
-        self._operations.discard(operation)
-        if operation.pushed_bytes and operation.pulled_bytes and operation.error is None:
-            # Operations may overlap, and each moment counts once.
-            seconds = max(now - max(operation.started, self._exchanged_at), 0.0)
-            size = max(operation.pushed_bytes, operation.pulled_bytes)
-            totals = self.exchanges
-            self.exchanges = Exchanges(totals.count + 1, totals.seconds + seconds, totals.bytes + size)
-            self._exchanged_at = now
+        if operation.done:
+            self._operations.discard(operation)
 
     def _pump(self, lanes: Iterable[Lane], now: float) -> list[Action]:
         """Return the messages that these lanes may send now, and keep `push_seconds` up to date."""

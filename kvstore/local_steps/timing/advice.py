@@ -33,8 +33,6 @@ LONG_STANDBY = 8
 """The rounds on standby after which a worker says so. A shorter standby may end when the rounds become longer."""
 STRAGGLER_SPEED = 0.7
 """The speed, relative to the fastest worker, up to which a worker counts as a straggler."""
-HARMLESS_LENGTH = 6
-"""The longest round, in steps, in which added machines keep most of their worth."""
 STEADY_ROUNDS = 5
 """The rounds for which a choice must last to be worth pinning. The first choice rests on the slow first rounds."""
 
@@ -229,28 +227,6 @@ class Advisor:
             f"its steps would delay the job's rounds of {self._schedule.length} steps. It keeps the current model, and "
             "trains again if faster machines leave"
         )
-
-    def server_link_suffices(self) -> bool:
-        """Return whether a faster link at the servers would gain little.
-
-        With a fixed round length, that holds if the waits are at most `HINT_SHARE` of the training time. With an
-        adaptive one, it holds if no costs are known yet, if a worker's own link or the CPU is the limit, or if the
-        transfers alone need rounds of at most `HARMLESS_LENGTH` steps.
-        """
-        auto = self._schedule.auto
-        time = self._schedule.time
-        if not self._schedule.length_adapts:
-            return time.waited_seconds <= HINT_SHARE * time.training_seconds
-        if not auto.costs:
-            return True
-        if self._reported_links & auto.costs.keys() or harmful_links(auto.rule, auto.costs):
-            return True  # A worker's own link or CPU is the limit.
-
-        # Find the length that the rounds would have if only the transfer of the bytes took time.
-        load = JobLoad.of(list(auto.costs.values()))
-        load = load._replace(flight=max(cost.transfer for cost in auto.costs.values()))
-        length = min(auto.agreement.length_after, auto.rule.length_for(load))
-        return length <= HARMLESS_LENGTH or auto.rule.is_cpu_bound(load)
 
     def slow_link_warning(self, rank: int, speaker: int) -> str | None:
         """Return, once, a warning that a worker's slow link or overloaded CPU makes all rounds longer.

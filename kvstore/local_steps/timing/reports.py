@@ -44,7 +44,6 @@ class ScheduleReporter:
         self._count_overhead()
         kv.participation.takes_fewer_steps = schedule.own_steps < schedule.length
         kv.participation.straggler_seconds = schedule.time.straggler_seconds
-        kv.participation.server_link_suffices = advisor.server_link_suffices()
 
         self.log_for_job(advisor.chosen_length(len(kv.workers)), is_routine=True)
         self.log_for_job(advisor.after_round(len(kv.workers)))

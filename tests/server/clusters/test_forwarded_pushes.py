@@ -267,12 +267,11 @@ def test_a_key_without_short_answers_rests_and_then_asks_again(make_cluster):
 
 
 @pytest.mark.parametrize("name", ["topk", "powersgd"])
-def test_a_worker_without_room_pulls_uncompressed_values(make_cluster, name, caplog):
+def test_a_worker_without_room_pulls_uncompressed_values(make_cluster, name):
     job = Job(make_cluster, {"type": name}, "adam")
     job.last.lossless.memory = SpareMemory(lambda: 1000)
     assert job.train(4) == [RAW] * 4
     assert job.workers[0].keys["w"].counters.pulled_bytes < 3.1 * RAW, "the other worker is not affected"
-    assert caplog.text.count("too little for the copies that lossless pulls need") == 1
 
 
 def test_a_worker_gives_up_its_copies_when_memory_runs_short(make_cluster):

@@ -138,7 +138,7 @@ def test_steps_of_varying_time_are_not_taken_for_background_work():
 
 
 def advice_on_links(machines):
-    """Return what each worker says, and whether the first machine's link is free of blame."""
+    """Return what each worker says."""
     job, said = Job(*machines), {}
     advisors = [Advisor(machine.schedule, AUTO) for machine in machines]
     for _ in range(30):
@@ -147,13 +147,13 @@ def advice_on_links(machines):
             if text := advisor.slow_link_warning(rank, speaker=0):
                 assert rank not in said
                 said[rank] = text
-    return said, advisors[0].server_link_suffices()
+    return said
 
 
 @pytest.mark.parametrize("direction", ["up", "down"])
 def test_a_worker_whose_link_harms_the_job_is_named(direction):
-    said, suffices = advice_on_links([Machine(), Machine(up=0.5), Machine(**{direction: 8}), Machine(up=0.5)])
-    assert said.keys() == {0, 2} and suffices
+    said = advice_on_links([Machine(), Machine(up=0.5), Machine(**{direction: 8}), Machine(up=0.5)])
+    assert said.keys() == {0, 2}
     assert "better off without worker 2" in said[0] and "in place of about 3" in said[0] and "this machine" in said[2]
 
 
@@ -198,18 +198,18 @@ def test_the_advice_tells_a_busy_cpu_from_a_slow_link_and_following_it_shortens_
 
 
 @pytest.mark.parametrize(
-    ("others", "suffices"),
+    "others",
     [
-        pytest.param([{"up": 0.8}] * 7, True, id="the exchange fits into a step"),
-        pytest.param([{"up": 8}] * 7, False, id="all links are slow"),
-        pytest.param([{"up": 8}], False, id="the only joiner still adds something"),
-        pytest.param([{"up": 0.2}, {"up": 1.5}], True, id="its steps make up for the longer rounds"),
-        pytest.param([{}, {}, {"step": 5}], True, id="a straggler"),
-        pytest.param([{"overhead": 3}, {}, {"up": 3}], True, id="the CPU needs long rounds anyway"),
+        pytest.param([{"up": 0.8}] * 7, id="the exchange fits into a step"),
+        pytest.param([{"up": 8}] * 7, id="all links are slow"),
+        pytest.param([{"up": 8}], id="the only joiner still adds something"),
+        pytest.param([{"up": 0.2}, {"up": 1.5}], id="its steps make up for the longer rounds"),
+        pytest.param([{}, {}, {"step": 5}], id="a straggler"),
+        pytest.param([{"overhead": 3}, {}, {"up": 3}], id="the CPU needs long rounds anyway"),
     ],
 )
-def test_no_other_worker_is_named(others, suffices):
-    assert advice_on_links([Machine(), *(Machine(**costs) for costs in others)]) == ({}, suffices)
+def test_no_other_worker_is_named(others):
+    assert advice_on_links([Machine(), *(Machine(**costs) for costs in others)]) == {}
 
 
 def test_a_straggler_does_not_lengthen_the_rounds():
