@@ -253,7 +253,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         self._run = run
         if args.world_size > 1:
             TRAINING_UNFINISHED.set()  # The Trainer has no event for an exception.
-        if local.num_replicas > 1:
+        if local.num_slots > 1:
             refuse_moving_copies(run.trainer)
 
         # Either one Trainer spans all replicas, or each replica has a Trainer of its own.
@@ -272,7 +272,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         # Patch the Trainer for the duration of this run.
         follow_trainer(self._cycle.handle.final_model, run.trainer)
         self._flow = StepFlow(run, self._cycle, self._data, self)
-        if local.num_replicas > 1 and not local.group_spans_replicas:
+        if local.num_slots > 1 and not local.group_spans_replicas:
             self._report = FinalReport(run, self._cycle)
         self._extend(run)
 

@@ -3,30 +3,35 @@
 Callbacks act when `global_step` is a multiple of their interval, and cannot tell the job about that interval. So each
 skipped step gets its `on_step_begin` and `on_step_end`, with nothing in between.
 
-A callback that handles an event between those two gets no events for a skipped step. In that handler it may undo what
-it did at the step's beginning, or read the gradients, which a skipped step does not have.
+A callback that handles an event between those two cannot be given a skipped step. In that handler it may undo what it
+did at the step's beginning, or read the gradients, which a skipped step does not have. So no worker skips steps while a
+Trainer has such a callback, unless the callback is known to miss nothing.
 """
 
 from __future__ import annotations
 
-import logging
 import sys
 from typing import Any
 
-from kvstore.bindings.huggingface.internals import TrainerRun, call_callbacks, callbacks_of
+from kvstore.bindings.huggingface.internals import TrainerRun, call_callbacks, callbacks_of, holds_in_any_process
 from kvstore.bindings.huggingface.shared_data import SharedData
-from kvstore.wording import setting
-
-log = logging.getLogger("kvstore")
+from kvstore.errors import ConfigError
+from kvstore.terminal import inform
 
 _INNER_EVENTS = ("on_substep_end", "on_pre_optimizer_step", "on_optimizer_step")
+_MAY_SKIP_STEPS = (
+    "transformers.trainer_jit_checkpoint.JITCheckpointCallback",
+    "trl.trainer.async_grpo_trainer._OptimizerTimeCallback",
+    "llamafactory.train.callbacks.LogCallback",
+)
+"""The libraries' callbacks that handle an event within a step, but do nothing that depends on the step count."""
+_REMEDY = "If it does nothing that depends on the step count, give it the attribute may_skip_steps = True"
 
 
 class SkippedSteps:
     """Sends `on_step_begin` and `on_step_end` to the Trainer's callbacks for steps that this worker skips.
 
-    Nor does a callback that handles an event within a step. The callbacks' requests, such as to save, are collected
-    until `pass_on_requests`.
+    The callbacks' requests, such as to save, are collected until `pass_on_requests`.
 
     `own` is gradkv's callback. Neither it nor the Trainer's `DefaultFlowCallback` gets these events.
     """
@@ -37,8 +42,16 @@ class SkippedSteps:
         self._own = own
         self._control: Any = None
         """The `TrainerControl` that collects the callbacks' requests in skipped steps, or None."""
-        self._reported: set[type] = set()
-        """The callback classes of which the user has been warned."""
+
+    def are_allowed(self, would_balance: bool) -> bool:
+        """Return whether the callbacks of all the Trainer's processes can do with skipped steps. All of them call it.
+
+        If the job `would_balance`, the user is told which callback prevents that.
+        """
+        obstacle = self._obstacle()
+        if obstacle is not None and would_balance:
+            inform("%s. So slow machines take every step, and the others wait. %s", obstacle, _REMEDY)
+        return not holds_in_any_process(self._run.trainer, obstacle is not None)
 
     def before_training(self, until: int) -> None:
         """Advance `global_step` to `until`, sending both events for each skipped step.
@@ -80,35 +93,32 @@ class SkippedSteps:
     def _callbacks(self) -> tuple[list[Any], list[Any]]:
         """Return the callbacks that get skipped steps, as two lists: those before gradkv's, and those after it.
 
-        These are all but gradkv's own, `DefaultFlowCallback`, and those that handle an event within a step. Each class
-        of the last kind causes one warning. If gradkv's callback is absent, all are in the first list.
+        These are all but gradkv's own, `DefaultFlowCallback`, and those that handle an event within a step. If gradkv's
+        callback is absent, all are in the first list. Raises ConfigError if a callback needs every step to be trained.
         """
+        if obstacle := self._obstacle():
+            raise ConfigError(
+                f"{obstacle}. It was added during training, and this machine skips steps: add it before "
+                f"trainer.train(). {_REMEDY}"
+            )
+
+        default_flow = sys.modules["transformers"].DefaultFlowCallback
         callbacks = [
-            other for other in callbacks_of(self._run.trainer, object) if other is self._own or self._includes(other)
+            other
+            for other in callbacks_of(self._run.trainer, object)
+            if other is self._own or not (isinstance(other, default_flow) or _inner_event(other))
         ]
         place = next((place for place, other in enumerate(callbacks) if other is self._own), len(callbacks))
         return callbacks[:place], callbacks[place + 1 :]
 
-    def _includes(self, callback: Any) -> bool:
-        """Return whether a callback gets the events of skipped steps.
-
-        `DefaultFlowCallback` does not. Nor does one that handles an event within a step, which causes one warning per
-        class.
-        """
-        if isinstance(callback, sys.modules["transformers"].DefaultFlowCallback):
-            return False
-
-        event = next((event for event in _INNER_EVENTS if _handles(callback, event)), None)
-        if event is not None and type(callback) not in self._reported:
-            self._reported.add(type(callback))
-            log.warning(
-                "this machine is slower and skips steps. %s gets no events for skipped steps, because its %s needs a "
-                "real training step. If it has to see every value of global_step, set %s",
-                type(callback).__name__,
-                event,
-                setting("balance", False),
-            )
-        return event is None
+    def _obstacle(self) -> str | None:
+        """Return a phrase that names a callback which needs every step to be trained, or None if there is none."""
+        for callback in callbacks_of(self._run.trainer, object):
+            kind = type(callback)
+            may_skip = getattr(callback, "may_skip_steps", f"{kind.__module__}.{kind.__name__}" in _MAY_SKIP_STEPS)
+            if callback is not self._own and not may_skip and (event := _inner_event(callback)):
+                return f"{kind.__name__} handles {event}, which a skipped step lacks"
+        return None
 
     def _call(self, callbacks: list[Any], event: str) -> None:
         """Send `event` to these callbacks, and collect their requests in `_control`."""
@@ -123,8 +133,11 @@ class SkippedSteps:
             state.epoch = self._data.loader.epoch_at(state.global_step)
 
 
-def _handles(callback: Any, event: str) -> bool:
-    """Return whether the callback overrides `TrainerCallback`'s method for `event`."""
-    default = getattr(sys.modules["transformers"].TrainerCallback, event)
-    method = getattr(callback, event, default)
-    return getattr(method, "__func__", method) is not default
+def _inner_event(callback: Any) -> str | None:
+    """Return an event within a step for which the callback overrides `TrainerCallback`'s method, or None."""
+    for event in _INNER_EVENTS:
+        default = getattr(sys.modules["transformers"].TrainerCallback, event)
+        method = getattr(callback, event, default)
+        if getattr(method, "__func__", method) is not default:
+            return event
+    return None

@@ -22,7 +22,7 @@ class StepFlow:
     """
 
     def __init__(self, run: TrainerRun, cycle: LocalTraining, data: SharedData | None, callback: Any) -> None:
-        """Allow this worker to skip steps, and register the Trainer's intervals with the job.
+        """Allow skipped steps if the callbacks do, and register the Trainer's intervals with the job.
 
         Every worker will train the steps at which the Trainer evaluates or saves. The default flow is also made to see
         `_state_before_round` in place of the Trainer's state.
@@ -35,7 +35,9 @@ class StepFlow:
         self._own_step: int = run.trainer.state.global_step + 1
         """The `global_step` that the current step would reach if no steps were skipped."""
 
-        cycle.handle.allow_skipping()
+        settings = cycle.settings
+        wants_balance = settings.sync_every == "auto" if settings.balance is None else settings.balance
+        cycle.handle.allow_skipping(self._skipped.are_allowed(wants_balance and cycle.local.num_slots > 1))
         self._counters: dict[str, Callable[[], int]] = {}
         """For each interval that is a fraction of the run, such as 'eval_steps', a function that counts its ends so
         far.

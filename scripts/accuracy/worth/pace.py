@@ -16,6 +16,8 @@ class Pace(TrainerCallback):  # type: ignore[misc]  # transformers is not read b
     `steps` counts this worker's own steps, and `overruns` those whose computation alone took longer than `seconds`.
     """
 
+    may_skip_steps = True
+
     def __init__(self, seconds: float) -> None:
         self.steps = 0
         self.overruns = 0
