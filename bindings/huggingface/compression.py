@@ -18,6 +18,7 @@ from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.frameworks.data_default import check_default_dataset, explain_default
 from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
 from kvstore.bindings.frameworks.patches import Patches
+from kvstore.bindings.huggingface import entry_points
 from kvstore.bindings.huggingface.base import CommunicationCallback
 from kvstore.bindings.huggingface.internals import (
     TrainerRun,
@@ -83,6 +84,7 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         """Validate the codec and keep the settings. The hook is registered only when training begins."""
         super().__init__(Compressor(compression_params, exempt))
         self._share_data = share_data
+        entry_points.install()
 
     def _prepare(self, trainer: Any) -> None:
         """Also choose FSDP2's mesh, and unless `share_data` is False have the Trainer's loader sharded over the job."""

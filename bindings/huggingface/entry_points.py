@@ -1,6 +1,7 @@
 """Extends `Trainer.train` and `hyperparameter_search`, which decide things for the whole job before their first event.
 
-The classes are patched, since subclasses give `train` other signatures. Trainers without local steps are left alone.
+The classes are patched, since subclasses give `train` other signatures. Trainers without gradkv's callbacks are left
+alone.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from kvstore.bindings.huggingface.publishing import own_worker
 from kvstore.bindings.huggingface.resume import checkpoint_to_resume
 from kvstore.bindings.torch.communication.launched import worker_name
 from kvstore.bindings.torch.communication.store import open_store
+from kvstore.bindings.torch.ddp.job.job import JobChannel, job_to_average_over
 from kvstore.config import ENVIRONMENT
 from kvstore.local_steps.resume.run_order import has_trained
 from kvstore.store import KVStore
@@ -82,29 +84,33 @@ def _choose_checkpoint(trainer: Any, requested: Any) -> Any:
 
 
 def _search(run: Callable[..., Any], backend: str, trainer: Any, options: dict[str, Any]) -> Any:
-    """Run a hyperparameter search as `run(**options)`. With local steps, the workers must run the same trials.
+    """Run a hyperparameter search as `run(**options)`. Workers that train together must run the same trials.
 
     Under Optuna they search together, and the result is the first worker's best run. Under other backends, their trials
     are checked. Raises ConfigError if the workers cannot search together, as under Ray Tune.
     """
-    cycle = _local_training(trainer)
-
-    with Patches() as patches:
-        if backend == "ray" and (cycle is not None or is_configured_by_launcher()):
-            search.refuse_ray_tune()
-
-        elif cycle is not None:
-            # In one process group of all machines, only process zero has a study, as without gradkv.
-            store = _join(trainer, cycle) if _is_one_worker(trainer) else None
-            if backend == "optuna":
-                shared_search = search.OptunaSearch(patches, trainer, store, options)
-                return shared_search.first_workers_best(run(**options))
-            return search.run_sweep(functools.partial(run, **options), trainer, store)
-
-        elif backend == "wandb" and internals.callbacks_of(trainer, CommunicationCallback):
-            return search.run_sweep(functools.partial(run, **options), trainer, store=None)
-
+    has_callback = bool(internals.callbacks_of(trainer, CommunicationCallback))
+    if backend == "ray" and (has_callback or is_configured_by_launcher()):
+        search.refuse_ray_tune()
+    if backend == "ray" or not has_callback:
         return run(**options)
+
+    # In one process group of all machines, only process zero has a study, as without gradkv, and needs no store.
+    store = everyone = None
+    if (cycle := _local_training(trainer)) is not None:
+        store = _join(trainer, cycle) if _is_one_worker(trainer) else None
+    elif (job := job_to_average_over()) is not None:
+        job.join()
+        store = job.store
+        everyone = JobChannel(job, job.new_leader_channel())
+    elif backend == "optuna":
+        return run(**options)
+
+    if backend != "optuna":
+        return search.run_sweep(functools.partial(run, **options), trainer, store)
+    with Patches() as patches:
+        shared_search = search.OptunaSearch(patches, trainer, store, everyone, options)
+        return shared_search.first_workers_best(run(**options))
 
 
 def _local_training(trainer: Any) -> LocalTraining | None:

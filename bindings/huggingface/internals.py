@@ -6,7 +6,7 @@
 | `train` | wrapped on the class | no event precedes it, and no entry point adds callbacks |
 | `add_callback` | wrapped on the class | no event tells a callback which Trainer it belongs to |
 | `_load_from_checkpoint` | compared with the base class's | an override may read other files |
-| `run` of the search backends | wrapped on the classes, with local steps | no event precedes a search |
+| `run` of the search backends | wrapped on the classes | no event precedes a search |
 | `train`, `_report_to_hp_search`, a trial's `should_prune` | wrapped in a search | pruning leaves the loop at once |
 | `objective`, `control.should_training_stop` | set in a search | each worker has its own |
 | a study's `_stop_flag`, a trial's `fixed_params` | read and set in a search | they depend on the worker's storage |

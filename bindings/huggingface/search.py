@@ -1,4 +1,4 @@
-"""`Trainer.hyperparameter_search` in a job of local steps, where each trial is one training run of all workers.
+"""`Trainer.hyperparameter_search` in a job of several Trainers, where each trial is one training run of all workers.
 
 Each worker's Trainer runs a search of its own. With Optuna, one rule keeps these searches equal: **all workers take the
 first worker's answer**, for each parameter that is drawn, for pruning, for the objective and for the end of the search.
@@ -22,6 +22,7 @@ import numpy as np
 
 from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.huggingface import internals
+from kvstore.bindings.torch.ddp.job.job import JobChannel
 from kvstore.config import read_config
 from kvstore.errors import ConfigError, KVStoreError, NonFiniteError
 from kvstore.local_steps.resume.run_order import has_trained
@@ -82,17 +83,26 @@ class OptunaSearch:
     Only a Trainer's process zero has a study. Its other processes get the drawn parameters from the Trainer.
     """
 
-    def __init__(self, patches: Patches, trainer: Any, store: KVStore | None, options: dict[str, Any]) -> None:
+    def __init__(
+        self,
+        patches: Patches,
+        trainer: Any,
+        store: KVStore | None,
+        everyone: JobChannel | None,
+        options: dict[str, Any],
+    ) -> None:
         """Patch the Trainer, and edit `options`, the search's keyword arguments for Optuna.
 
         `store` is None unless this process has a study and other workers may have theirs. With a store, the sampler is
         wrapped, this object takes over the timeout, and all workers but the first keep their study in memory.
+        `everyone` connects the processes of all machines under gradient compression, and is None with local steps.
 
         Raises:
             ConfigError: This worker cannot have the same trials as the job.
         """
         self._trainer = trainer
         self._store = store
+        self._everyone = everyone
         self._optuna = importlib.import_module("optuna")  # The script itself need not import it.
         self._deadline = math.inf
         self._is_pruned = False
@@ -206,9 +216,14 @@ class OptunaSearch:
 
         All processes of the Trainer must call this, since a verdict in any of them counts.
 
-        The other workers follow after their next round.
+        With local steps, the other workers follow after their next round. With gradient compression they cannot take a
+        step without this one, so all stop at once.
         """
-        if internals.holds_in_any_process(self._trainer, self._is_pruned):
+        if self._everyone is None:
+            is_pruned = internals.holds_in_any_process(self._trainer, self._is_pruned)
+        else:
+            is_pruned = any(self._everyone.all_gather(self._is_pruned, "whether the trial is pruned", bool).values())
+        if is_pruned:
             internals.stop_training(self._trainer)
 
 

@@ -335,3 +335,43 @@ def test_an_unchanged_command_searches_and_passes_over_an_unfinished_save(forked
     first, other = re.findall(r"best <(.*)>", job.printed)
     assert first == other and "learning_rate" in first
     assert job.printed.count("steps <4>") == job.printed.count("checkpoint-2 is incomplete") == 2
+
+
+COMPRESSING = """
+import os, sys, optuna, torch, transformers
+from kvstore.bindings.huggingface import CompressionCallback
+
+class Model(torch.nn.Linear):
+    def forward(self, x, return_loss=True):
+        return {"loss": super().forward(x).square().mean()}
+
+class Trials(transformers.TrainerCallback):
+    def on_train_end(self, args, state, control, model, **others):
+        trials.append((state.global_step, args.learning_rate, model.weight.item()))
+
+class PruneSecondTrial(optuna.pruners.BasePruner):
+    def prune(self, study, trial):
+        return trial.number == 1
+
+def space(trial):
+    return {"learning_rate": trial.suggest_float("learning_rate", 0.01, 0.1)}
+
+trials, worker = [], int(os.environ["DMLC_WORKER_ID"])
+options = {"max_steps": 4, "eval_strategy": "steps", "eval_steps": 2, "use_cpu": True, "disable_tqdm": True}
+args = transformers.TrainingArguments(f"{sys.argv[1]}/{worker}", **options)
+data = [{"x": torch.tensor([number / 64])} for number in range(64)]
+parts = {"model_init": lambda: Model(1, 1), "callbacks": [CompressionCallback(), Trials()]}
+trainer = transformers.Trainer(None, args, None, data, [data[worker]], **parts)
+pruner = optuna.pruners.NopPruner() if worker else PruneSecondTrial()
+best = trainer.hyperparameter_search(space, n_trials=3, backend="optuna", pruner=pruner)
+sys.stdout.write(f"result <{[trial[0] for trial in trials]} {trials} {best}>\\n")
+"""
+
+
+def test_machines_that_compress_their_gradients_search_together(preloaded, tmp_path):
+    (script := tmp_path / "search.py").write_text(COMPRESSING)
+    with Commands() as commands:
+        commands.LIMIT = 240
+        output = commands.start_launcher(["-n", "2"], [*preloaded, script, tmp_path]).finish()
+    first, other = re.findall(r"result <(.*)>", output)
+    assert first == other and first.startswith("[4, 2, 4]")
