@@ -1,11 +1,10 @@
-"""Refuses or warns of `Accelerator` setups in which gradient compression or local steps would not work.
+"""Refuses `Accelerator` setups in which gradient compression or local steps would not work.
 
 The checks serve both the user's own accelerator and the Trainer's.
 """
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Iterable
 from typing import Any
@@ -20,8 +19,7 @@ from kvstore.bindings.frameworks.wrappers import sharding_of
 from kvstore.bindings.torch.ddp.job.job import has_other_workers, refuse_sharding_under_launch
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.errors import ConfigError, NotSupportedError
-
-log = logging.getLogger("kvstore")
+from kvstore.terminal import inform
 
 LAUNCH = "start several processes with `torchrun` or `accelerate launch`"
 _ON_CPU = "on the CPU, also pass TrainingArguments(use_cpu=True) or Accelerator(cpu=True)"
@@ -68,13 +66,13 @@ def check_local_steps(accelerator: Any, model: nn.Module, replica_size: int | No
     _check_data_parallel(accelerator, model, "local steps", replica_size)
 
 
-def warn_of_dispatching(loaders: Iterable[Any], remedy: str) -> None:
-    """Warn if a data loader broadcasts each batch from rank 0, which is the default for an `IterableDataset`.
+def report_dispatching(loaders: Iterable[Any], remedy: str) -> None:
+    """Tell the user if a data loader broadcasts each batch from rank 0, which is the default for an `IterableDataset`.
 
-    It logs one warning that recommends `remedy`, and only if there is a process group.
+    That costs only time. The message recommends `remedy`, and is logged only if there is a process group.
     """
     if dist.is_initialized() and any(map(internals.dispatches_batches, loaders)):
-        log.warning("rank 0 broadcasts every batch to all machines, which defeats local steps: pass %s", remedy)
+        inform("rank 0 broadcasts every batch to all machines, which defeats local steps: pass %s", remedy)
 
 
 def _check_data_parallel(accelerator: Any, model: nn.Module, method: str, replica_size: int | None = None) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import logging
+import math
 import os
 import time
 from collections import Counter
@@ -19,12 +19,12 @@ from kvstore.bindings.frameworks.life_cycle import LifeCycle
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.bindings.frameworks.patches import Patches
+from kvstore.bindings.torch.local_steps.checkpoint.save_and_load import saved_steps
 from kvstore.bindings.torch.local_steps.data.shared_loader import passes_of
 from kvstore.config import read_config
 from kvstore.launchers.place import start_timeout
 from kvstore.launchers.process_group import StoreExchange
-
-log = logging.getLogger("kvstore")
+from kvstore.terminal import inform
 
 
 class AcceleratorExtension:
@@ -84,7 +84,8 @@ class AcceleratorExtension:
             return
 
         self._has_chosen_checkpoint = True
-        if cycle.resumes_from_framework(None, script_counts=True) and first_checkpoint_loads(cycle, flaw=None):
+        is_ahead = _is_ahead_of_job(cycle, saved_step=0)
+        if cycle.resumes_from_framework(None, is_ahead) and first_checkpoint_loads(cycle, flaw=None):
             self._restore_from_first_machine(cycle)
 
     def _restore_from_first_machine(self, cycle: LocalTraining) -> None:
@@ -110,18 +111,21 @@ class AcceleratorExtension:
         # The main process writes the files, so only its disk is sure to have them.
         directory = directory_to_load(self._accelerator, input_dir)
         flaw = None
+        saved_step: float = 0
         if directory is not None and self._accelerator.is_main_process:
             flaw = find_flaw(self._accelerator, directory)
+            saved_step = 0 if input_dir is None else saved_steps(directory)
 
         # A script that passes a numbered directory may take its step count from that number.
         script_counts = input_dir is not None and number_in(Path(input_dir)) is not None
         if flaw is not None:
-            # An interrupted save does not record its step, so it may be ahead of the job.
-            advice = ". If the script counts its steps from that name, move that checkpoint out of its folder"
-            log.warning("%s%s", flaw, advice if script_counts else "")
+            inform("%s", flaw)
+            if script_counts and not saved_step:
+                saved_step = math.inf  # The save was interrupted before it recorded its step.
 
         # The first replica decides whether the job uses this checkpoint or continues from its own state.
-        if not cycle.resumes_from_framework(str(input_dir or "the latest checkpoint"), script_counts=True):
+        is_ahead = _is_ahead_of_job(cycle, saved_step)
+        if not cycle.resumes_from_framework(str(input_dir or "the latest checkpoint"), is_ahead):
             return False
         if not first_checkpoint_loads(cycle, flaw, script_counts):
             return False
@@ -214,3 +218,13 @@ class AcceleratorExtension:
         self.cycles = {}
         self._metrics = None
         self._has_chosen_checkpoint = False
+
+
+def _is_ahead_of_job(cycle: LocalTraining, saved_step: float) -> bool:
+    """Return whether a resumed job is at an earlier step than the first replica's `saved_step`.
+
+    Every process calls it. It is always False on a replacement worker.
+    """
+    if not cycle.continues_job or cycle.local.kvstore.replaces:
+        return False
+    return bool(cycle.handle.first_replica_value(saved_step > cycle.local.steps, "the checkpoint's step"))

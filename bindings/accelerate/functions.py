@@ -271,7 +271,7 @@ def use_local_steps(
         internals.before_backward(extension.patches, accelerator, cycle.record_loss)
         internals.save_state_of_first_replica(extension.patches, accelerator)
         if cycle.local.group_spans_replicas:
-            checks.warn_of_dispatching(internals.prepared(accelerator).loaders, _WITHOUT_DISPATCHING)
+            checks.report_dispatching(internals.prepared(accelerator).loaders, _WITHOUT_DISPATCHING)
 
         # Include the optimizers, the schedulers and accelerate's other state in periodic checkpoints.
         cycle.register(internals.prepared(accelerator).optimizers)

@@ -6,7 +6,6 @@ Under `gradkv launch` that default is right, because the process group is one wo
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from typing import Any
 
@@ -19,8 +18,6 @@ from kvstore.bindings.torch.ddp.connect import find_machines
 from kvstore.bindings.torch.internals import parameter_groups
 from kvstore.errors import ConfigError
 from kvstore.terminal import inform
-
-log = logging.getLogger("kvstore")
 
 
 def choose_mesh(accelerator: Any, replica_size: int | None = None) -> None:
@@ -38,7 +35,7 @@ def choose_mesh(accelerator: Any, replica_size: int | None = None) -> None:
 
 
 def check_mesh(accelerator: Any, model: nn.Module, replica_size: int | None) -> None:
-    """Raise ConfigError if FSDP2 has sharded the model without replicas, and warn if a replica spans machines.
+    """Raise ConfigError if FSDP2 has sharded the model without replicas, and report a replica that spans machines.
 
     It does nothing without FSDP2, in a single process, or under `gradkv launch`. All ranks call it.
     """
@@ -58,7 +55,7 @@ def check_mesh(accelerator: Any, model: nn.Module, replica_size: int | None) -> 
     machine_of = {rank: number for number, ranks in enumerate(machines) for rank in ranks}
     spanning = [ranks for mesh in meshes for ranks in mesh.mesh.tolist() if len({*map(machine_of.get, ranks)}) > 1]
     if spanning and replica_size is None and dist.get_rank() == 0:
-        log.warning(
+        inform(
             "FSDP2 shards the model over the ranks %s of several machines, between which each layer is sent "
             "uncompressed in every step. Unless fast links join them, %s",
             spanning[0],

@@ -36,7 +36,6 @@ from kvstore.bindings.torch.checkpoint.gather import gather_states
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.binding import handle_of
 from kvstore.bindings.torch.local_steps.checkpoint.file_names import PATTERN, VERSION
-from kvstore.bindings.torch.local_steps.checkpoint.save_and_load import saved_steps
 from kvstore.bindings.torch.local_steps.closing import LocalStepsCloser
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.bindings.torch.local_steps.framework_handle import FrameworkHandle
@@ -242,7 +241,7 @@ class LocalTraining(LifeCycle):
         store = self.local.kvstore
         return bool(store.replaces or (store.joined_at and self.loader is not None))
 
-    def resumes_from_framework(self, checkpoint: str | None, script_counts: bool = False) -> bool:
+    def resumes_from_framework(self, checkpoint: str | None, is_ahead: bool = False) -> bool:
         """Return whether the job resumes from the framework's checkpoint, so that all processes have to `restore`.
 
         Machines have their own disks, so each may have found another checkpoint, or none. The first replica decides. A
@@ -250,10 +249,10 @@ class LocalTraining(LifeCycle):
 
         Args:
             checkpoint: The name of the checkpoint that this process has found, or None.
-            script_counts: Whether the script takes its step and epoch from that name. It would then end too early if
-                the job continued from an older periodic checkpoint.
+            is_ahead: Whether the script may count its steps from a later one than the job's, the same in all processes.
+                It would then end too early if the job continued from its periodic checkpoint.
         """
-        if self.continues_job and not (script_counts and self._is_ahead_of_job(checkpoint)):
+        if self.continues_job and not is_ahead:
             if checkpoint is not None:
                 inform("the job continues at its step %d, so %s is not used", self.local.steps, checkpoint)
             return False
@@ -268,18 +267,6 @@ class LocalTraining(LifeCycle):
             text = "the job's first worker resumes from no checkpoint, so %s is not used: the job is at step %d"
             inform(text, checkpoint, self.local.steps)
         return False
-
-    def _is_ahead_of_job(self, checkpoint: str | None) -> bool:
-        """Return whether the first replica's `checkpoint` is at a later step than the job. Every process calls it.
-
-        On a replacement worker, it is always False.
-        """
-        if self.local.kvstore.replaces:
-            return False
-
-        is_first = self.local.replica == 0 and self.handle.replica_group.position == 0
-        saved_step = saved_steps(Path(checkpoint)) if checkpoint is not None and is_first else 0
-        return (self.handle.first_replica_value(saved_step, "the checkpoint's step") or 0) > self.local.steps
 
     def check_last_step(self, last_step: int) -> None:
         """Raise ConfigError if the job has resumed at least one round beyond the framework's `last_step`.

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from kvstore.bindings.accelerate.checks import warn_of_dispatching
+from kvstore.bindings.accelerate.checks import report_dispatching
 from kvstore.bindings.huggingface.internals import TrainerRun, TrlMetrics, override_arguments, with_collectives
 from kvstore.bindings.huggingface.known_trainers import is_known
 from kvstore.bindings.huggingface.within_replica import COLLECTIVES, WithinReplica
@@ -83,7 +83,7 @@ class DeferredCollectives:
     """
 
     def __init__(self, run: TrainerRun, loader: Any, replica: Replica, gather_within_replica: bool) -> None:
-        """Patch the run's Trainer, and warn of a loader whose batches rank 0 would broadcast to all machines."""
+        """Patch the run's Trainer, and report a loader whose batches rank 0 would broadcast to all machines."""
         self._trainer = run.trainer
         args = run.trainer.args
         self._tokens = 0
@@ -99,7 +99,7 @@ class DeferredCollectives:
         if args.include_num_input_tokens_seen not in ("no", False):
             self._counts_tokens = run.divert_token_count(self._add_tokens)
 
-        warn_of_dispatching([loader], 'TrainingArguments(accelerator_config={"dispatch_batches": False})')
+        report_dispatching([loader], 'TrainingArguments(accelerator_config={"dispatch_batches": False})')
 
     def flush(self) -> None:
         """Run the deferred collectives: sum the token counts, and merge TRL's metrics.

@@ -86,8 +86,13 @@ def _checkpoints_in(output_dir: Path) -> list[Path]:
 
     They are found by name alone, and ordered by N. Their content is not checked.
     """
-    steps = {path: path.name.removeprefix("checkpoint-") for path in output_dir.glob("checkpoint-*/")}
-    return sorted((path for path in steps if steps[path].isdecimal()), key=lambda path: -int(steps[path]))
+    return sorted((path for path in output_dir.glob("checkpoint-*/") if step_of(path) >= 0), key=step_of, reverse=True)
+
+
+def step_of(checkpoint: Path) -> int:
+    """Return the N of a directory 'checkpoint-N', or -1 for any other name."""
+    step = checkpoint.name.removeprefix("checkpoint-")
+    return int(step) if step.isdecimal() else -1
 
 
 def _find_flaw(trainer: Any, directory: Path) -> str | None:

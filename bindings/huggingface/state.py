@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -13,9 +12,11 @@ import msgspec
 from kvstore.bindings.huggingface.internals import callbacks_of, restore_callback, restore_trainer_state
 from kvstore.bindings.huggingface.moving_copies import moving_references
 from kvstore.bindings.huggingface.publishing import own_worker
+from kvstore.bindings.huggingface.resume import step_of
+from kvstore.config import ALLOW_MISMATCH
+from kvstore.errors import CheckpointError
+from kvstore.group.mismatch import accepts_mismatch
 from kvstore.terminal import inform
-
-log = logging.getLogger("kvstore")
 
 _OF_THIS_RUN = frozenset(
     {
@@ -64,14 +65,12 @@ def save_state(trainer: Any, of_others: Mapping[str, float] | None = None) -> di
 def load_state(trainer: Any, parts: Mapping[str, Any]) -> None:
     """Restore the Trainer's state, stateful callbacks, scaler and moving references from a result of `save_state`.
 
-    Missing parts are skipped. A best checkpoint that is not on this machine is forgotten, with a message.
-
-    The callbacks keep their identity, and the arguments that the script has given them.
+    Missing parts are skipped. The callbacks keep their identity, and the arguments that the script has given them.
+    Raises CheckpointError if the final model may be a best checkpoint that is lost.
     """
-    state = trainer.state
     if "state" in parts:
         restore_trainer_state(trainer, msgspec.msgpack.decode(parts["state"]))
-        _forget_missing_best(state)
+        _forget_missing_best(trainer)
     for name, callback in _stateful_callbacks(trainer).items():
         restore_callback(callback, parts.get(name, {}))
     if trainer.accelerator.scaler is not None and parts.get("scaler"):
@@ -81,18 +80,27 @@ def load_state(trainer: Any, parts: Mapping[str, Any]) -> None:
             reference.load_state_dict(parts[name])
 
 
-def _forget_missing_best(state: Any) -> None:
-    """Clear the state's best checkpoint and metric, with a message, if that directory is not on this machine.
+def _forget_missing_best(trainer: Any) -> None:
+    """Clear the Trainer's best checkpoint and metric, with a message, if that directory is not on this machine.
 
-    The Trainer may have deleted it for a better model, in the steps that are about to be repeated.
+    Raises CheckpointError instead if the job may have to end with that model, unless the user accepts its loss.
     """
-    if state.best_model_checkpoint is not None and not Path(state.best_model_checkpoint).is_dir():
-        if own_worker():
-            inform("the best model so far is on another machine; the job's first worker chooses the final one")
-        else:
-            text = "the best model so far, %s, is not on this machine: the next evaluations choose another"
-            log.warning(text, state.best_model_checkpoint)
-        state.best_model_checkpoint = state.best_metric = state.best_global_step = None
+    state = trainer.state
+    if state.best_model_checkpoint is None or (best := Path(state.best_model_checkpoint)).is_dir():
+        return
+
+    # The first worker's best model becomes the final one. The Trainer deletes its best checkpoint only for a better
+    # one, whose steps the job is about to repeat.
+    chooses_final_model = trainer.args.load_best_model_at_end and trainer.is_world_process_zero() and not own_worker()
+    is_superseded = any(step > step_of(best) for step in map(step_of, best.parent.glob("checkpoint-*/")))
+    if chooses_final_model and not is_superseded and not accepts_mismatch():
+        raise CheckpointError(
+            f"load_best_model_at_end needs the best model so far, {best}, which is not on this machine: copy it here, "
+            f"or set {ALLOW_MISMATCH}=1 to choose among the later checkpoints only"
+        )
+
+    inform("the best model so far, %s, is not on this machine, which will choose among its later checkpoints", best)
+    state.best_model_checkpoint = state.best_metric = state.best_global_step = None
 
 
 def _stateful_callbacks(trainer: Any) -> dict[str, Any]:

@@ -100,11 +100,12 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
             )
 
         if self._trains_alone(trainer):
-            if (workers := os.environ.get("DMLC_NUM_WORKER", "1")) != "1":
-                raise ConfigError(
-                    f"this process is one of {workers} workers, but its Trainer has no other ranks, so each would "
-                    f"train alone: start it with python or torchrun instead of gradkv launch, and {USE_DDP}"
-                )
+            for variable in ("DMLC_NUM_WORKER", "WORLD_SIZE"):
+                if (workers := os.environ.get(variable, "1")) != "1":
+                    raise ConfigError(
+                        f"this process is one of {workers} workers ({variable}), but its Trainer has no other ranks, "
+                        f"so each would train alone: {USE_DDP}"
+                    )
             return
 
         # Some unsupported strategies are subclasses of the supported ones.

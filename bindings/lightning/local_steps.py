@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Mapping
 from functools import partial
@@ -32,8 +31,7 @@ from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 from kvstore.local_steps.outer.optimizer import Merge
 from kvstore.local_steps.settings import Delay, FixedSettings, Interface, Interval, settings_among
-
-log = logging.getLogger("kvstore")
+from kvstore.terminal import inform
 
 _COMMUNICATING_OPTIMIZERS = ("ZeroRedundancyOptimizer", "PostLocalSGDOptimizer", "DistributedOptimizer")
 """The names of the optimizer classes that communicate among all ranks, and so are refused."""
@@ -259,7 +257,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
     @property
     def _has_separate_replicas(self) -> bool:
         """Whether the job has room for replicas that Lightning's process group does not reach."""
-        return self._cycle.local.num_replicas > 1 and not self._cycle.local.group_spans_replicas
+        return self._cycle.local.num_slots > 1 and not self._cycle.local.group_spans_replicas
 
     def _enter_job(self, trainer: Any) -> None:
         """Register the Trainer's state, share its data if asked, and continue at the job's step.
@@ -292,7 +290,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         if self._truncated is not None:
             checkpoint = self._truncated
             flaw = f"{checkpoint} is incomplete (it is truncated)"
-            log.warning("%s", flaw)
+            inform("%s", flaw)
 
         # Resume from Lightning's checkpoint, at the first replica's step, or else from the job's own state.
         if cycle.resumes_from_framework(checkpoint) and first_checkpoint_loads(cycle, flaw):

@@ -42,8 +42,9 @@ def check_one_device_trains_unchanged_with_a_warning():
     for callback in (CompressionCallback(), LocalStepsCallback(2), LocalStepsCallback(2, share_data=True)):
         with warns("training runs in a single process"):
             assert torch.equal(fit(callback, devices=1), plain)
-        with mock.patch.dict("os.environ", DMLC_NUM_WORKER="2"), pytest.raises(ConfigError, match="one of 2 workers"):
-            fit(callback, devices=1)
+        for variable in ("DMLC_NUM_WORKER", "WORLD_SIZE"):
+            with mock.patch.dict("os.environ", {variable: "2"}), pytest.raises(ConfigError, match="one of 2 workers"):
+                fit(callback, devices=1)
 
 
 # This process is itself a fork, of one whose imports may have looked for GPUs. Lightning then refuses to fork.

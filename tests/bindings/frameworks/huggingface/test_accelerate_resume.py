@@ -104,11 +104,15 @@ def test_a_script_that_counts_from_the_name_is_told_what_helps(lose, tmp_path, i
     assert run() == STEPS
 
 
-def test_a_directory_that_does_not_tell_its_step_is_ignored_with_advice(lose, tmp_path, caplog):
-    script = lose()()
+def test_an_incomplete_directory_with_a_number_is_ignored_only_if_the_job_is_beyond_it(lose, tmp_path):
+    launch = lose()
     interrupt_save(tmp_path / "step_13", written=0)
-    script.accelerator.load_state(tmp_path / "step_13")
-    assert "If the script counts its steps from that name, move that checkpoint" in caplog.text
+    with pytest.raises(CheckpointError, match=r"step_13 is incomplete .*may count its steps"):
+        launch().accelerator.load_state(tmp_path / "step_13")
+
+    interrupt_save(tmp_path / "step_6")
+    script = launch()
+    script.accelerator.load_state(tmp_path / "step_6")
     assert len(script.train(script.loader)) == STEPS - 8
 
 

@@ -315,7 +315,31 @@ def test_a_restored_state_has_plain_logs_and_no_best_model_that_is_gone(tmp_path
     load_state(resumed, save_state(saved))
     assert resumed.state.log_history == [{"norm": 2.0, "file": str(tmp_path)}]
     assert (resumed.state.best_model_checkpoint, resumed.state.best_metric) == (None, None)
-    assert ("checkpoint-2, is not on this machine" in caplog.text) == (rank == 0)
+    assert "checkpoint-2, is not on this machine" in caplog.text
+
+
+@pytest.mark.parametrize("way", ["it is there", "a better one", "another worker", "accepted"])
+def test_a_resume_is_refused_if_the_final_model_may_be_a_lost_checkpoint(tmp_path, monkeypatch, way):
+    from transformers import Trainer
+
+    from kvstore.bindings.huggingface.state import load_state, save_state
+    from kvstore.errors import CheckpointError
+
+    saved, resumed = trainer_of(Trainer, tmp_path), trainer_of(Trainer, tmp_path)
+    saved.state.best_model_checkpoint, saved.state.best_metric = str(tmp_path / "checkpoint-4"), 0.5
+    resumed.args.load_best_model_at_end = True
+    (tmp_path / "checkpoint-2").mkdir()
+    with pytest.raises(CheckpointError, match="checkpoint-4, which is not on this machine: copy it here"):
+        load_state(resumed, save_state(saved))
+
+    {
+        "it is there": (tmp_path / "checkpoint-4").mkdir,
+        "a better one": (tmp_path / "checkpoint-10").mkdir,
+        "another worker": lambda: monkeypatch.setenv("DMLC_WORKER_ID", "1"),
+        "accepted": lambda: monkeypatch.setenv("KVSTORE_ALLOW_MISMATCH", "1"),
+    }[way]()
+    load_state(resumed, save_state(saved))
+    assert resumed.state.best_metric == (0.5 if way == "it is there" else None)
 
 
 @pytest.fixture
