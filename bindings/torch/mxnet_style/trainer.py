@@ -184,7 +184,6 @@ class Trainer:
         self._owns_optimizer = isinstance(optimizer, type)
         self._weights: WeightSync | StoredWeights
         self._flags: StepTable | None = None
-        self._has_stepped = False
 
         if self.optimizer is None:
             self._weights = StoredWeights(self._keys, self._parameters, detect_edits)
@@ -295,9 +294,7 @@ class Trainer:
         weights. Raises ConfigError if the optimizer runs in the store, or has a parameter that the Trainer lacks.
         """
         optimizer = self._torch_optimizer("allreduce_grads")
-        if not self._has_stepped:
-            self._registered_state.check_schedulers([optimizer])
-            self._has_stepped = True
+        self._registered_state.check_schedulers([optimizer])
 
         self._keys.discards.check()
         self._follow_model()

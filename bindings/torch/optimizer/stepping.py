@@ -84,7 +84,6 @@ class OptimizerStepHooks:
         self._interrupted = False
         """Whether Ctrl-C ended a step while it was waiting for the means."""
         self._mean_loss: MeanLoss | None = None
-        self._has_stepped = False
         self.wrappers: WeakSet[Any] = WeakSet()
         """The `DistributedOptimizer`, for which the script may have created a scheduler."""
 
@@ -236,9 +235,7 @@ class OptimizerStepHooks:
         This is the optimizer's pre-hook. A closure's gradients exist only after it has run, so its wrapper does the
         waiting. Under `skip_synchronize` nothing is awaited, and gradients that are still in flight raise ConfigError.
         """
-        if not self._has_stepped:
-            self.registered_state.check_schedulers([self.optimizer, *self.wrappers])
-            self._has_stepped = True
+        self.registered_state.check_schedulers([self.optimizer, *self.wrappers])
         self._weight_sync.before_step(self.optimizer)
 
         # The closure may be a keyword, or the first argument after the optimizer itself.
