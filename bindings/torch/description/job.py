@@ -132,8 +132,9 @@ class JobDescription:
         if subject is Subject.OPTIMIZER:
             part, advice = as_saved(part), _NEW_OPTIMIZER if has_other_class(part, saved) else _STATE_WINS
 
-            # A longer run of the same job has other step counts in its schedule.
-            is_accepted |= not differences(Part(settings=part.settings), saved)
+            # A longer run of the same job has other step counts, which its registered schedulers keep.
+            if not self._is_loaded:
+                part = Part(settings=part.settings)
         if not is_accepted:
             advice = RESUME_ADVICE if is_overridable else NEW_TRAINING_ADVICE
 

@@ -9,6 +9,7 @@ from typing import Any
 from weakref import WeakSet
 
 from kvstore.bindings.torch.checkpoint.optimizer_kind import kind_of
+from kvstore.bindings.torch.checkpoint.scheduler_chain import STEP_COUNTS
 from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.internals import inner_schedulers
 from kvstore.errors import ParameterError
@@ -19,7 +20,6 @@ from torch.optim.lr_scheduler import LRScheduler
 _OF_GROUPS = ("weight_decay", "eps", "max_lr", "nesterov", "amsgrad", "dampening", "alpha", "maximize")
 _MOMENTA = ("betas", "momentum")
 _OF_SCHEDULERS = ("gamma", "factor", "start_factor", "end_factor", "eta_min", "power", "patience", "mode", "T_mult")
-_STEP_COUNTS = ("T_max", "T_0", "total_iters", "total_steps", "step_size", "milestones")
 _PROBED_STEPS = (1, 10, 100, 1000)
 _PROBED = f"factors of the learning rate at steps {_PROBED_STEPS}"
 _MAX_DESCRIBED_GROUPS = 8
@@ -127,7 +127,7 @@ class Hyperparameters:
         attributes = vars(scheduler)
         self._settings[prefix] = type(scheduler).__name__
         self._settings |= {f"{prefix}: {name}": attributes.get(name) for name in _OF_SCHEDULERS}
-        self._in_steps |= {f"{prefix}: {name}": attributes.get(name) for name in _STEP_COUNTS}
+        self._in_steps |= {f"{prefix}: {name}": attributes.get(name) for name in STEP_COUNTS}
 
         for function in attributes.get("lr_lambdas", [])[:1]:
             factors = []

@@ -18,10 +18,10 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from kvstore.bindings.torch.checkpoint.optimizer_kind import kind_of
+from kvstore.bindings.torch.checkpoint.scheduler_chain import set_setting
 from kvstore.bindings.torch.description.optimizer import Hyperparameters
 from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.optim.scheduler_chain import set_setting
 from kvstore.bindings.torch.local_steps.optim.schedules import Schedules
 from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.errors import ParameterError

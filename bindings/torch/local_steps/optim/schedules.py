@@ -22,10 +22,10 @@ import msgspec
 
 from kvstore.bindings.torch.checkpoint.optimizer_kind import optimizer_in
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
+from kvstore.bindings.torch.checkpoint.scheduler_chain import SchedulerChain
 from kvstore.bindings.torch.edits.hooks import StepHooks, StepObserver, unwrap
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.optim.schedule_reports import SchedulerReport
-from kvstore.bindings.torch.local_steps.optim.scheduler_chain import SchedulerChain
 from kvstore.bindings.torch.local_steps.replica.layout import Layout
 from kvstore.errors import ParameterError
 from torch.optim import Optimizer
@@ -121,6 +121,7 @@ class Schedules(StepObserver):
         """How many of the worker's `step_jumps` this object has already handled."""
         self._last_jump: int | None = None
         """The step count after the last jump."""
+        self._has_stepped = False
         self._has_new_step = False
         """Whether `local.step()` was called since the last optimizer step."""
 
@@ -133,11 +134,15 @@ class Schedules(StepObserver):
         """Enclose the registration of these objects, in which the schedulers among them may load a checkpoint.
 
         Afterwards, a scheduler that has loaded nothing, or belongs to a worker that has skipped steps, is moved to the
-        position that the job's checkpoint records.
+        position that the job's checkpoint records. All keep the script's step counts, such as `T_max`.
         """
         entries = [self._entry(scheduler) for scheduler in filter(is_schedule, stateful_objects)]
         positions_before = [entry.scheduler.last_epoch for entry in entries]
         yield
+
+        if not self._has_stepped:
+            for chain in {entry.chain for entry in self._entries.values()}:
+                chain.keep_lengths()
 
         # An unhandled jump of the step count means that this worker has skipped steps, as a joiner has.
         is_new_to_job = self._link.status.step_jumps > self._step_jumps
@@ -208,7 +213,7 @@ class Schedules(StepObserver):
         link = self._link
         has_jumped = link.status.step_jumps > self._step_jumps or link.steps != steps_before + 1
         self._step_jumps = link.status.step_jumps
-        self._has_new_step = True
+        self._has_stepped = self._has_new_step = True
 
         if has_jumped:
             self._last_jump = link.steps

@@ -14,8 +14,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 from torch.optim import lr_scheduler  # noqa: E402
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
+from kvstore.bindings.torch.checkpoint.scheduler_chain import SchedulerChain  # noqa: E402
 from kvstore.bindings.torch.local_steps.optim.schedule_reports import MAX_SCHEDULERS, ScheduleReports, SchedulerReport  # noqa: E402
-from kvstore.bindings.torch.local_steps.optim.scheduler_chain import SchedulerChain  # noqa: E402
 
 pytestmark = pytest.mark.slow
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import re
 import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -10,6 +11,11 @@ from typing import Any, NamedTuple
 from kvstore.bindings.torch.internals import LAST_RATES, with_inner_states
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
+
+STEP_COUNTS = ("T_max", "T_0", "total_iters", "total_steps", "step_size", "milestones")
+"""The settings of PyTorch's schedulers that are measured in steps."""
+_LENGTH = re.compile(r"_?(max|total|warmup|decay|num_training|num_warmup)_(step|iter|epoch|update)s")
+"""Matches the usual names of such settings in other schedulers."""
 
 
 class _State(NamedTuple):
@@ -35,6 +41,8 @@ class SchedulerChain:
         """The state of each scheduler when it was added."""
         self._latest: _State | None = None
         """The state after the last `move_to`, or None. Returning to it saves a replay from the start."""
+        self._has_other_lengths = False
+        """Whether a checkpoint has had other step counts than the script."""
 
     def add(self, scheduler: Any) -> None:
         """Append `scheduler`, and save its current state as the earliest one that it can return to.
@@ -89,6 +97,16 @@ class SchedulerChain:
         self._latest = None
         self.move_to(positions)
 
+    def keep_lengths(self) -> None:
+        """Undo a load's changes of the step counts, such as `T_max`, and compute the rates for the loaded positions.
+
+        A longer run then follows its own schedule. Call this after each load into a scheduler or into the optimizer.
+        """
+        state_dicts = [scheduler.state_dict() for scheduler in self._schedulers]
+        self._has_other_lengths |= _lengths_in(state_dicts) != _lengths_in(self._initial.state_dicts)
+        if self._has_other_lengths:
+            self.recompute()
+
     def _base_rates(self) -> list[float]:
         """Return the first `base_lrs` among the schedulers, one rate per parameter group, or an empty list."""
         return _base_rates_in([scheduler.state_dict() for scheduler in self._schedulers])
@@ -115,6 +133,14 @@ def set_setting(group: dict[str, Any], name: str, value: Any) -> None:
         group[name].fill_(value)
     else:
         group[name] = value
+
+
+def _lengths_in(state_dicts: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the settings that are measured in steps, for each of these schedulers' state dicts and inner ones."""
+    return [
+        {name: value for name, value in part.items() if name.lstrip("_") in STEP_COUNTS or _LENGTH.fullmatch(name)}
+        for part in with_inner_states(state_dicts)
+    ]
 
 
 def _base_rates_in(state_dicts: Sequence[dict[str, Any]]) -> list[float]:
