@@ -107,13 +107,21 @@ class BaseStore(ABC):
 
     @property
     def num_workers(self) -> int:
-        """The number of workers in the job, including lost ones (see `num_dead_node`); 1 on local stores."""
+        """The number of workers in the job, including lost ones (see `num_dead_node`); 1 on local stores.
+
+        In an elastic job it counts vacant slots too, whose shards of the data nobody would read. So if such a job
+        begins with vacant slots and does not share its data, a script that has read this property gets a `ConfigError`
+        in its first step or push. Read `len(kv.workers)` or `num_slots` instead.
+        """
         return self.num_slots
 
     @property
     @abstractmethod
     def num_slots(self) -> int:
-        """The number of ranks that workers can have. In an elastic job, this is `--max-workers`."""
+        """The number of ranks that workers can have. In an elastic job, this is `--max-workers`.
+
+        Use it to size a table with a row for each rank, and never to shard the data.
+        """
 
     @property
     @abstractmethod

@@ -31,7 +31,7 @@ class Piggyback:
     The owner of the rounds calls `define` once. In each round it pushes `before_round()` to `key`, pulls into `table`,
     and then calls `after_round`. `LocalSteps.attach` arranges all of that::
 
-        counts = Piggyback("counts", (kv.num_workers, 2))
+        counts = Piggyback("counts", (kv.num_slots, 2))
         local.attach(counts)
         counts.own[kv.rank] = 3, 4          # is sent with every round from now on
         ...

@@ -170,6 +170,7 @@ class DistStore(KVStore):
             incarnation=self._member.incarnation,
             replaceable=self._member.min_workers > 0,
             grows=config.max_workers > 0,
+            begins_incomplete=lambda: not self.replaces and len(self.workers) < self.num_slots,
         )
 
         # Give the heartbeats access to this worker's progress and statistics.
@@ -219,6 +220,11 @@ class DistStore(KVStore):
     def _resumption(self) -> Resumption | None:
         """The `Resumption` that restores the resumed checkpoint's state, or None if this worker is not resuming."""
         return self._checkpoints.resumption
+
+    @property
+    def num_workers(self) -> int:
+        self._participation.has_read_num_workers = True
+        return self.num_slots
 
     @property
     def num_slots(self) -> int:
@@ -366,6 +372,8 @@ class DistStore(KVStore):
         optimizer's update count and gradient scale), clears its `contribution`, and drops the residual of an aborted
         round.
         """
+        if not self._participation.has_checked_shards:
+            self._participation.check_shards()
         self._assigner.enter(self._keys.values())
 
         # Keys with an optimizer of their own need none for the store.

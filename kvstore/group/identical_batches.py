@@ -9,7 +9,7 @@ A single round proves nothing: all workers may begin with the same dummy batch.
 - A store takes them (`fingerprints.py`) and sends them with a heartbeat, so no worker waits. The scheduler
   collects them in `IdenticalBatchDetector`. It ends the job of a training binding, and only warns a program that uses
   the store directly, which may have a reason to push equal values.
-- PyTorch's `LocalSteps` sends those of its gradients with a round (`bindings/torch/local_steps/data/own_data.py`).
+- `LocalSteps` sends those of its first steps with a round (`kvstore/local_steps/checks/same_batches.py`).
 - The DDP hook has no scheduler, and all-gathers them (`bindings/torch/ddp/reduce/checks.py`).
 """
 

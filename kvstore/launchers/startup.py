@@ -24,7 +24,7 @@ from kvstore.launchers.process_group import ProcessGroupAdapter, introduce, rank
 from kvstore.launchers.shared_directory import marked, read_marker
 from kvstore.launchers.supervised import SupervisorHandle, SupervisorShare
 from kvstore.runtime.termination import BEFORE_DEATH
-from kvstore.runtime.thread import AtExit
+from kvstore.runtime.thread import AtExit, fail_at_exit
 from kvstore.terminal import inform
 
 SAY_AFTER = 10.0
@@ -163,17 +163,24 @@ def _finish(supervisor: SupervisorHandle, failed: bool) -> None:
 
     The supervisor is stopped instead if this worker has `failed`, or after `SAY_AFTER` seconds if it exits in the
     middle of training.
+
+    The launcher sees only its workers, so this worker takes on the failure of a job that was refused or has fallen
+    short. The supervisor has printed the reason.
     """
     if failed:
         supervisor.stop()
-    elif supervisor.wait(SAY_AFTER):
         return
-    elif TRAINING_UNFINISHED.is_set():
-        _log.warning("this worker exits in the middle of training, and stops its machine's scheduler or servers")
-        supervisor.stop()
-    else:
+
+    if not supervisor.wait(SAY_AFTER):
+        if TRAINING_UNFINISHED.is_set():
+            _log.warning("this worker exits in the middle of training, and stops its machine's scheduler or servers")
+            supervisor.stop()
+            return
         inform("this worker has finished, and keeps its machine's scheduler or servers running for the other workers")
         supervisor.wait()
+
+    if supervisor.has_failed:
+        fail_at_exit()
 
 
 def _restore(before: Mapping[str, str]) -> None:

@@ -88,6 +88,11 @@ class SupervisorHandle:
         """Whether the supervisor process is still alive."""
         return self._process.poll() is None
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether the supervisor has exited because its job failed, and not because of a signal."""
+        return 0 < (self._process.poll() or 0) < 128
+
     def replace_worker(self, rank: int) -> bool:
         """Tell the supervisor that a new process replaces worker `rank`, and wait for its reply.
 

@@ -34,6 +34,7 @@ from typing import Any
 
 from kvstore.compression.policy import AUTO
 from kvstore.local_steps.auto_scale.rule import Scaling
+from kvstore.local_steps.checks.same_batches import SameBatchCheck
 from kvstore.local_steps.engine import Engine
 from kvstore.local_steps.outer.optimizer import Merge
 from kvstore.local_steps.settings import (
@@ -106,7 +107,7 @@ class LocalSteps(FixedSettings):
             that skips its finished runs can then resume a later one. Default: None.
 
     Raises:
-        ConfigError: The store is asynchronous or a gossip store.
+        ConfigError: The store is asynchronous or a gossip store, or its previous `LocalSteps` lacks `finish`.
         ParameterError: A parameter is out of range, or a codec with error feedback is combined with momentum or a merge
             other than the mean.
         NotSupportedError: Compression is requested on the store 'local', which has none. Use 'device'.
@@ -171,6 +172,10 @@ class LocalSteps(FixedSettings):
         # Only a binding can apply `auto_scale` to the inner optimizer without the script's help.
         self._engine = Engine(kv, arrays, replace(settings, auto_scale=settings.auto_scale or False))
 
+        self._same_batches = SameBatchCheck(kv)
+        if kv.num_slots > 1:
+            self._engine.attach(self._same_batches)
+
     def step(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         """Count one step of the inner optimizer, and synchronize the workers if a round is due.
 
@@ -186,7 +191,8 @@ class LocalSteps(FixedSettings):
         Raises:
             ParameterError: The names have changed. The call does not count as a step.
             ArrayError: A shape or dtype has changed. The call does not count as a step.
-            ConfigError: A newer `LocalSteps` uses this store.
+            ConfigError: A newer `LocalSteps` uses this store, workers train on the same batches, or the script may
+                have sharded its data over an elastic job's vacant slots (see `KVStore.num_workers`).
             NonFiniteError: A rank's weights contain NaN or infinity, and the round cannot do without it (see
                 `outlier_factor`). All ranks raise it in the same step.
             KVStoreError: A worker was lost or timed out.
@@ -195,7 +201,11 @@ class LocalSteps(FixedSettings):
         as a step.
         """
         self._engine.note_training()
-        return self._engine.step(arrays)
+        self._same_batches.after_update(arrays)
+        arrays = self._engine.step(arrays)
+        self._same_batches.check()
+        self._same_batches.before_update(arrays)
+        return arrays
 
     def finish(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         """Synchronize all workers with a final, shorter round. Every rank must call it after the same step.
@@ -214,13 +224,15 @@ class LocalSteps(FixedSettings):
         Raises:
             ParameterError: The names have changed.
             ArrayError: A shape or dtype has changed.
-            ConfigError: A newer `LocalSteps` uses this store.
+            ConfigError: A newer `LocalSteps` uses this store, or workers train on the same batches.
             NonFiniteError: A rank's weights contain NaN or infinity, and the round cannot do without it.
             KVStoreError: A worker was lost or timed out.
         """
         if self._engine.has_uncounted_update(arrays):
             arrays = self.step(arrays)
-        return self._engine.finish(arrays)
+        arrays = self._engine.finish(arrays)
+        self._same_batches.check()
+        return arrays
 
     def restart(self, arrays: Mapping[Any, Any], steps: int = 0) -> Mapping[Any, Any]:
         """Begin a new run from rank 0's arrays, with a new outer optimizer. Every rank must call it.

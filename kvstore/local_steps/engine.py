@@ -118,6 +118,7 @@ class Engine:
 
         # A run is one training of the script, such as one fold of a cross-validation.
         self._current_run = run or begin_run(kv, settings.run_name)
+        kv.participation.shares_data = False
         self._begin(arrays)
         kv.checkpoints.after_load(self._follow_store_load)
         check_at_exit(kv)
@@ -244,6 +245,7 @@ class Engine:
         # At a later step the run stays the same, since checkpoints still describe the script's position by their step
         # count.
         if steps == 0:
+            kv.participation.is_unmerged = False  # The script has asked to continue from rank 0's arrays.
             self._current_run = begin_run(kv, self._current_run.record.name)
         del kv.checkpoints.library_state.round_length  # `_begin` would keep it in a resumed job.
 
@@ -338,6 +340,8 @@ class Engine:
         `LocalSteps` has taken over the store.
         """
         check_owner(self.kvstore, self._token)
+        if not self._current_run.has_trained:
+            self.kvstore.participation.check_shards()
         self._current_run.has_trained = True
 
         # A joiner, or a worker that has missed a deadline, first moves to the job's weights and step count.
@@ -532,7 +536,9 @@ class Engine:
         except KVStoreError as error:
             if is_aborted(error):
                 self._synced = False
+                self._current_run.is_aborted = True
             raise
+        self._current_run.is_aborted = False
 
         # `left_out` is the servers' reason if they have rejected this worker's push as faulty.
         reasons = [fragment.left_out for fragment in fragments if fragment.left_out]

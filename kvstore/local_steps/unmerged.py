@@ -9,13 +9,12 @@ left in this way (`RosterView.ended_unmerged`).
 
 from __future__ import annotations
 
-import ctypes
 import logging
 import threading
 from functools import partial
 
 from kvstore.runtime.termination import SIGTERM_RECEIVED
-from kvstore.runtime.thread import AtExit
+from kvstore.runtime.thread import AtExit, fail_at_exit
 from kvstore.store import KVStore
 from kvstore.values.participation import UNMERGED, Participation
 
@@ -49,8 +48,4 @@ def _fail_if_unmerged(participation: Participation, failed: bool) -> None:
     if failed or SIGTERM_RECEIVED.is_set() or not participation.lacks_finish:
         return
     log.error("this worker exits %s", UNMERGED)
-
-    # Python ignores exceptions in exit handlers, and `os._exit` would skip the remaining handlers and the flushing of
-    # files. So have the C library call `_exit(1)` once the interpreter has shut down.
-    libc = ctypes.CDLL(None)
-    libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(1), None)
+    fail_at_exit()

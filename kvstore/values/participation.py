@@ -55,6 +55,12 @@ class Participation:
     """The monotonic time at which an exception ended its training loop, unless it has trained or finished since."""
     first_step: int | None = None
     """The step at which it began to train, if it has joined a running job."""
+    has_read_num_workers = False
+    """Whether its script has read `num_workers` or `num_replicas`, and so may shard its data by them."""
+    shares_data = False
+    """Whether its training run shares a dataset among the workers that are present."""
+    has_checked_shards = False
+    """Whether `check_shards` has passed."""
 
     @property
     def lacks_finish(self) -> bool:
@@ -65,6 +71,12 @@ class Participation:
     def job_step(self) -> int | None:
         """The job's step when this worker last asked the servers, if they know it. Always None in this base class."""
         return None
+
+    def check_shards(self) -> None:
+        """Raise `ConfigError` if the script may have sharded its data over vacant slots. Call this as training begins.
+
+        This base class does nothing, since only a distributed store has vacant slots.
+        """
 
     def announce(
         self, keys: Collection[Key], starting: Collection[Key], step: int, final: bool, deadline: float | None

@@ -357,6 +357,8 @@ class LocalSteps(FixedSettings):
     @property
     def num_replicas(self) -> int:
         """The number of replicas. As with `KVStore.num_workers`, an elastic job refuses to shard its data by it."""
+        if self._layout.store is not None:
+            self._layout.store.participation.has_read_num_workers = True
         return self.num_slots
 
     @property

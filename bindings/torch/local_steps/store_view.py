@@ -46,7 +46,7 @@ class StoreView:
         self._link = link
         self.type = name
         self.rank = layout.rank
-        self.num_workers = self.num_slots = layout.processes
+        self.num_slots = layout.processes
         self._layout = layout
         self._finish_load = finish_load
 
@@ -57,6 +57,12 @@ class StoreView:
         self.refresh()
 
     @property
+    def num_workers(self) -> int:
+        """The number of processes. As with `KVStore.num_workers`, an elastic job refuses to shard its data by it."""
+        self._store.participation.has_read_num_workers = True
+        return self.num_slots
+
+    @property
     def workers(self) -> tuple[int, ...]:
         """The ranks of the processes whose replicas were present at the last round.
 
@@ -65,7 +71,7 @@ class StoreView:
         """
         # In a nested layout, each replica has its own process group and is one worker of the job.
         if not self._layout.nested:
-            return tuple(range(self.num_workers))
+            return tuple(range(self.num_slots))
         size = self._layout.replica.size
         return tuple(worker * size + position for worker in self._link.status.workers for position in range(size))
 

@@ -25,7 +25,7 @@ from kvstore.distributed.key import DistKey, listed
 from kvstore.distributed.operation import Part, Request
 from kvstore.distributed.settings import to_all_servers
 from kvstore.distributed.startup.assign import Assigner, declarations
-from kvstore.errors import JoinError
+from kvstore.errors import ConfigError, JoinError
 from kvstore.network.messages import Declared
 from kvstore.network.messages.participation import AnnouncePosition, Position
 from kvstore.runtime.interrupts import interruptible
@@ -197,6 +197,7 @@ class DistParticipation(Participation):
         incarnation: int,
         replaceable: bool,
         grows: bool,
+        begins_incomplete: Callable[[], bool],
     ) -> None:
         """Keep the store's parts, with no position announced yet. A replacement worker starts as behind.
 
@@ -205,6 +206,7 @@ class DistParticipation(Participation):
             skip_checkpoints: Called after catching up, to skip the checkpoints of missed rounds.
             replaceable: Whether workers may join the running job.
             grows: Whether they may also join in addition to the workers that the job began with.
+            begins_incomplete: Returns whether this worker has begun the job, and some slot has no worker.
         """
         self._calls = calls
         self._assigner = assigner
@@ -213,6 +215,7 @@ class DistParticipation(Participation):
         self._incarnation = incarnation
         self._replaceable = replaceable
         self._grows = grows
+        self._begins_incomplete = begins_incomplete
         self._skip_checkpoints = skip_checkpoints
         self._behind = incarnation > 0
         self._position: Position | None = None
@@ -222,6 +225,16 @@ class DistParticipation(Participation):
         """The job's latest step according to the servers' answers to the last declaration, or None."""
         position = _latest(self._assigner.positions)
         return None if position is None else position.step
+
+    def check_shards(self) -> None:
+        if self._grows and self.has_read_num_workers and not self.shares_data and self._begins_incomplete():
+            raise ConfigError(
+                "the script has read num_workers or num_replicas, which count the vacant slots of this elastic job "
+                "(--max-workers) too, so data that is sharded by them would stay unread. Divide the data with "
+                "local.share_data or ElasticSampler, or give each worker its own data or seed. For the current number "
+                "of workers read len(kv.workers), and for a table with a row for each rank, kv.num_slots"
+            )
+        self.has_checked_shards = True
 
     def announce(
         self, keys: Collection[Key], starting: Collection[Key], step: int, final: bool, deadline: float | None

@@ -21,6 +21,7 @@ from kvstore.group.mismatch import RESUME_ADVICE, accepts_mismatch
 from kvstore.local_steps.resume.step_count import record_round
 from kvstore.shared_types import SETTINGS_TOPIC
 from kvstore.store import KVStore
+from kvstore.values.participation import UNMERGED
 
 _TOPIC = SETTINGS_TOPIC + "the training run"
 """The topic under which the run is announced. The scheduler repeats a settings topic's last value to a joiner."""
@@ -76,10 +77,13 @@ class CurrentRun:
     Attributes:
         has_trained: Whether the run has taken a step or has finished. Until then, a new `LocalSteps` belongs to the
             same run.
+        is_aborted: Whether its last round was aborted, as after a divergence. The next run may then begin without
+            `finish`, which would fail too.
     """
 
     record: RunRecord
     has_trained: bool = False
+    is_aborted: bool = False
 
 
 _CURRENT: WeakKeyDictionary[KVStore, CurrentRun] = WeakKeyDictionary()
@@ -94,7 +98,7 @@ def begin_run(kv: KVStore, name: str | None) -> CurrentRun:
 
     Raises:
         MismatchError: The checkpoint belongs to another run.
-        ConfigError: A joiner cannot take part in this run.
+        ConfigError: A joiner cannot take part in this run, or the previous run lacks `finish` on any worker.
     """
     name = (name or "").encode(errors="backslashreplace").decode()  # JSON cannot hold an undecodable path.
 
@@ -109,8 +113,11 @@ def begin_run(kv: KVStore, name: str | None) -> CurrentRun:
     current = _CURRENT.get(kv)
     if current is not None:
         # Workers that run out of memory and start over may have taken different numbers of steps.
-        trained_by_rank = kv.group.all_gather(current.has_trained, "whether the last run has trained", bool)
-        if not any(trained_by_rank.values()):
+        is_unmerged = current.has_trained and kv.participation.lacks_finish and not current.is_aborted
+        states = kv.group.all_gather((current.has_trained, is_unmerged), "the last run's state", tuple[bool, bool])
+        if any(unmerged for _, unmerged in states.values()):
+            raise ConfigError(f"a new LocalSteps cannot begin, because the previous one has ended {UNMERGED}")
+        if not any(trained for trained, _ in states.values()):
             return current
         record = _announce(kv, current.record.followed_by(name))
         _forget_earlier_run(kv)

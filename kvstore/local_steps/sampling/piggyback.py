@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Mapping
 from fractions import Fraction
@@ -32,8 +31,6 @@ from kvstore.values.dtypes import NDArray
 from kvstore.values.tally import Tally
 from kvstore.values.throughput import ThroughputMeter
 from kvstore.wording import remedy
-
-log = logging.getLogger("kvstore")
 
 
 class _Saved(msgspec.Struct, omit_defaults=True):
@@ -136,6 +133,7 @@ class LedgerPiggyback(Piggyback):
         workers, self._ledger_columns = self.reader.ledger.table_shape
         super().__init__("sampler", (workers, self._ledger_columns + plan.COLUMNS))
 
+        kv.participation.shares_data = True
         self._kv = kv
         self._size = size
         self.schedule = schedule
@@ -523,9 +521,9 @@ class LedgerPiggyback(Piggyback):
     def load_state(self, state: str | None) -> None:
         """Restore the reader and the ledger from `state`, or else from the ledger in the store's checkpoint.
 
-        Other data than the checkpoint's starts from its beginning. Another seed for as many samples raises
-        `CheckpointError`, unless `--resume` or `ALLOW_MISMATCH` accepts it. The shards are dealt again if the number of
-        workers has changed. A saved reader is used only by its own rank.
+        Other data than the checkpoint's starts from its beginning. Another seed for as many samples, or a change from
+        samples to batches within an epoch, raises `CheckpointError` unless `--resume` or `ALLOW_MISMATCH` accepts it.
+        The shards are dealt again if the number of workers has changed. A saved reader is used only by its own rank.
         """
         kv = self._kv
         current = self.reader.ledger
@@ -535,14 +533,17 @@ class LedgerPiggyback(Piggyback):
 
         # Fit the saved ledger to this job's data and workers.
         saved = _decode(state or kv.checkpoints.library_state.ledger)
+        is_meant = kv.checkpoints.is_named or accepts_mismatch()
         if saved is not None and self._counted_samples(saved.ledger):
-            log.warning(
-                "the checkpoint counts samples, but this job counts batches: the current epoch may repeat or omit some "
-                "samples"
-            )
-            saved = _saved((saved.arrived or saved.ledger).resized(current.size))
+            ledger = saved.arrived or saved.ledger
+            if sum(ledger.cursors) > ledger.epoch * ledger.size and not is_meant:
+                raise CheckpointError(
+                    "the checkpoint counts samples, but this job counts batches, so it cannot tell which samples of "
+                    f"the current epoch are left: use the earlier loader, or set {ALLOW_MISMATCH}=1 to continue at the "
+                    "same fraction of the epoch"
+                )
+            saved = _saved(ledger.resized(current.size))
         if saved is None or _data_of(saved.ledger) != _data_of(current):
-            is_meant = kv.checkpoints.is_named or accepts_mismatch()
             data = f"{current.size} samples and seed {current.seed}"
             if isinstance(current, StreamLedger):
                 data = f"a stream of {current.size} shards with these file names and seeds"
@@ -560,10 +561,9 @@ class LedgerPiggyback(Piggyback):
         # Another rank's reader is of no use here, so a new one starts from the newest ledger.
         if saved.reader is not None and saved.reader.rank == kv.rank:
             self.reader = saved.reader
-            self._arrived = saved.arrived
         else:
             self.reader = self.reader.new(saved.arrived or saved.ledger, kv.rank)
-            self._arrived = saved.arrived
+        self._arrived = saved.arrived
         self._set_ledger(self.reader.ledger)
 
     def _counted_samples(self, saved: Ledger) -> bool:

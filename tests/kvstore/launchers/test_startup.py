@@ -175,7 +175,7 @@ def test_a_job_beside_a_separate_one_leaves_its_checkpoints_alone(store, shares,
 def test_only_a_worker_that_finished_training_outwaits_the_others(unfinished, others_leave, last_call, monkeypatch):
     """Otherwise they may be waiting for it in a collective, which fails only when it exits."""
     monkeypatch.setattr(startup.TRAINING_UNFINISHED, "is_set", lambda: unfinished)
-    supervised = Mock(**{"wait.return_value": others_leave})
+    supervised = Mock(has_failed=False, **{"wait.return_value": others_leave})
     startup._finish(supervised, failed=False)
     assert supervised.mock_calls[-1] == last_call
 

@@ -32,6 +32,40 @@ def test_finish_merges_every_update(make_job, calls, delay):
     assert make_job(2).parallel(work) == [2 * calls.count("u")] * 2
 
 
+def run_twice(store, end_first_run):
+    """Return the weight after two runs of three steps, in which the workers move it by 1 and 3."""
+    weights = {"w": np.zeros(1, np.float32)}
+    for end_run in (end_first_run, kvstore.LocalSteps.finish):
+        local = kvstore.LocalSteps(store, weights, 2, outer_merge="mean", compression_params=None)
+        for _ in range(3):
+            weights["w"] += 1 + 2 * store.rank
+            local.step(weights)
+        end_run(local, weights)
+    return weights["w"].item()
+
+
+@pytest.mark.parametrize("saving_ranks", [(), (0,)])
+def test_all_workers_refuse_a_run_that_follows_an_unmerged_one(make_job, saving_ranks):
+    def work(store):
+        with pytest.raises(kvstore.ConfigError, match=r"previous one has ended with steps.*local\.finish"):
+            run_twice(store, lambda local, weights: store.rank in saving_ranks and local.state_dict())
+
+    make_job(2).parallel(work)
+
+
+def test_a_run_may_follow_a_finished_one(make_job):
+    assert make_job(2).parallel(lambda store: run_twice(store, kvstore.LocalSteps.finish)) == [12, 12]
+
+
+def test_a_run_may_follow_one_that_has_diverged(make_job):
+    def diverge(local, weights):
+        with pytest.raises(kvstore.NonFiniteError):
+            local.step({"w": weights["w"] * np.nan})
+        weights["w"][:] = 0
+
+    assert make_job(2).parallel(lambda store: run_twice(store, diverge)) == [6, 6]
+
+
 PROGRAM = """
 import sys, numpy as np, kvstore
 kv = kvstore.create("dist_sync")

@@ -7,40 +7,23 @@ from typing import Any
 from kvstore.errors import ConfigError
 from kvstore.store import KVStore
 from kvstore.wording import remedy, setting
-from torch.utils.data import DataLoader, Subset, SubsetRandomSampler
-
-_INDICES_READ = 4
-"""The number of initial indices that show a script's `range(rank, size, workers)`."""
+from torch.utils.data import DataLoader
 
 
-def count_shards(source: Any, store: KVStore, replica_size: int) -> int:
-    """Return the number of parts of which a loader, sampler or dataset reads one, or 1 if none is recognized.
+def count_shards(source: Any) -> int:
+    """Return the `num_replicas` of the `DistributedSampler`, or the like, in a loader or sampler, or 1 without one."""
+    if isinstance(shards := getattr(source, "num_replicas", None), int):
+        return shards
 
-    It recognizes a sampler with `num_replicas`, as `DistributedSampler` has, and indices that take one sample in
-    every n, where n counts the job's slots or their processes.
-    """
-    parts: list[Any] = [getattr(source, "sampler", None)]
+    parts = [getattr(source, "sampler", None)]
     if isinstance(source, DataLoader):
         parts += [source.batch_sampler, source.dataset]
-    elif isinstance(source, Subset | SubsetRandomSampler):
-        parts = [source.indices, getattr(source, "dataset", None)]
-    elif isinstance(shards := getattr(source, "num_replicas", None), int):
-        return shards
-    elif isinstance(source, range | list):
-        first = list(source[:_INDICES_READ])
-        for processes in (replica_size, 1):
-            start = store.rank * processes
-            stride = store.num_slots * processes
-            is_index = all(type(index) is int for index in first)
-            if is_index and first == list(range(start, start + _INDICES_READ * stride, stride)):
-                return store.num_slots * replica_size
-
-    return max((count_shards(part, store, replica_size) for part in parts if part is not None), default=1)
+    return max((count_shards(part) for part in parts if part is not None), default=1)
 
 
 def refuse_fixed_shards(source: Any, store: KVStore, replica_size: int) -> None:
     """Raise ConfigError if the job is elastic, and `source` is sharded over more processes than a replica has."""
-    if not store.checkpoints.elastic or (shards := count_shards(source, store, replica_size)) <= replica_size:
+    if not store.checkpoints.elastic or (shards := count_shards(source)) <= replica_size:
         return
 
     advice = remedy(

@@ -22,7 +22,7 @@ from kvstore.local_steps.sampling.ledger import SHARDS
 from kvstore.local_steps.sampling.order import shuffled
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.sampling.reader import Sample
-from kvstore.local_steps.sampling.stream import LENGTH, ShardCount, StreamReader
+from kvstore.local_steps.sampling.stream import EMPTY, LENGTH, ShardCount, StreamReader
 from torch.utils.data import DataLoader, IterableDataset
 
 log = logging.getLogger("kvstore")
@@ -150,7 +150,6 @@ class StreamSamples(Samples):
         """Set up `Samples` with a `StreamReader`, and keep `stream` as the source of the items. Nothing is read yet."""
         super().__init__(replica, link, ledger, per_step)
         self._stream = stream
-        self._warned_of_padding = False
 
     def loader_like(self, loader: DataLoader[Any]) -> DataLoader[Any]:
         """Return a loader of this process's items that batches and collates them as `loader` does.
@@ -183,15 +182,22 @@ class StreamSamples(Samples):
         self._stream.drop_counted(self._reader.ledger.cursors)
 
     def _draw_until(self, count: int) -> None:
-        """Read the stream until `count` samples are drawn, and warn once if padding had to replace empty shards."""
+        """Read the stream until `count` samples are drawn.
+
+        A worker without samples reads the others' until a round gives it a shard. Raises ConfigError once the ledger
+        shows that the stream has too few shards with samples for that.
+        """
         padding_before = self._reader.padding
         self._reader.read_until(count, self._stream.exists, self._stream.width)
+        if self._reader.padding == padding_before:
+            return
 
-        if self._reader.padding != padding_before and not self._warned_of_padding and self._replica.position == 0:
-            self._warned_of_padding = True
-            log.warning(
-                "share_data: all shards of this worker are empty, so it repeats samples of other workers until a "
-                "round gives it another shard. The stream needs two shards with samples for each slot of the job"
+        with_samples = sum(cursor < EMPTY for cursor in self._reader.ledger.cursors)
+        workers = len(self._link.status.workers)
+        if with_samples < workers:
+            raise ConfigError(
+                f"share_data: the stream has samples in only {with_samples} of its shards, so some of the {workers} "
+                "workers could only repeat the others' samples: check its filters, or split its data into more files"
             )
 
 

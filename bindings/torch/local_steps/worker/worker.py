@@ -302,7 +302,7 @@ class LocalStepsWorker:
 
         It also checks the checkpoints' completeness, and logs the warnings of the job's checks.
         """
-        self.own_data.check_round()
+        self.own_data.check()
         if has_written:
             self._written.update(self._parameters.tensors)
 

@@ -154,14 +154,27 @@ def test_a_checkpoint_continues_with_the_same_batches(tmp_path):
     assert train(resumed, resumed_loader) == train(local, loader) != []
 
 
-def test_a_checkpoint_that_counted_samples_keeps_its_progress(tmp_path, caplog):
+def test_a_checkpoint_that_counted_samples_keeps_its_progress_on_request(tmp_path, monkeypatch):
     local, loader = start(DataLoader(DATA, 4))
     train(local, loader, 400)
     local.save_checkpoint(tmp_path)
     resumed, loader = start(in_order(4))
+    with pytest.raises(kvstore.CheckpointError, match=r"the checkpoint counts samples.*KVSTORE_ALLOW_MISMATCH=1"):
+        resumed.load_checkpoint(tmp_path)
+
+    monkeypatch.setenv("KVSTORE_ALLOW_MISMATCH", "1")
+    resumed, loader = start(in_order(4))
     resumed.load_checkpoint(tmp_path)
     assert train(resumed, loader) == [tuple(DATA[first : first + 4]) for first in DATA[400::4]]
-    assert "the checkpoint counts samples" in caplog.text
+
+
+def test_a_checkpoint_that_counted_samples_continues_after_a_whole_epoch(tmp_path):
+    local, loader = start(DataLoader(DATA, 4))
+    train(local, loader, 300)
+    local.save_checkpoint(tmp_path)
+    resumed, loader = start(in_order(4))
+    resumed.load_checkpoint(tmp_path)
+    assert train(resumed, loader) == [tuple(DATA[first : first + 4]) for first in DATA[::4]]
 
 
 @pytest.mark.parametrize(

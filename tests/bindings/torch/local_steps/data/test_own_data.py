@@ -40,8 +40,13 @@ def train(store, batches, loss_weight=1.0, prepare=lambda local, batches: batche
 
 @pytest.mark.parametrize(
     "settings",
-    [{"sync_every": 100}, {"sync_every": 1}, {"sync_every": 4, "delay": 1, "fragments": 2}],
-    ids=["one round", "every step", "delayed"],
+    [
+        {"sync_every": 100},
+        {"sync_every": 1},
+        {"sync_every": 4, "delay": 1, "fragments": 2},
+        {"sync_every": 7, "delay": 3},
+    ],
+    ids=["one round", "every step", "delayed", "in flight at the end"],
 )
 def test_all_workers_refuse_a_job_in_which_two_have_the_same_batches(make_job, settings):
     def work(store):
@@ -81,16 +86,29 @@ def test_the_variable_allows_the_same_batches(make_job, monkeypatch):
     [
         DataLoader(DATA, 4, sampler=DistributedSampler(DATA, 8, 0)),
         DataLoader(DATA, batch_sampler=BatchSampler(DistributedSampler(DATA, 8, 0), 4, drop_last=False)),
-        DataLoader(Subset(DATA, range(0, 64, 8)), 4, shuffle=True),
-        DataLoader(DATA, 4, sampler=list(range(0, 64, 8))),
         (DATA[[index]] for sampler in [DistributedSampler(DATA, 8, 0)] for index in sampler),
     ],
-    ids=["sampler", "batch sampler", "subset", "indices", "no loader"],
+    ids=["sampler", "batch sampler", "no loader"],
 )
 def test_an_elastic_job_refuses_fixed_shards(make_job, batches):
     [store] = make_job(8, 1, **ELASTIC).stores
     with pytest.raises(ConfigError, match=r"one of 8 fixed shards.*local\.share_data"):
         train(store, batches)
+
+
+@pytest.mark.parametrize(
+    "shard",
+    [
+        lambda kv: DataLoader(Subset(DATA, range(kv.rank, 64, kv.num_workers)), 4, shuffle=True),
+        lambda kv: DataLoader(DATA, 4, sampler=list(range(kv.rank, 64, kv.num_workers))),
+        lambda kv: DATA[kv.rank :: kv.num_workers].split(4),
+    ],
+    ids=["subset", "indices", "slice"],
+)
+def test_an_elastic_job_refuses_shards_by_num_workers(make_job, shard):
+    [store] = make_job(8, 1, **ELASTIC).stores
+    with pytest.raises(ConfigError, match=r"vacant slots.*local\.share_data"):
+        train(store, shard(store))
 
 
 @pytest.mark.parametrize(

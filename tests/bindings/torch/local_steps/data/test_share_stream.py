@@ -332,10 +332,19 @@ def test_a_stream_is_read_without_loader_workers(caplog):
     assert next(iter(loader)) == 3 and caplog.text.count("num_workers=1 has no effect") == 1
 
 
-def test_replicas_without_samples_warn_once_and_train(make_job, caplog):
-    scripts = make_job(2).parallel(lambda store: Script(store, plain([1, 7, 1, 0]), steps=20).train())
-    assert all(set(script.ids()) == set(range(30)) for script in scripts)
-    assert caplog.text.count("all shards of this worker are empty") == 1
+def test_a_replica_whose_shards_are_empty_gets_one_in_the_first_round(make_job):
+    scripts = make_job(2).parallel(lambda store: Script(store, plain([2, 7, 1, 0]), steps=12).train())
+    first, second = (set(script.ids(start=EVERY)) for script in scripts)
+    assert len(first) == len(second) == 16 and first.isdisjoint(second)
+
+
+def test_a_stream_with_fewer_filled_shards_than_workers_is_refused(make_job):
+    def work(store):
+        with store, pytest.raises(kvstore.KVStoreError) as refusal:
+            Script(store, plain([1, 7, 1, 0]), steps=20).train()
+        return "has samples in only 1 of its shards" in str(refusal.value)
+
+    assert sorted(make_job(2).parallel(work)) == [False, True]
 
 
 def test_replicas_of_two_processes_and_of_one(tmp_path, preloaded):

@@ -1,4 +1,4 @@
-"""PyTorch in a job with `--max-workers`: resuming with other workers, and what such a job refuses or warns of."""
+"""PyTorch in a job with `--max-workers`: resuming with other workers, and what such a job refuses."""
 
 import pytest
 
@@ -62,14 +62,29 @@ def test_num_workers_counts_slots(elastic):
     assert [(store.num_workers, store.workers) for store in 2 * job.stores] == [(3, (0, 1))] * 4
 
 
-@pytest.mark.parametrize(("is_elastic", "has_sampler"), [(True, False), (True, True), (False, False)])
-def test_one_worker_warns_once_against_sharding_by_rank(make_job, elastic, caplog, is_elastic, has_sampler):
-    def work(store):
-        local = LocalSteps(torch.nn.Linear(4, 3), 2, store, optimizer=())
-        indices = iter(ElasticSampler(range(100), local, samples_per_step=1) if has_sampler else range(100))
-        for _ in range(5):
-            next(indices)
-            local.step()
+def five_steps(store, read, has_sampler=False):
+    local = LocalSteps(torch.nn.Linear(4, 3), 2, store, optimizer=())
+    read(local)
+    indices = iter(ElasticSampler(range(100), local, samples_per_step=1) if has_sampler else range(100))
+    for _ in range(5):
+        next(indices)
+        local.step()
+    return local.steps
 
-    (elastic(2) if is_elastic else make_job(2, 1)).parallel(work)
-    assert caplog.text.count("this elastic job does not share its data") == int(is_elastic and not has_sampler)
+
+@pytest.mark.parametrize("read", [lambda local: local.num_replicas, lambda local: local.kvstore.num_workers])
+def test_a_script_that_may_shard_over_vacant_slots_is_refused(elastic, read):
+    def work(store):
+        with pytest.raises(ConfigError, match=r"vacant slots.*share_data.*len\(kv.workers\).*kv.num_slots"):
+            five_steps(store, read)
+
+    elastic(2).parallel(work)
+
+
+@pytest.mark.parametrize(
+    ("workers", "name", "has_sampler"), [(2, "num_slots", False), (2, "num_replicas", True), (3, "num_replicas", False)]
+)
+def test_other_scripts_train_without_a_warning(elastic, caplog, workers, name, has_sampler):
+    steps = elastic(workers).parallel(lambda store: five_steps(store, lambda local: getattr(local, name), has_sampler))
+    assert steps == [5] * workers
+    assert not [record for record in caplog.records if record.levelname == "WARNING"]
