@@ -14,7 +14,7 @@ from weakref import WeakMethod, finalize
 
 from kvstore.bindings.torch.internals import backward_pass_id, local_part, version_of
 from kvstore.values.feedback import Feedback
-from torch import Tensor
+from torch import Tensor, linalg
 from torch.utils.hooks import unserializable_hook
 
 COPIED_ROUNDS = 100
@@ -26,19 +26,27 @@ spares ordinary steps the copy's time and memory.
 
 
 class _Mean(NamedTuple):
-    """A parameter whose exchanged gradient awaits a step, with the `id` and version counter of that gradient."""
+    """A parameter whose exchanged gradient awaits a step, with the `id`, version counter and norm of that gradient."""
 
     parameter: Tensor
     identity: int
     version: int
+    norm: Tensor
+    """It stays on the device, and is only read if no step follows."""
+
+    def is_zero(self) -> bool:
+        """Return whether the parameter has no gradient, or one of zeros."""
+        gradient = self.parameter.grad
+        return gradient is None or not (gradient.is_sparse or _norm(gradient))
 
     def is_cleared(self) -> bool:
-        """Return whether the script has since removed the gradient, or overwritten it with zeros."""
+        """For a gradient that `is_zero`, return whether the script has cleared it, rather than the codec sent nothing.
+
+        Only the norm shows `grad.data.zero_()`, which bypasses the version counter.
+        """
         gradient = self.parameter.grad
-        if gradient is None:
-            return True
-        is_changed = (id(gradient), version_of(gradient)) != (self.identity, self.version)
-        return is_changed and not gradient.is_sparse and not local_part(gradient).any()
+        is_changed = gradient is None or (id(gradient), version_of(gradient)) != (self.identity, self.version)
+        return is_changed or bool(self.norm)
 
 
 class DiscardedGradients:
@@ -55,7 +63,7 @@ class DiscardedGradients:
             feedback_of: Returns the state of a parameter's codec, or None if it has none. The parameter is then
                 ignored.
             sees_all_steps: False if the script may update the weights itself, unknown to the binding. A parameter's
-                cleared gradient then counts as discarded only once `applied` has been called for that parameter.
+                cleared gradient then counts as discarded only once that parameter has had a step: see `before_step`.
         """
         self._feedback_of = feedback_of
         self.sees_all_steps = sees_all_steps
@@ -100,8 +108,9 @@ class DiscardedGradients:
         """Start watching the gradients of these parameters, which now hold the results."""
         with self._lock:
             for name, parameter in parameters.items():
-                if parameter.grad is not None and self._feedback_of(name) is not None:
-                    self._means[name] = _Mean(parameter, id(parameter.grad), version_of(parameter.grad))
+                gradient = parameter.grad
+                if gradient is not None and not gradient.is_sparse and self._feedback_of(name) is not None:
+                    self._means[name] = _Mean(parameter, id(gradient), version_of(gradient), _norm(gradient))
                     self._hook(name, parameter)
 
     def applied(self, names: Iterable[str]) -> None:
@@ -111,9 +120,20 @@ class DiscardedGradients:
                 self._means.pop(name, None)
                 self._copies.pop(name, None)
                 self._stepped.add(name)
-                if name in self._cleared_before_step:
-                    self._cleared_before_step.remove(name)
-                    self.take_back([name])
+
+    def before_step(self, names: Iterable[str]) -> None:
+        """Take back any gradients of these parameters that were cleared before their first step.
+
+        Only that step shows that they were discarded, and not applied by the script itself. By then their residual is
+        part of the current gradients, so those are set to zero.
+        """
+        with self._lock:
+            self._stepped.update(names)
+            for name in self._cleared_before_step & self._stepped:
+                self._cleared_before_step.remove(name)
+                if (mean := self._means.get(name)) is not None and mean.parameter.grad is not None:
+                    mean.parameter.grad.detach().zero_()
+                self.take_back([name])
 
     def after_flags(self, flags: Sequence[bool], names: Iterable[str]) -> None:
         """Clear the state of these parameters if the `flags` of `WeightSync` show that only some ranks have stepped.
@@ -132,7 +152,9 @@ class DiscardedGradients:
                 return
             self._checked_pass = pass_id
 
-            for name in [name for name, mean in self._means.items() if mean.is_cleared()]:
+            # A gradient of which the codec has sent nothing may show no sign of the clearing, so it follows the others.
+            zeros = {name: mean for name, mean in self._means.items() if mean.is_zero()}
+            for name in zeros if any(mean.is_cleared() for mean in zeros.values()) else ():
                 if self.sees_all_steps or name in self._stepped:
                     self.take_back([name])
                 else:
@@ -173,6 +195,11 @@ class DiscardedGradients:
 def is_skipped_by_scaler(optimizer: Any) -> bool:
     """Return whether a fused optimizer is being stepped by a `GradScaler` that has found an overflow."""
     return bool(getattr(optimizer, "found_inf", False))
+
+
+def _norm(gradient: Tensor) -> Tensor:
+    """Return the L2 norm of this process's part of a dense gradient, which is faster than `any`."""
+    return linalg.vector_norm(local_part(gradient.detach()))
 
 
 def _remove_hooks(hooks: Mapping[str, tuple[int, Any]]) -> None:

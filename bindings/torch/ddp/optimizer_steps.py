@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import cache, partial
 from typing import Any
 from weakref import WeakSet
@@ -51,6 +51,16 @@ class OptimizerWatcher:
                 _WATCHERS.add(self)
 
     def before_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Check that the codec suits the optimizer, and keep discarded gradients out of its step."""
+        self._check_codec(optimizer)
+        self._discards.before_step(self._stepped_names(optimizer))
+
+    def after_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Record that the optimizer has applied its gradients, which a closure computes only within the step."""
+        self._check_codec(optimizer)  # Until the first closure has run, the hook does not know its parameters.
+        self._discards.applied(self._stepped_names(optimizer))
+
+    def _check_codec(self, optimizer: torch.optim.Optimizer) -> None:
         """Raise ConfigError if the optimizer trains some of the hook's parameters, and the codec does not suit it."""
         if optimizer in self._checked:
             return
@@ -61,11 +71,10 @@ class OptimizerWatcher:
         if groups:
             self._checked.add(optimizer)
 
-    def after_step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Record that the optimizer has applied its gradients, which a closure computes only within the step."""
-        self.before_step(optimizer)  # Until the first closure has run, the hook does not know its parameters.
-        if not is_skipped_by_scaler(optimizer):
-            self._discards.applied(name for group in optimizer.param_groups for name in self._names_in(group))
+    def _stepped_names(self, optimizer: torch.optim.Optimizer) -> Iterator[str]:
+        """Return the names of the hook's parameters that this step updates. A `GradScaler` may make it update none."""
+        groups = () if is_skipped_by_scaler(optimizer) else optimizer.param_groups
+        return (name for group in groups for name in self._names_in(group))
 
     def _names_in(self, group: Mapping[str, Any]) -> list[str]:
         """Return the names of the hook's parameters in one of an optimizer's groups."""

@@ -46,6 +46,27 @@ def test_a_skipped_batch_leaves_no_residual(hooked, set_to_none, as_view):
     assert not ddp.module.weight.any()
 
 
+@pytest.mark.parametrize("has_closure", [False, True])
+@pytest.mark.parametrize("sizes", [(1000, 0, 0), (0, 1000, 0, 0)], ids=["first batch", "second batch"])
+def test_a_batch_that_is_cleared_through_data_never_reaches_the_weights(hooked, sizes, has_closure):
+    ddp = hooked("topk,ratio=0.25")
+    weight = ddp.module.weight
+    optimizer = torch.optim.SGD([weight], 1.0)
+    for size in sizes:
+        if has_closure and not size:
+            optimizer.step(lambda: backward(ddp, 0))
+        else:
+            backward(ddp, size)
+            if not size:
+                optimizer.step()
+        weight.grad.data.zero_()
+    assert not weight.any()
+
+    backward(ddp, 1)
+    optimizer.step()
+    assert weight.sum() == -0.25 * weight.numel()
+
+
 @pytest.mark.parametrize("has_optimizer", [False, True])
 def test_applied_gradients_keep_their_residual_with_or_without_an_optimizer(hooked, has_optimizer):
     ddp = hooked("2bit,threshold=1")

@@ -22,6 +22,7 @@ CLEARINGS = {
     "optimizer": lambda model, optimizer: optimizer.zero_grad(),
     "model": lambda model, optimizer: model.zero_grad(),
     "in place": lambda model, optimizer: model.zero_grad(set_to_none=False),
+    "through data": lambda model, optimizer: model.weight.grad.data.zero_(),
     "after synchronize": lambda model, optimizer: (optimizer.synchronize(), model.zero_grad()),
 }
 
@@ -87,6 +88,18 @@ def test_passes_that_accumulate_keep_their_residual_even_if_nothing_was_sent():
         (model.weight * 0.4).sum().backward()
     optimizer.step()
     assert model.weight.unique().tolist() == [-1]
+
+
+def test_clearing_through_data_also_discards_a_gradient_of_which_nothing_was_sent():
+    model = torch.nn.ModuleList([zero_model(), zero_model()])
+    optimizer = DistributedOptimizer(torch.optim.SGD(model.parameters(), 1.0), model, "device", "2bit,threshold=1")
+    (model[0].weight * 1000 + model[1].weight * 0.6).sum().backward()
+    for weight in model.parameters():
+        weight.grad.data.zero_()
+
+    (model[0].weight * 0.6 + model[1].weight * 0.6).sum().backward()
+    optimizer.step()
+    assert not model[0].weight.any() and not model[1].weight.any()
 
 
 def test_a_step_that_a_scaler_skips_leaves_no_residual():
