@@ -9,7 +9,9 @@ from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.placement import MachinePlacement
 from kvstore.checkpoint.registry import Entry, Registry
 from kvstore.checkpoint.steps import StepCheckpoints
+from kvstore.errors import MismatchError
 from kvstore.group.initial_weights import InitialWeights
+from kvstore.group.mismatch import RESUME_ADVICE
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
 from kvstore.values.user_state import LibraryState
@@ -28,6 +30,8 @@ class Checkpoints:
             initial weights, data and optimizer settings.
         initial_weights: Records and checks the script's initial weights, in a job with periodic checkpoints.
         was_finished: Whether that training had already finished. Only rank 0 knows, if it sees the directory.
+        command_difference: How this run's command differs from that of the checkpoint's training, unless the user has
+            accepted that. It is the same on all workers that began the job.
         elastic: Whether workers may join and leave the job (`--max-workers`).
         lacks_own_checkpoint: Whether this worker enters the training midway without a checkpoint of its own: as a
             replacement, or because it had no file in the checkpoint from which an elastic job resumed.
@@ -40,6 +44,7 @@ class Checkpoints:
     is_named = False
     initial_weights: InitialWeights | None = None
     was_finished = False
+    command_difference = ""
     elastic = False
     lacks_own_checkpoint = False
     resumes_without_file = False
@@ -88,14 +93,21 @@ class Checkpoints:
         """
         return self.registry.add(name, entry)
 
+    def refuse_other_command(self) -> None:
+        """Raise MismatchError if there is a `command_difference`. Call this if the data itself cannot be compared."""
+        if self.command_difference:
+            raise MismatchError(
+                f"this run's command is not that of the checkpoint's training, so its data may be another project's: "
+                f"{self.command_difference}{RESUME_ADVICE}"
+            )
+
     def forget_earlier_run(self) -> None:
         """Clear the flags about resuming, because the script begins another training run.
 
-        These are `resuming`, `was_finished`, `lacks_own_checkpoint` and `resumes_without_file`. The registry and
-        `user_state` stay as they are.
-
-        That run gets nothing from the checkpoint that the job resumed from.
+        That run gets nothing from the checkpoint that the job resumed from. The registry and `user_state` stay as they
+        are.
         """
+        self.command_difference = ""
         self.resuming = self.was_finished = self.lacks_own_checkpoint = self.resumes_without_file = False
 
     def after_load(self, method: Callable[[Checkpoint], None]) -> None:

@@ -30,7 +30,11 @@ from kvstore.values.state import SERVER_INCREMENTS, UNSENT, VALUE
 STAGED = ".new"
 """The suffix of a file that `save` has written, but not yet renamed to its final name."""
 RANKS_WITH_FILES = "ranks with files"
-"""The entry of the main file's `extra` that lists the ranks which wrote a PATH.rankN. Earlier files lack it."""
+"""The entry of the main file's `extra` that lists the ranks which wrote a PATH.rankN, as a JSON list of integers.
+
+This is its format 1; another format would get another name. It is absent if no rank wrote a file, and in files of
+0.10.0 and earlier. No PATH.rankN is then required.
+"""
 
 
 @dataclass(frozen=True)

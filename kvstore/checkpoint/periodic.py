@@ -55,6 +55,11 @@ _RUN = "run"
 _JOBS = "jobs"
 _ABSENT = "absent"
 _NUM_WORKERS = "num_workers"
+"""The entry with the number of workers whose files make the checkpoint whole, as a JSON integer.
+
+This is its format 1; another format would get another name. It is 0 once a worker has left or was replaced, and absent
+in parts of 0.10.0 and earlier. A resume then falls back by at most one checkpoint to find a worker's file.
+"""
 
 
 class WorkerFile(NamedTuple):

@@ -9,7 +9,6 @@ This module is pure: it uses no sockets, threads or clocks.
 from __future__ import annotations
 
 import json
-import logging
 import math
 import re
 from collections.abc import Mapping, Sequence
@@ -22,8 +21,7 @@ from kvstore.config import ALLOW_MISMATCH
 from kvstore.errors import CheckpointError, MismatchError
 from kvstore.group.group import Gathered, Group
 from kvstore.group.mismatch import abridged
-
-log = logging.getLogger("kvstore")
+from kvstore.terminal import inform
 
 DATASET_LENGTH = "len(dataset)"
 STREAM_SHARDS = "num_shards"
@@ -34,8 +32,9 @@ _ROUNDING = 2**-7
 _DECODING = 0.02
 """The relative amount by which the mean of an image or a recording may depend on the library that decoded it."""
 _PRECOMPUTED = re.compile(r"sample\['(ref|reference)_(chosen_|rejected_|KL_)?logps'\]")
-"""The columns that TRL's `precompute_ref_log_probs` adds, with each machine's own model. No tolerance would do for
-them, since that model may have any precision or quantization. The columns that they come from are compared."""
+"""The columns that TRL's `precompute_ref_log_probs` adds, with each machine's own model."""
+_QUANTIZATION = 0.25
+"""The fraction by which such a column's sum may differ, since that model may have any precision or quantization."""
 _UNEVEN_SHARDS = 0.1
 """The fraction by which step counts, and factors of the learning rate, may differ, as the sizes of shards do."""
 _NUMBER = re.compile(r"-?[0-9]+(?:\.[0-9]+)?(?:e[-+]?[0-9]+)?")
@@ -131,7 +130,7 @@ def as_text(value: Any) -> str:
 def differences(own: Part, other: Part) -> list[str]:
     """Return a phrase for each setting, tensor or data field in which `own` differs from `other`.
 
-    Names that only one side has are ignored, and so are TRL's precomputed reference log-probabilities.
+    Names that only one side has are ignored.
     """
     phrases = _different_settings(own.settings, other.settings)
     for size in own.by_size.keys() & other.by_size.keys():
@@ -139,7 +138,11 @@ def differences(own: Part, other: Part) -> list[str]:
     for name, values in own.weights.items():
         if not _are_same_weights(values, other.weights.get(name, [])):
             phrases.append(f"other values in {name!r}")
-    return phrases + [text for name, text in _different_samples(own, other).items() if not _PRECOMPUTED.fullmatch(name)]
+    for name, samples in own.samples.items():
+        pairs = list(zip(samples, other.samples.get(name, []), strict=False))
+        if count := _count_different(name, pairs):
+            phrases.append(f"another {name} in {count} of {len(pairs)} compared samples")
+    return phrases
 
 
 def report(subject: Subject, who: str, own: Part, whose: str, other: Part) -> str:
@@ -164,15 +167,15 @@ def report(subject: Subject, who: str, own: Part, whose: str, other: Part) -> st
     return text
 
 
-def refuse_or_warn(subject: Subject, text: str, is_accepted: bool, alternative: str = "") -> None:
+def refuse_unless_accepted(subject: Subject, text: str, is_accepted: bool, alternative: str = "") -> None:
     """Raise MismatchError with the `report` in `text` and a remedy, or do nothing if `text` is empty.
 
-    It only logs a warning if `is_accepted`. `alternative` is appended to the message.
+    If the user has accepted the difference, it is only reported. `alternative` is appended to the message.
     """
     if not text:
         return
     if is_accepted:
-        log.warning("%s%s", text, alternative)
+        inform("%s%s", text, alternative)
         return
     raise MismatchError(f"{text}. {_REMEDIES[subject]}{alternative}. {ALLOW_MISMATCH}=1 accepts the difference")
 
@@ -180,7 +183,7 @@ def refuse_or_warn(subject: Subject, text: str, is_accepted: bool, alternative: 
 def compare_in(group: Group, subject: Subject, own: Part, member: str = "") -> Gathered[Part]:
     """All-gather the ranks' parts for `subject`, compare each with the root's, and return them.
 
-    A difference raises MismatchError on all ranks, but only warns if any rank accepts mismatches. A worker that has
+    A difference raises MismatchError on all ranks, unless any rank accepts mismatches. A worker that has
     joined a running job compares its own part with the job's, and raises alone. So does any worker of a store for its
     optimizer. `member` overrides the group's word for a rank in messages.
     """
@@ -191,17 +194,14 @@ def compare_in(group: Group, subject: Subject, own: Part, member: str = "") -> G
     if parts.is_late:
         for job_part in parts.values():
             text = report(subject, f"{member} {group.rank}", own, "the job", job_part)
-            refuse_or_warn(subject, text, admits(subject, own, job_part))
-            _warn_of_precomputed(f"{member} {group.rank}", own, "the job", job_part)
+            refuse_unless_accepted(subject, text, admits(subject, own, job_part))
         return parts
 
-    # Every rank checks all ranks, so that they raise together. Only its own log-probabilities are warned about.
+    # Every rank checks all ranks, so that they raise together.
     is_accepted = any(part.accepts for part in parts.values())
     for rank, part in parts.items():
         text = report(subject, f"{member} {rank}", part, f"{member} {parts.root}", parts[parts.root])
-        refuse_or_warn(subject, text, is_accepted)
-    if parts:
-        _warn_of_precomputed(f"{member} {group.rank}", own, f"{member} {parts.root}", parts[parts.root])
+        refuse_unless_accepted(subject, text, is_accepted)
     return parts
 
 
@@ -213,26 +213,14 @@ def admits(subject: Subject, own: Part, job_part: Part) -> bool:
     return own.accepts or (subject is Subject.OPTIMIZER and job_part.accepts)
 
 
-def _warn_of_precomputed(who: str, own: Part, whose: str, other: Part) -> None:
-    """Log a warning if TRL's precomputed reference log-probabilities differ between the two parts."""
-    if names := [name for name in _different_samples(own, other) if _PRECOMPUTED.fullmatch(name)]:
-        log.warning(
-            "the reference log-probabilities of %s differ from those of %s (%s). That is expected if the machines "
-            "differ in precision or quantization. Otherwise, check that they load the same reference model",
-            who,
-            whose,
-            ", ".join(names),
-        )
-
-
-def _different_samples(own: Part, other: Part) -> dict[str, str]:
-    """Return, for each data field whose samples differ between the parts, a phrase that counts the differences."""
-    phrases = {}
-    for name, samples in own.samples.items():
-        are_same = list(map(_is_same_sample, samples, other.samples.get(name, [])))
-        if not all(are_same):
-            phrases[name] = f"another {name} in {are_same.count(False)} of {len(are_same)} compared samples"
-    return phrases
+def _count_different(name: str, pairs: Sequence[tuple[int | float, int | float]]) -> int:
+    """Return in how many pairs of samples the data field `name` differs."""
+    if _PRECOMPUTED.fullmatch(name):
+        own_sum = sum(own for own, _ in pairs)
+        other_sum = sum(other for _, other in pairs)
+        if math.isclose(own_sum, other_sum, rel_tol=_QUANTIZATION):
+            return 0
+    return sum(not _is_same_sample(own, other) for own, other in pairs)
 
 
 def _different_settings(own: Mapping[str, str], other: Mapping[str, str], are_in_steps: bool = False) -> list[str]:

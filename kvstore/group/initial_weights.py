@@ -6,14 +6,13 @@ would continue the first project's model. `signatures` has the rule.
 
 from __future__ import annotations
 
-import sys
-import zlib
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Literal
 
 import msgspec
 
 from kvstore.errors import CheckpointError, MismatchError
+from kvstore.group.command import checksum, seed_arguments
 from kvstore.group.group import Group
 from kvstore.group.mismatch import RESUME_ADVICE, accepts_mismatch
 from kvstore.group.seeds import chosen_seeds
@@ -32,8 +31,8 @@ class _Record(msgspec.Struct):
     """The JSON form of what the script began from. A checkpoint without it is not checked.
 
     Attributes:
-        tensors: The signatures of some tensors, by the `_checksum` of their keys, which may be long.
-        settings: The `_checksum` of each optimizer setting that the script has made before its first push.
+        tensors: The signatures of some tensors, by the `checksum` of their keys, which may be long.
+        settings: The `checksum` of each optimizer setting that the script has made before its first push.
     """
 
     format: Literal[1] = 1
@@ -77,14 +76,14 @@ class InitialWeights:
 
         # The last tensors are a model's head. Checksums choose the others regardless of the period of its layers.
         keys = list(arrays)
-        chosen = [key for key in keys if _checksum(key) in self._saved.tensors]
+        chosen = [key for key in keys if checksum(key) in self._saved.tensors]
         if not chosen:
             room = min(MAX_TENSORS_PER_CALL, MAX_TENSORS - len(self._record.tensors))
-            chosen = [*keys[-2:], *sorted(keys[:-2], key=_checksum)][:room]
+            chosen = [*keys[-2:], *sorted(keys[:-2], key=checksum)][:room]
 
         for key in chosen:
             self._script[key] = signature_of(arrays[key], key, _seed_of(arrays[key], key))
-            self._record.tensors.setdefault(_checksum(key), self._script[key])
+            self._record.tensors.setdefault(checksum(key), self._script[key])
         if chosen:
             self._store()
         return bool(chosen)
@@ -104,7 +103,7 @@ class InitialWeights:
                 of a frozen parameter, keeps the script's value if the checkpoint has none.
             group: The ranks that make this call together, and all raise. With None, rank 0 raises alone.
         """
-        if not any(_checksum(key) in self._saved.tensors for key in keys):
+        if not any(checksum(key) in self._saved.tensors for key in keys):
             return
         if group is None:
             self._compare(saved)
@@ -115,7 +114,7 @@ class InitialWeights:
         """Compare the script's values with the job's on rank 0, and return the record if it has changed, or ''."""
         tensors = []
         for key, script in self._script.items():
-            original = self._saved.tensors.get(_checksum(key))
+            original = self._saved.tensors.get(checksum(key))
             if key in saved and original is not None and original.size == script.size:
                 restored = signature_of(saved[key], key)
                 is_unsaved = str(key).startswith(BROADCAST) and restored.kept == script.kept
@@ -133,7 +132,7 @@ class InitialWeights:
             )
 
         # The user means these weights, so the same script must resume from the later checkpoints too.
-        self._record.tensors |= {_checksum(tensor.key): tensor.script for tensor in tensors}
+        self._record.tensors |= {checksum(tensor.key): tensor.script for tensor in tensors}
         return self._store()
 
     def note_setting(self, setting: object) -> bool | None:
@@ -141,11 +140,11 @@ class InitialWeights:
 
         It is new if the script that wrote the checkpoint did not make it. None means that no such record exists.
         """
-        checksum = _checksum(setting)
-        if checksum not in self._record.settings:
-            self._record.settings.append(checksum)
+        digest = checksum(setting)
+        if digest not in self._record.settings:
+            self._record.settings.append(digest)
             self._store()
-        return checksum not in self._saved.settings if self._saved.settings else None
+        return digest not in self._saved.settings if self._saved.settings else None
 
     def _store(self) -> str:
         """Put the record into the user state for later checkpoints, and return its text."""
@@ -162,14 +161,9 @@ def _decode(text: str) -> _Record:
         raise CheckpointError(f"the checkpoint's initial weights cannot be read ({error}): upgrade gradkv") from error
 
 
-def _checksum(value: object) -> int:
-    """Return the CRC-32 of a value's `repr`."""
-    return zlib.crc32(ascii(value).encode())
-
-
 def _seed_of(array: Any, key: Key) -> int:
     """Return the checksum that stands for the script's seeds in the signature of `array`.
 
-    Only PyTorch tells its seed. For other libraries, the script's arguments take its place, since they may name one.
+    Only PyTorch tells its seed. For other libraries, the seeds among the script's arguments take its place.
     """
-    return _checksum(chosen_seeds() if describe(array, key).kind == "torch" else sys.argv[1:])
+    return checksum(chosen_seeds() if describe(array, key).kind == "torch" else seed_arguments())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import ctypes
 import logging
 import math
 import os
@@ -351,6 +352,15 @@ def avoid_preempting() -> None:
     with contextlib.suppress(AttributeError, OSError):
         if os.sched_getscheduler(0) == os.SCHED_OTHER:  # Leave idle or real-time scheduling as the user chose it.
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
+
+def fail_at_exit() -> None:
+    """Make the process exit with status 1 once the interpreter has shut down. This is for exit handlers.
+
+    Python ignores their exceptions, and `os._exit` would skip the remaining handlers and the flushing of files.
+    """
+    libc = ctypes.CDLL(None)
+    libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(1), None)
 
 
 class AtExit:

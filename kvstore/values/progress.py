@@ -103,7 +103,9 @@ FIRST_LOSS = "gradkv/first loss"
 """The hidden entry with the mean loss of the training run's first round, as JSON."""
 INITIAL_WEIGHTS = "gradkv/initial weights"
 """The hidden entry with the signatures of the weights from which the job's script began, as JSON."""
-_OWN = (LAST_ROUND, LEDGER, SCHEDULERS, SCHEDULE, DESCRIPTION, TRAINING_RUN, FIRST_LOSS, INITIAL_WEIGHTS)
+COMMAND = "gradkv/command"
+"""The hidden entry that describes the command with which the training began, as JSON."""
+_OWN = (LAST_ROUND, LEDGER, SCHEDULERS, SCHEDULE, DESCRIPTION, TRAINING_RUN, FIRST_LOSS, INITIAL_WEIGHTS, COMMAND)
 
 
 def without_own(state: Mapping[str, int | float | str]) -> UserState:
@@ -114,11 +116,11 @@ def without_own(state: Mapping[str, int | float | str]) -> UserState:
 def replaced_user_state(old: Mapping[str, int | float | str], new: object) -> UserState:
     """Validate `new` as a user state, and return it with the hidden entries of `old` that it lacks.
 
-    `TRAINING_RUN` and `INITIAL_WEIGHTS` always come from `old`.
+    `TRAINING_RUN`, `INITIAL_WEIGHTS` and `COMMAND` always come from `old`. They describe this script and its run,
+    whatever the script loads.
     """
-    new_state = dict(check_user_state(new))
-    new_state.pop(TRAINING_RUN, None)  # A run that loads another's checkpoint keeps its place in the script.
-    new_state.pop(INITIAL_WEIGHTS, None)  # It describes this script, whatever the script loads.
+    kept = (TRAINING_RUN, INITIAL_WEIGHTS, COMMAND)
+    new_state = {name: value for name, value in check_user_state(new).items() if name not in kept}
     return {name: value for name, value in old.items() if name in _OWN} | new_state
 
 

@@ -118,6 +118,7 @@ class LibraryState:
     training_run = _Entry(progress.TRAINING_RUN)
     first_loss = _Entry(progress.FIRST_LOSS)
     initial_weights = _Entry(progress.INITIAL_WEIGHTS)
+    command = _Entry(progress.COMMAND)
 
     def __init__(self, stored: UserState) -> None:
         """Keep `stored` itself, not a copy, so that assignments to the attributes change the caller's dict."""

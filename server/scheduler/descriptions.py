@@ -45,7 +45,7 @@ class Descriptions:
 
         Nothing is recorded, and a mismatch raises no error. Only an invalid part raises `ProtocolError`.
 
-        A mismatch is logged here, since `launch` does not show the output of remote workers.
+        A worker that is refused is logged here, since `launch` does not show the output of remote workers.
         """
         worker_part = part_of(request)
         parts = self._parts[request.topic]
@@ -58,11 +58,10 @@ class Descriptions:
             return None
 
         subject = SUBJECTS[request.topic]
-        text = report(subject, f"worker {request.rank}", worker_part, "the job", parts[-1])
-        verdict = "It is admitted anyway" if admits(subject, worker_part, parts[-1]) else "It is refused"
-
-        # The text comes from a worker, so limit its length and drop control characters.
-        log.warning("%s. %s", "".join(filter(str.isprintable, text[:_MAX_REPORT_CHARS])), verdict)
+        if not admits(subject, worker_part, parts[-1]):
+            # The text comes from a worker, so limit its length and drop control characters.
+            text = report(subject, f"worker {request.rank}", worker_part, "the job", parts[-1])
+            log.warning("%s. It is refused", "".join(filter(str.isprintable, text[:_MAX_REPORT_CHARS])))
         return parts[-1]
 
 

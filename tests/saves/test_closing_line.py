@@ -40,6 +40,15 @@ def test_only_checkpoints_that_still_fail_are_reported(tmp_path, repaired_at, en
     assert re.search(f"the job has succeeded{ending}\n$", output), output
 
 
+@pytest.mark.slow
+def test_a_short_job_fails_if_its_only_attempt_has(tmp_path):
+    options = ["-n", 1, "--checkpoint-dir", tmp_path / "saved", "--checkpoint-every", 8]
+    with Commands() as commands:
+        command = [sys.executable, "-c", PROGRAM, -1]
+        output = commands.start_launcher(options, command, PYTHONPATH=str(ROOT)).finish(1)
+    assert output.count("skipping the checkpoint") == 1 and "this job cannot write checkpoints" in output
+
+
 def test_the_servers_success_does_not_hide_a_workers_failure():
     failures = CheckpointFailureCounter()
     for number in (1, 2, 2):

@@ -6,7 +6,16 @@ from collections.abc import Collection
 
 from kvstore.bindings.torch.description.optimizer import as_saved, has_other_class
 from kvstore.errors import MismatchError
-from kvstore.group.description import Part, Subject, compare_in, decode, differences, encode, refuse_or_warn, report
+from kvstore.group.description import (
+    Part,
+    Subject,
+    compare_in,
+    decode,
+    differences,
+    encode,
+    refuse_unless_accepted,
+    report,
+)
 from kvstore.group.mismatch import NEW_TRAINING_ADVICE, RESUME_ADVICE, accepts_mismatch
 from kvstore.store import KVStore
 
@@ -54,6 +63,10 @@ class JobDescription:
         Raises MismatchError for a difference that is not accepted. Otherwise, the job's description is recorded for
         later checkpoints.
         """
+        # The optimizer is described at the first step. Data that has no description by then cannot be compared.
+        if subject is Subject.OPTIMIZER and Subject.DATA not in self._own:
+            self._store.checkpoints.refuse_other_command()
+
         # The job's description is that of the first worker that takes part, the root.
         own.accepts = accepts_mismatch()
         self._own[subject] = job_part = own
@@ -104,11 +117,11 @@ class JobDescription:
                 self._record()
 
     def compare_loaded(self, modified: Collection[str]) -> None:
-        """Warn of differences from a checkpoint that the script has loaded, ignoring the `modified` weights.
+        """Report differences from a checkpoint that the script has loaded, ignoring the `modified` weights.
 
         `modified` names the frozen weights that the load has set. The loaded description becomes the saved one, and the
-        job's is then recorded over it in the library's state. Later differences from that checkpoint cause only
-        warnings.
+        job's is then recorded over it in the library's state. Later differences from that checkpoint are only
+        reported too.
         """
         self._saved = self._recorded()
         self._is_loaded = True
@@ -120,7 +133,7 @@ class JobDescription:
     def _compare_with_saved(self, subject: Subject, part: Part, is_accepted: bool) -> None:
         """Compare `part` with the checkpoint's description, and raise MismatchError if they differ.
 
-        It is only a warning if the difference `is_accepted`, or if the script has loaded the checkpoint. The same holds
+        It is only reported if the difference `is_accepted`, or if the script has loaded the checkpoint. The same holds
         if `--resume` names it, except for the configuration, without which the saved weights mean something else.
         """
         saved = self._saved.get(subject, Part())
@@ -138,7 +151,7 @@ class JobDescription:
         if not is_accepted:
             advice = RESUME_ADVICE if is_overridable else NEW_TRAINING_ADVICE
 
-        refuse_or_warn(subject, report(subject, "this run", part, "its checkpoint", saved), is_accepted, advice)
+        refuse_unless_accepted(subject, report(subject, "this run", part, "its checkpoint", saved), is_accepted, advice)
 
     def _recorded(self) -> dict[Subject, Part]:
         """Return the description that is stored in the library's checkpoint state, by subject."""

@@ -2,7 +2,7 @@
 
 A job that cannot write checkpoints at all must fail. So a stage of a checkpoint that has never succeeded is given
 `MAX_FAILURES` attempts, or only one if the cause lies in the script. Once it has succeeded, a failure costs only that
-checkpoint, since a full disk may get room again.
+checkpoint, since a full disk may get room again. A job that ends before it has used its attempts fails at its exit.
 """
 
 from __future__ import annotations
@@ -59,8 +59,10 @@ class CheckpointFailureCounter:
         if stage not in self.succeeded:
             self._fatal_cause = self._fatal_cause or str(cause)
 
-    def check(self) -> None:
-        """Raise CheckpointError if the job cannot write checkpoints."""
+    def check(self, is_final: bool = False) -> None:
+        """Raise CheckpointError if the job cannot write checkpoints. `is_final` says that no attempt will follow."""
+        for stage, (_, _, cause) in self._in_a_row.copy().items() if is_final else ():
+            self.give_up(stage, cause)
         if self._fatal_cause:
             raise CheckpointError(
                 f"this job cannot write checkpoints: {self._fatal_cause}. To train without them, omit --checkpoint-dir "

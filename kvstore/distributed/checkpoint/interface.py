@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from kvstore.checkpoint.finished import has_finished
+import msgspec
+
+from kvstore.checkpoint.finished import Finished, read_finished
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.interface import Checkpoints
 from kvstore.checkpoint.layouts import source_of
@@ -36,16 +38,17 @@ from kvstore.errors import (
     PeerLeftError,
     PeerLostError,
 )
+from kvstore.group.command import Command
 from kvstore.group.description import Subject, decode
 from kvstore.group.initial_weights import InitialWeights
+from kvstore.group.mismatch import accepts_mismatch
 from kvstore.network.addresses import is_on_another_host
 from kvstore.optimizer.spec import OptimizerSpec
 from kvstore.runtime.state_machine import server_address
 from kvstore.runtime.termination import SigtermWatch
+from kvstore.runtime.thread import AtExit
 from kvstore.shared_types import Key, Role
 from kvstore.values.dtypes import NDArray
-
-log = logging.getLogger("kvstore")
 
 
 class DistCheckpoints(Checkpoints):
@@ -99,22 +102,18 @@ class DistCheckpoints(Checkpoints):
             self.initial_weights = InitialWeights(lambda: self.library_state, self._member.rank == 0, self.is_named)
 
         if config.resume and not is_replacement:
-            # Other data is refused if the job has a description of it. Otherwise only the user can tell.
-            self.was_finished = self._member.rank == 0 and has_finished(checkpoint)
-            if self.was_finished and not (self.is_named or Subject.DATA in decode(self.library_state.description)):
-                log.warning(
-                    "the training in %s has already finished, and gradkv cannot see whether this run has the same "
-                    "data. It continues from the last checkpoint. For a new training, choose an empty directory. To "
-                    "confirm a longer run, name this one with --resume",
-                    checkpoint.folder,
-                )
+            finished = read_finished(checkpoint)
+            self.was_finished = self._member.rank == 0 and finished is not None
+            self._compare_command(finished)
 
             # Find this worker's own file in the checkpoint, and prepare to restore the state as the script defines it.
             own_file = self._own_files.match_resumed(self._group)
             self.resuming = True
-            self.resumption = Resumption(self._worker(), source_of(checkpoint), own_file, self.is_named)
+            self.resumption = Resumption(self._worker(), source_of(checkpoint), own_file, self.is_named, self.elastic)
             self.resumes_without_file = bool(self.resumption.restorer.own_file_problem)
             self.lacks_own_checkpoint = self.elastic and self.resumes_without_file
+        if self.initial_weights is not None and not self.library_state.command:
+            self.library_state.command = Command.of_process().encode()
         if is_replacement:
             self.user_state = settings.status(server_address(0)).user_state
 
@@ -126,6 +125,7 @@ class DistCheckpoints(Checkpoints):
             round_offset=self.round_offset,
             enabled=self.periodic and sync,
         )
+        self._writer.resumption = self.resumption
         self.failures = self._writer.failures
         self.on_stop = StopCheckpoint(self._writer, calls, self._member)
 
@@ -136,6 +136,38 @@ class DistCheckpoints(Checkpoints):
             self.steps = DistStepCheckpoints(
                 self._worker(), self._writer, lambda: self.user_state, locked, config.num_servers
             )
+
+            # The exit status of the process is not that of a worker in another thread.
+            if threading.current_thread() is threading.main_thread():
+                AtExit(self._writer.at_exit)
+
+    def _compare_command(self, finished: Finished | None) -> None:
+        """Compare this worker's command with that of the resumed training, and record the one for later checkpoints.
+
+        All workers that begin the job call this. `finished` is the training's `finished` file, if this worker sees one.
+        If the checkpoint has no description of its data, a difference raises MismatchError on all of them.
+        """
+        command = Command.of_process()
+        difference = ""
+        if finished is not None and finished.command is not None:
+            difference = command.difference_from_finished(finished.command)
+        elif self.library_state.command:
+            first = Command.decode(self.library_state.command)
+            difference = command.difference_from_unfinished(first)
+            if not difference:
+                # The record keeps the first inputs, since later commands may name the training's own files.
+                command = msgspec.structs.replace(first, script=command.script)
+        self.library_state.command = command.encode()
+
+        # Machines may have data of their own, and any of them may have written the record, so one match is enough.
+        # If the training has finished, only the workers that know it can judge.
+        vote = finished is not None, "" if self.is_named or accepts_mismatch() else difference
+        votes = self._group.all_gather(vote, "the checkpoint's command", tuple[bool, str]).values()
+        is_finished = any(knows_end for knows_end, _ in votes)
+        self.command_difference = min((text for knows_end, text in votes if knows_end == is_finished), default="")
+
+        if Subject.DATA not in decode(self.library_state.description):
+            self.refuse_other_command()
 
     @property
     def periodic_due(self) -> bool:
@@ -218,7 +250,7 @@ class DistCheckpoints(Checkpoints):
         self.initial_weights = None
         del self.library_state.initial_weights
         if self.resumption is not None:
-            self.resumption = None
+            self.resumption = self._writer.resumption = None
             self.registry.unclaimed = {}
         self._writer.unpin()
 

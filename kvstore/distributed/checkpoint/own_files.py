@@ -108,12 +108,8 @@ class OwnFiles:
         else:
             self.local_disk.write(checkpoint.round, self._rank, content, stray_files, pauses=pauses)
 
-    def conclude(self) -> None:
-        """Remove the local disk's files, and mark the training as finished in a shared checkpoint directory.
-
-        Call this when the program has finished its training, and is about to end.
-        """
-        self.local_disk.remove()
+    def mark_finished(self) -> None:
+        """Mark the training as finished, if this worker shares the checkpoint directory. Call this at exit."""
         if self._is_confirmed_as_shared():
             mark_finished(self._folder, [*jobs_resumed(self._config.resume), self._job])
 

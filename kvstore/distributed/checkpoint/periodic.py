@@ -45,19 +45,21 @@ from kvstore.distributed.checkpoint.copies import CheckpointCopy
 from kvstore.distributed.checkpoint.failures import MAX_FAILURES, CheckpointFailureCounter, Stage
 from kvstore.distributed.checkpoint.local_copy import LocalCopy
 from kvstore.distributed.checkpoint.own_files import OwnFiles
+from kvstore.distributed.checkpoint.resume import Resumption
 from kvstore.distributed.checkpoint.taken import CheckpointWriteTask
 from kvstore.distributed.checkpoint.worker_state import WorkerState
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import Request
 from kvstore.distributed.settings import to_all_servers
 from kvstore.distributed.worker import WorkerStateMachine
-from kvstore.errors import ClosedError, ConfigError, KVStoreError
+from kvstore.errors import CheckpointError, ClosedError, ConfigError, KVStoreError
 from kvstore.network.messages import AnnounceSnapshot, TakeSnapshot, WriteSnapshot
 from kvstore.network.wire import to_frames
 from kvstore.runtime.data_loaders import SIGTERM_GRACE_SECONDS
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.state_machine import server_address
-from kvstore.runtime.termination import is_ending
+from kvstore.runtime.termination import SIGTERM_RECEIVED, is_ending
+from kvstore.runtime.thread import fail_at_exit
 from kvstore.shared_types import Key
 from kvstore.terminal import inform
 from kvstore.values.progress import UserState
@@ -128,6 +130,8 @@ class PeriodicWriter:
         self._rank = worker.rank
         self._state_machine = state_machine
         self.own_files = own_files
+        self.resumption: Resumption | None = None
+        """The job's resumption, whose saved keys belong in every checkpoint, even before they are pushed again."""
 
         self.local_copy = None
         if config.gateway and config.local_checkpoints:
@@ -276,6 +280,27 @@ class PeriodicWriter:
         finally:
             if not was_in_a_hurry:
                 in_a_hurry.clear()
+
+    def at_exit(self, failed: bool) -> None:
+        """Fail the process if it could never write a checkpoint, and mark a training that follows pushes as finished.
+
+        This does nothing if an exception or SIGTERM ends the program. `LocalSteps` marks its trainings by `finish`.
+        """
+        if failed or SIGTERM_RECEIVED.is_set() or not self._is_required:
+            return
+
+        # The only attempt may still be in flight.
+        self.finish(WRITE_TIMEOUT)
+        if self._writing is not None and "servers" not in self.failures.succeeded:
+            self._writing.join(WRITE_TIMEOUT)
+
+        try:
+            self.failures.check(is_final=True)
+        except CheckpointError as error:
+            log.error("%s", error)
+            fail_at_exit()
+        if self._rank == 0 and self.follows_pushes and self._round > 0:
+            self.own_files.mark_finished()
 
     def _on_other_stops(self, request: WriteSnapshot | None) -> None:
         """React to another worker that is told to stop, or that has left (`request` is None).
@@ -477,8 +502,15 @@ class PeriodicWriter:
         model = copy.model
         user_state = copy.user_state
 
+        # The checkpoint has one part for each server, and one more for what only the leader holds.
+        chunks = [CapturedChunk(name, data.shape, 0, 0, {VALUE: data}) for name, data in model.items()]
         if copy.leads:
-            self._tell_servers(copy, [key for key in keys.values() if key.round], in_reserve)
+            restored: Collection[Key] = ()
+            if self.resumption is not None:
+                restored = self.resumption.restored_keys
+                chunks += self.resumption.uninitialized_chunks()
+            trained = [key for key in keys.values() if key.round or key.key in restored]
+            self._tell_servers(copy, trained, bool(chunks), in_reserve)
 
         # Collect the codec state, without the residuals of aborted rounds, and measure the size of the copy.
         for key in keys.values():
@@ -492,7 +524,6 @@ class PeriodicWriter:
         self._writes_own_file |= bool(codec_arrays or copy.own)
         has_own_file = self._writes_own_file and copy.own is not None
 
-        # The checkpoint has one part for each server, and one more for the replicated model.
         checkpoint = PeriodicCheckpoint(
             self._folder, number, job_hash(self._state_machine.member.job), self._num_servers + 1
         )
@@ -514,8 +545,7 @@ class PeriodicWriter:
                 content = Checkpoint(codec_arrays | {name: {VALUE: state} for name, state in own.items()})
 
             self.own_files.write(checkpoint, content, copy.servers_part, pauses)
-            if model:
-                chunks = [CapturedChunk(name, data.shape, 0, 0, {VALUE: data}) for name, data in model.items()]
+            if chunks:
                 write_part(
                     periodic=checkpoint,
                     part=self._num_servers,
@@ -531,7 +561,7 @@ class PeriodicWriter:
         # A worker with nothing to write gets a task without an action.
         watched = self.failures.watching("own files", number, write)
         self.latest = task = CheckpointWriteTask(
-            number, watched if has_own_file or model or copy.servers_part else None
+            number, watched if has_own_file or chunks or copy.servers_part else None
         )
         self._latest_copy = weakref.ref(copy)
         copy.previous = None
@@ -540,11 +570,11 @@ class PeriodicWriter:
             task.start()
         self._writers = [*(writer for writer in self._writers if writer.is_being_written), task]
 
-    def _tell_servers(self, copy: CheckpointCopy, pushed: list[DistKey], in_reserve: bool) -> None:
-        """Send each server a `TakeSnapshot` with the rounds of its `pushed` keys, without waiting for the answers.
+    def _tell_servers(self, copy: CheckpointCopy, keys: list[DistKey], with_model: bool, in_reserve: bool) -> None:
+        """Send each server a `TakeSnapshot` with the rounds of its `keys`, without waiting for the answers.
 
-        With `in_reserve`, the servers hold the checkpoint instead of writing it. Otherwise the outcome is recorded in
-        `failures`.
+        `with_model` says that this worker writes one more part. With `in_reserve`, the servers hold the checkpoint
+        instead of writing it. Otherwise the outcome is recorded in `failures`.
         """
         number = copy.number
 
@@ -562,12 +592,12 @@ class PeriodicWriter:
             rank=self._rank,
             round=number,
             user_state=copy.user_state,
-            with_model=bool(copy.model),
+            with_model=with_model,
             in_reserve=in_reserve,
         )
         requests = []
         for server in range(self._num_servers):
-            rounds = {key.key: key.round for key in pushed if server in key.servers}
+            rounds = {key.key: key.round for key in keys if server in key.servers}
             requests.append(Request(server_address(server), message, to_frames(rounds)))
 
         handle = self._calls.start(f"checkpoint of round {number}", requests, failed=failed, longer=WRITE_TIMEOUT)

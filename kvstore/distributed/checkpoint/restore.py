@@ -14,12 +14,14 @@ from kvstore.checkpoint.layouts import Source
 from kvstore.checkpoint.periodic import WorkerFile
 from kvstore.checkpoint.state import Extent, check_states, filled_encoder
 from kvstore.compression.encoder import KeyEncoder
+from kvstore.config import ALLOW_MISMATCH
 from kvstore.distributed.checkpoint.server_state import KeyState, write_states
 from kvstore.distributed.checkpoint.worker_state import WorkerState, is_increment_state
 from kvstore.distributed.key import DistKey
 from kvstore.errors import CheckpointError
+from kvstore.group.mismatch import accepts_mismatch
 from kvstore.optimizer.spec import Optimizer
-from kvstore.shared_types import Key
+from kvstore.shared_types import Key, encodable
 from kvstore.values.state import CODEC
 
 log = logging.getLogger("kvstore")
@@ -48,6 +50,13 @@ class Restorer:
             if required:
                 raise
             self.own_file_problem = str(error)
+
+    def require_own_files(self) -> None:
+        """Raise CheckpointError on all ranks if `read_own` has failed on one that does not accept mismatches."""
+        own_problem = "" if accepts_mismatch() else encodable(self.own_file_problem)
+        problems = self._worker.settings.group.all_gather(own_problem, "the workers' checkpoint files", str)
+        if problem := max(problems.values(), default=""):
+            raise CheckpointError(f"{problem}. If it was lost with its machine, {ALLOW_MISMATCH}=1 resumes without it")
 
     def warn_of_own_file(self) -> None:
         """Log once that this worker resumes without its local state, if its file could not be read."""

@@ -3,7 +3,8 @@
 The script is the one that began the training. Only rank 0 reads the servers' state. It replaces the values that the
 script passes to `init`, or to the first `broadcast` of a key. The optimizer's state and the float32 master values
 follow once the script has set its optimizer. No round can complete before that, since it needs rank 0's push. Keys that
-were never pushed, or that only hold a sum of gradients, get the script's values.
+were never pushed, or that only hold a sum of gradients, get the script's values. A saved key stays in the job's
+periodic checkpoints even if the script has yet to initialize or push it.
 
 Each rank also reads its own file, with its residuals and registered state, if there is one.
 """
@@ -20,7 +21,7 @@ import numpy as np
 
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.layouts import SavedFile, Source, read_for_resume
-from kvstore.checkpoint.periodic import WorkerFile
+from kvstore.checkpoint.periodic import CapturedChunk, WorkerFile
 from kvstore.checkpoint.state import check_trainable, convert_global_weights, make_dense, own_optimizers, share_of
 from kvstore.distributed.checkpoint.restore import Restorer, extents
 from kvstore.distributed.checkpoint.server_state import KeyState
@@ -53,11 +54,14 @@ class _Table:
 class Resumption:
     """Restores a resumed job's keys and optimizers as the script creates them, and holds the unrestored state."""
 
-    def __init__(self, worker: WorkerState, source: Source, own_file: WorkerFile | None, is_named: bool) -> None:
+    def __init__(
+        self, worker: WorkerState, source: Source, own_file: WorkerFile | None, is_named: bool, is_elastic: bool
+    ) -> None:
         """Read the checkpoint: the servers' state on rank 0, and this rank's own file, or `own_file` in its place.
 
-        Raise CheckpointError if the servers' state cannot be read. A problem with the own file only leads to a later
-        warning. `is_named` says that `--resume` names the checkpoint.
+        Raise CheckpointError if the servers' state cannot be read, or if a file of `save` is missing in a job with
+        fixed workers. Any other worker's file may have been lost with its machine, which only leads to a later warning.
+        `is_named` says that `--resume` names the checkpoint.
         """
         self._is_named = is_named
         self.restorer = Restorer(worker, source)
@@ -65,8 +69,10 @@ class Resumption:
         self._settings = worker.settings
         self._registry = worker.registry
 
-        self._saved = read_for_resume(source) if worker.rank == 0 else Checkpoint()
         self.restorer.read_own(required=False, file=own_file)
+        if isinstance(source, SavedFile) and not is_elastic:
+            self.restorer.require_own_files()
+        self._saved = read_for_resume(source) if worker.rank == 0 else Checkpoint()
 
         # Move the registered state to the registry, so that each state is freed once it is claimed.
         self._registry.unclaimed = self._saved.registered | self.restorer.own.registered
@@ -89,6 +95,17 @@ class Resumption:
         self._unsaved: set[Key] = set()
         """The trainable keys that the script has created, but that the checkpoint lacks."""
         self._has_pushed = False
+        self.restored_keys: set[Key] = set()
+        """The keys whose saved state this rank has sent to the servers."""
+        self._uninitialized: list[CapturedChunk] = []
+        """The saved keys that the script had not initialized at its first push."""
+
+    def uninitialized_chunks(self) -> list[CapturedChunk]:
+        """Return the saved state of the keys that the script has yet to initialize, for a periodic checkpoint."""
+        self._uninitialized = [chunk for chunk in self._uninitialized if chunk.key not in self.restored_keys]
+
+        # Until the script sets its optimizer, the servers refuse checkpoints, which would lack the waiting keys.
+        return [] if self._waiting else self._uninitialized
 
     def values(self, keys: Sequence[DistKey]) -> dict[DistKey, Any]:
         """Return the saved value of each of the new `keys` that the checkpoint has.
@@ -166,6 +183,7 @@ class Resumption:
             for key, key_arrays in zip(keys, arrays, strict=True)
         )
         self.restorer.write_keys(keys, states)
+        self.restored_keys.update(key.key for key in keys)
 
     def set_optimizer(self, spec: OptimizerSpec, table: Key | None = None, is_new_rate: bool | None = None) -> None:
         """Give the saved state and learning rate to the optimizer that the script has just set.
@@ -283,7 +301,7 @@ class Resumption:
         if self._has_pushed:
             return
 
-        self._check_uninitialized()
+        self._keep_uninitialized()
         for name, table in self._tables.items():
             if not table.is_set:  # Without its optimizer, the first sum would overwrite the table.
                 log.info("key %r gets its saved optimizer %r from %s", name, table.optimizer.name, self._name)
@@ -296,19 +314,36 @@ class Resumption:
         self._tables = {}
         self._registry.report_unclaimed(self._name)
 
-    def _check_uninitialized(self) -> None:
-        """Raise MismatchError if the script lacks saved weights and has others instead, and warn if it only lacks some.
+    def _keep_uninitialized(self) -> None:
+        """Keep the saved weights that the script has not initialized for later checkpoints, since it may still do so.
 
-        It may still initialize those, which restores them.
+        Raise MismatchError if the script has other weights instead.
         """
         # An earlier training run leaves its keys empty.
-        saved = {key for key, arrays in self._saved.arrays.items() if VALUE in arrays and arrays[VALUE].size}
-        uninitialized = saved - self._waiting.keys()
-        if not uninitialized:
-            return
+        saved = self._saved
+        uninitialized = {
+            key: arrays
+            for key, arrays in saved.arrays.items()
+            if VALUE in arrays and arrays[VALUE].size and key not in self._waiting
+        }
+        if uninitialized and self._unsaved and not (self._is_named or accepts_mismatch()):
+            names = ", ".join(sorted(map(repr, uninitialized))[:5])
+            raise MismatchError(
+                f"{self._name} has {len(uninitialized)} keys that the script has not initialized: {names}. It lacks "
+                f"the script's {min(map(repr, self._unsaved))}{RESUME_ADVICE}"
+            )
 
-        names = ", ".join(sorted(map(repr, uninitialized))[:5])
-        text = f"{self._name} has {len(uninitialized)} keys that the script has not initialized: {names}"
-        if self._unsaved and not (self._is_named or accepts_mismatch()):
-            raise MismatchError(f"{text}. It lacks the script's {min(map(repr, self._unsaved))}{RESUME_ADVICE}")
-        log.warning("%s. Later checkpoints lack them until it does", text)
+        # Tables are read into memory, because their file may be pruned.
+        self._uninitialized = [
+            CapturedChunk(
+                key=key,
+                shape=arrays[VALUE].shape,
+                start=0,
+                step=saved.steps[key],
+                arrays={name: np.asarray(array).reshape(-1) for name, array in arrays.items()},
+                table=saved.tables.get(key),
+                trainable=key not in saved.untrainable,
+            )
+            for key, arrays in uninitialized.items()
+            if not is_piggyback_key(key)
+        ]

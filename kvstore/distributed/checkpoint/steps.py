@@ -216,4 +216,5 @@ class DistStepCheckpoints(StepCheckpoints):
 def _conclude_unless_failed(files: OwnFiles, failed: bool) -> None:
     """At exit, mark the training as finished and remove its local files, unless the program has `failed`."""
     if not failed:
-        files.conclude()
+        files.local_disk.remove()
+        files.mark_finished()

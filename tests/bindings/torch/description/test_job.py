@@ -28,14 +28,14 @@ REFUSED = pytest.mark.parametrize(
 
 
 class Run:
-    def __init__(self, store, base=1.0, first=0, size=400, rate=0.1, batch=2, steps=12, rows=None):
+    def __init__(self, store, base=1.0, first=0, size=400, rate=0.1, batch=2, steps=12, rows=None, shares_data=True):
         self.net = torch.nn.Linear(1, 1)
         self.net.weight.requires_grad_(False).fill_(base)
         self.optimizer = torch.optim.SGD([self.net.bias], rate)
         self.local = LocalSteps(self.net, 4, store, None, optimizer=self.optimizer, sync_frozen=False)
         self.local.register_state(self.optimizer)
         loader = torch.utils.data.DataLoader(rows or range(first, first + size), batch)
-        self.loader = self.local.share_data(loader, steps=steps)
+        self.loader = self.local.share_data(loader, steps=steps) if shares_data else loader
 
     def train(self, moves_base=False):
         for batch in self.loader:
@@ -113,6 +113,18 @@ def test_the_switch_accepts_a_difference(resumed, make_job, monkeypatch, caplog)
     assert "the data of this run differs" in caplog.text and "the frozen model of worker 1 differs" in caplog.text
 
 
+@pytest.mark.parametrize("shares_data", [True, False])
+def test_the_command_counts_only_if_the_script_does_not_share_its_data(resumed, shares_data):
+    store = resumed()
+    store.checkpoints.command_difference = "it is another script"
+    run = Run(store, steps=20, shares_data=shares_data)
+    if shares_data:
+        assert run.train() == 20
+    else:
+        with pytest.raises(MismatchError, match=r"it is another script.*--resume"):
+            run.train()
+
+
 def test_another_rate_is_refused_on_a_resume(resumed):
     with pytest.raises(MismatchError, match=r"its checkpoint: it has lr=0.5, not 0.1.*--resume"):
         Run(resumed(), rate=0.5).train()
@@ -133,7 +145,7 @@ def test_more_steps_another_batch_and_a_teacher_from_the_checkpoint_are_no_diffe
     assert "differs" not in caplog.text
 
 
-def test_a_checkpoint_that_the_script_loads_gives_a_warning(make_job, tmp_path, caplog):
+def test_a_checkpoint_that_the_script_loads_may_differ(make_job, tmp_path, caplog):
     Run(make_job().stores[0]).local.save_checkpoint(tmp_path)
     Run(make_job().stores[0], first=1).local.load_checkpoint(tmp_path)
     assert "the data of this run differs from that of its checkpoint" in caplog.text
@@ -144,13 +156,16 @@ def scored(column, score, first=0):
 
 
 @pytest.mark.parametrize("column", ["ref_chosen_logps", "ref_rejected_logps", "ref_logps", "reference_KL_logps"])
-def test_precomputed_log_probabilities_may_differ(make_job, caplog, column):
-    make_job(2).parallel(lambda store: Run(store, rows=scored(column, -1.0 - store.rank)))
-    assert caplog.text.count(f"log-probabilities of worker 1 differ from those of worker 0 (sample['{column}'])") == 1
+def test_precomputed_log_probabilities_may_differ_as_by_quantization(make_job, caplog, column):
+    make_job(2).parallel(lambda store: Run(store, rows=scored(column, -1.0 - 0.2 * store.rank)))
+    assert "differ" not in caplog.text
+    errors = make_job(2).errors(lambda store: Run(store, rows=scored(column, -1.0 - store.rank)))
+    assert all(isinstance(error, MismatchError) and f"another sample['{column}']" in str(error) for error in errors)
 
 
 @pytest.mark.parametrize(("column", "shift", "field"), [("ref_chosen_logps", 1, "prompt_ids"), ("reward", 0, "reward")])
-def test_other_columns_may_not_differ(make_job, caplog, column, shift, field):
-    errors = make_job(2).errors(lambda store: Run(store, rows=scored(column, -1.0 - store.rank, shift * store.rank)))
+def test_other_columns_may_not_differ(make_job, column, shift, field):
+    errors = make_job(2).errors(
+        lambda store: Run(store, rows=scored(column, -1.0 - 0.2 * store.rank, shift * store.rank))
+    )
     assert [re.findall(r"another sample\['(\w+)'\]", str(error)) for error in errors] == [[field]] * 2
-    assert "log-probabilities" not in caplog.text

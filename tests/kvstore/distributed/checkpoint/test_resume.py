@@ -80,15 +80,10 @@ def test_another_optimizer_is_refused(make_job: MakeJob, saved: str) -> None:
     np.testing.assert_array_equal(store.pushpull("w", np.ones(4, np.float32)), [1, 2, 3, 4])
 
 
-def test_a_key_that_the_script_does_not_take_up_is_told_once(
-    make_job: MakeJob, saved: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_named_checkpoint_may_have_other_keys(make_job: MakeJob, saved: str) -> None:
     store = make_job(resume=named(saved)).stores[0]
     store.init("weight", np.zeros(4, np.float32))
-    for _ in range(2):
-        store.pushpull("weight", np.ones(4, np.float32))
-    [keys] = caplog.messages
-    assert "1 keys that the script has not initialized: 'w'" in keys
+    assert store.pushpull("weight", np.ones(4, np.float32)).tolist() == [1] * 4
 
 
 def test_a_resumed_job_counts_on(make_job: MakeJob, saved: str, tmp_path: Path) -> None:

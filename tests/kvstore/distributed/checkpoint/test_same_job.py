@@ -2,10 +2,12 @@
 
 import base64
 import json
+from functools import partial
 
 import numpy as np
 import pytest
 
+from kvstore import RowSparse
 from kvstore.checkpoint.periodic import CapturedChunk, PeriodicCheckpoint, write_part
 from kvstore.errors import CheckpointError, MismatchError, PeerLostError
 from kvstore.launchers.resume import find_starting_point
@@ -127,3 +129,39 @@ def test_format_1_opens(launch, tmp_path, initial):
     )
     [error] = launch(1).errors(lambda store: train(store, initial, 4))
     assert isinstance(error, MismatchError) if initial else error is None
+
+
+@pytest.mark.parametrize("is_initialized", [True, False])
+def test_a_key_that_a_resumed_job_has_not_reached_stays_in_its_checkpoints(launch, caplog, is_initialized):
+    def script(store, steps_by_key):
+        store.set_optimizer("sgd", learning_rate=1.0, momentum=0.5)
+        for key in steps_by_key:
+            store.init(key, np.zeros((2, 2), np.float32))
+        for step in range(max(steps_by_key.values())):
+            for key in [key for key, steps in steps_by_key.items() if step < steps]:
+                store.pushpull(key, np.ones((2, 2), np.float32))
+                wait_for_snapshot(store)
+        return store.pull("v").tolist() if "v" in steps_by_key else None
+
+    launch(1).parallel(lambda store: script(store, {"w": 4, "v": 2}))
+    launch(1).parallel(lambda store: script(store, {"w": 4} | ({"v": 0} if is_initialized else {})))
+    assert launch(1).parallel(lambda store: script(store, {"v": 1, "w": 1})) == [[[-1 - 1.5 - 1.75] * 2] * 2]
+    assert not caplog.records
+
+
+def test_a_table_that_a_resumed_job_has_not_initialized_stays_in_its_checkpoints(launch):
+    def script(store, steps, has_table):
+        store.set_optimizer("sgd", learning_rate=1.0)
+        store.init("w", np.zeros(4, np.float32))
+        if has_table:
+            store.init("table", RowSparse([2], np.ones((1, 2), np.float32), (3, 2)))
+        for _ in range(steps):
+            store.pushpull("w", np.ones(4, np.float32))
+            wait_for_snapshot(store)
+            if has_table and store.round == 1:
+                store.pushpull("table", RowSparse([0], np.ones((1, 2), np.float32), (3, 2)))
+        return store.row_sparse_pull("table", row_ids=[0, 1, 2]).values[:, 0].tolist() if has_table else None
+
+    for steps, has_table in [(4, True), (5, False), (0, True)]:
+        [rows] = launch(1).parallel(partial(script, steps=steps, has_table=has_table))
+    assert rows == [-1, 0, 1]

@@ -39,9 +39,9 @@ def test_machines_with_three_shards_two_copies_and_one_shard(scenario, request, 
 
 def test_a_job_resumes_from_a_periodic_checkpoint_and_a_sharded_machine_joins(tmp_path, preloaded):
     """Rank 0 has two shards in both runs. The other two ranks change their kinds."""
-    first, second = tmp_path / "first", tmp_path / "second"
-    first.mkdir()
-    second.mkdir()
+    first, second = tmp_path / "first/out", tmp_path / "second/out"
+    first.mkdir(parents=True)
+    second.mkdir(parents=True)
     options = ["--max-workers", "4", "--checkpoint-dir", str(tmp_path / "checkpoints"), "--checkpoint-every", "2"]
     options += ["--host", "127.0.0.1"]
     launch(["-n", "3", *options], [*preloaded, ELASTIC, first, 12], "fsdp2,fsdp2,fsdp3")
@@ -66,7 +66,6 @@ def test_a_job_resumes_from_a_periodic_checkpoint_and_a_sharded_machine_joins(tm
 
     before, after = results(first), results(second)
     assert sorted(after) == ["0.0", "0.1", "1.0", "2.0", "2.1"]
-    assert "has already finished" in after["0.0"]["messages"].pop(0)
     for process in ("0.0", "0.1"):
         assert after[process]["began"] == 8 and after[process]["messages"] == []
         assert after[process]["moments"]["8"] == before[process]["moments"]["8"] != before[process]["moments"]["9"]
