@@ -234,7 +234,7 @@ class BucketPull(PullPart, kw_only=True):
     def split(self) -> list[PullPart]:
         """Replace this pull in its operation by a separate `PullPart` for each key, and return these."""
         pulls = self.destination.single_pulls(self.asked.split(), self.priority, is_split=True)
-        return self.operation.split(self, pulls)
+        return self.operation.split(pulls)
 
     def take(self, value: ValueEntry, frame: Frame) -> None:
         """Copy each key's slice of `frame` to its array. Raise ProtocolError first if the frame's size is wrong.

@@ -77,8 +77,6 @@ class Operation(msgspec.Struct, eq=False, gc=False):
     """When a server last acknowledged one of its pushes."""
     has_values: bool = False
     """Whether a pulled value has arrived."""
-    pushed_bytes: int = 0
-    pulled_bytes: int = 0
     timeout: float = 0.0
     all_parts: int = 0
     handle: Handle = _UNSUBMITTED
@@ -96,21 +94,19 @@ class Operation(msgspec.Struct, eq=False, gc=False):
         if self.extends and progressed_at + self.timeout > self.deadline:
             self.deadline = progressed_at + self.timeout
 
-    def split(self, bucket: PushPart | PullPart, parts: list[_P]) -> list[_P]:
-        """Replace the part `bucket` by the `parts` of its single keys in this operation, and return `parts`.
+    def split(self, parts: list[_P]) -> list[_P]:
+        """Replace a bucket's part by the `parts` of its single keys in this operation, and return `parts`.
 
-        The counts of parts grow accordingly, and each new part gets this operation and the bucket's `departure`.
-        Nothing is sent.
+        The counts of parts grow accordingly, and each new part gets this operation. Nothing is sent.
         """
         self.parts += len(parts) - 1
         self.all_parts += len(parts) - 1
         for part in parts:
             part.operation = self
-            part.departure = bucket.departure
         return parts
 
-    def note_value(self, size: int, now: float) -> None:
-        """Add `size` to `pulled_bytes`, and update the handle's `push_seconds` and `idle_seconds`.
+    def note_value(self, now: float) -> None:
+        """Record that a pulled value has arrived, and update the handle's `push_seconds` and `idle_seconds`.
 
         The times are set only if a push has been acknowledged. `push_seconds` runs from the start to the latest
         acknowledgement, and `idle_seconds` from an acknowledgement to the first value, which arrives at `now`.
@@ -121,7 +117,6 @@ class Operation(msgspec.Struct, eq=False, gc=False):
             if not self.has_values:
                 self.handle.idle_seconds = now - self.acknowledged_at
         self.has_values = True
-        self.pulled_bytes += size
 
     def fail(self, error: KVStoreError) -> None:
         """Fail the operation and its handle with `error`, unless it has already ended.
@@ -192,7 +187,9 @@ class PushPart(msgspec.Struct, eq=False, gc=False):
     def split(self) -> list[PushPart]:
         """Replace this bucket's push in its operation by a separate `PushPart` for each key, and return these."""
         pushes = [PushPart(self.server, entry, frame, self.priority) for entry, frame in self.entry.split(self.frame)]
-        return self.operation.split(self, pushes)
+        for push in pushes:
+            push.departure = self.departure
+        return self.operation.split(pushes)
 
 
 class PullPart(msgspec.Struct, eq=False, gc=False):
@@ -212,7 +209,6 @@ class PullPart(msgspec.Struct, eq=False, gc=False):
     """The frames that are sent with the entry: the row numbers of a `RowQuery`."""
     operation: Operation = _UNSUBMITTED
     """The operation that waits for the value. It is set when the pull is submitted."""
-    departure: SendRecord = _UNSUBMITTED
     keys: int = 1
     """The number of keys that the entry asks for, which is above 1 for a bucket."""
 

@@ -204,8 +204,3 @@ class RoundTiming(NamedTuple):
     seconds: float = 0.0
     idle_seconds: float = 0.0
     push_seconds: float = 0.0
-    link_seconds: float = 0.0
-    """The time that the round's bytes take at the link's best recent rate.
-
-    Unlike the other times, it hardly grows when the CPU is busy.
-    """

@@ -60,8 +60,6 @@ class Handle:
         """For a pushpull, the time from the end of the push to the first result: mostly a wait for other workers."""
         self.push_seconds = 0.0
         """For a pushpull, the time from its start until the servers had all of the push."""
-        self._link_seconds = 0.0
-        """For a pushpull, the time that its bytes take at the link's best recent rate."""
 
     def __repr__(self) -> str:
         """Return the call's description and its state: pending, done or failed."""

@@ -375,11 +375,6 @@ class Lane:
         """Whether a push is in flight."""
         return bool(self._pushes.flights)
 
-    @property
-    def pulling(self) -> bool:
-        """Whether a pull has been sent and awaits its value."""
-        return bool(self._pulls.flights)
-
     def repeat(self, now: float) -> list[Action]:
         """Return all unanswered messages, to be sent again after their connection was lost.
 

@@ -93,7 +93,6 @@ LARGE_TRANSFER = 500_000
 
 _OPERATION = attrgetter("operation")
 _SIZE = attrgetter("size")
-_PULLING = attrgetter("pulling")
 
 
 class Session:
@@ -127,8 +126,7 @@ class Session:
         self.link_seconds = 0.0
         """The total time that those pushes would take at the link's best recent rate."""
         self._uplink = LinkEstimate()
-        self._downlink = LinkEstimate()
-        """The rate of the encoded results of pushpulls, as `_uplink` is that of pushes. All lanes share one link."""
+        """The rate of pushes, for all lanes together, since they share one link."""
         self._pumped_at = 0.0
 
         self.progressed_at = -math.inf
@@ -164,9 +162,8 @@ class Session:
         if not operation.done:
             self._operations.add(operation)
 
-        # A departure marks the start of a measurement of the link's rate. The pushes of this call share one, as do its
-        # pulls.
-        push_departure = pull_departure = None
+        # A departure marks the start of a measurement of the link's rate. The pushes of this call share one.
+        departure = None
         for part in parts:
             part.operation = operation
             lane = self._lanes[part_address(part)]
@@ -178,15 +175,11 @@ class Session:
             # A push is queued even if its operation has ended, because other workers wait for its round.
             if isinstance(part, PushPart):
                 self._awaited.clear()
-                part.departure = push_departure = push_departure or self._uplink.depart(now, idle=not self._pushing)
+                part.departure = departure = departure or self._uplink.depart(now, idle=not self._pushing)
                 lane.queue_push(part)
             elif operation.done:
                 continue
             elif isinstance(part, PullPart):
-                pull_departure = pull_departure or self._downlink.depart(
-                    now, not any(map(_PULLING, self._lanes.values()))
-                )
-                part.departure = pull_departure
                 lane.queue_pull(part)
             else:
                 actions.append(lane.send_request(part, now))
@@ -381,13 +374,10 @@ class Session:
                     self.progressed_at = now
                     self._has_progress = True
                 operation.extend(now)
-                operation.note_value(frame_bytes(frame), now)
+                operation.note_value(now)
                 self._versions[chunk_id] = value.version
                 fills.append((pull, value, frame))
 
-        # Update the estimates of the link.
-        if fills and (first_pull := fills[0][0]).operation.pushed_bytes:
-            self._downlink.deliver(first_pull.departure, sum(map(frame_bytes, frames)), now)
         if fills and lane.address in self._remote:
             self._note_transfer(lane, fills, sent_at, now)
 
@@ -409,7 +399,7 @@ class Session:
             self.answered_bytes += pull.size
             if error is not None:
                 self.fail(pull.operation, error)
-            self._part_done(pull.operation, now)
+            self._part_done(pull.operation)
 
     def _note_transfer(
         self, lane: Lane, fills: Sequence[tuple[PullPart, ValueEntry, Frame]], sent_at: float, now: float
@@ -474,7 +464,7 @@ class Session:
             self.answered_bytes += request.size
             if request.size or request.frames or answer[1]:
                 self._progressed(request.operation, now)
-            self._part_done(request.operation, now)
+            self._part_done(request.operation)
 
         if acknowledged := lane.acknowledge(sequence, now):
             size = sum(map(_SIZE, acknowledged))
@@ -486,25 +476,18 @@ class Session:
             pushes = list(group)
             self._progressed(operation, now)
             operation.acknowledged_at = now
-            operation.pushed_bytes += (size := sum(map(_SIZE, pushes)))
-            operation.on_acknowledged(size)
+            operation.on_acknowledged(sum(map(_SIZE, pushes)))
             if self._timer is not None:
                 for push in pushes:
                     with self._timer(SEND, push.entry.key, push.entry.round):
                         pass  # This only records the time of the acknowledgement.
-            self._part_done(operation, now, len(pushes))
+            self._part_done(operation, len(pushes))
 
-    def _part_done(self, operation: Operation, now: float, count: int = 1) -> None:
+    def _part_done(self, operation: Operation, count: int = 1) -> None:
         """Count `count` parts of `operation` as done, which resolves its handle after the last one.
 
-        An operation that has ended is forgotten. If it has both pushed and pulled, its handle gets the link's time.
+        An operation that has ended is forgotten.
         """
-        # Just before a pushpull's last part is done, give its handle the time that the link needed for it.
-        if operation.parts <= count and operation.pushed_bytes and operation.pulled_bytes:
-            # The rate of pulls includes the wait for other workers, which is no time of the link.
-            pull_seconds = self._downlink.seconds_for(operation.pulled_bytes) - operation.handle.idle_seconds
-            operation.handle._link_seconds = max(self._uplink.seconds_for(operation.pushed_bytes), pull_seconds)
-
         operation.part_done(count)
         if operation.done:
             self._operations.discard(operation)

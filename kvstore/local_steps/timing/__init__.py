@@ -10,6 +10,6 @@
 | `auto_length_rule` | the rule for the length of rounds and the number of fragments |
 | `first_length` | the length of a large model's rounds before any has been measured |
 | `speeds`, `balance` | the rule that gives stragglers fewer steps, and the piggyback with the workers' speeds |
-| `advice`, `slow_links` | the hints and warnings about the schedule |
+| `advice`, `slow_links` | the messages and warnings about the schedule |
 | `reports` | logs that advice, and passes figures to the dashboard |
 """

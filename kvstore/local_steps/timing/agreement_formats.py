@@ -27,29 +27,24 @@ NO_REPORT = WorkerReport(accumulation=0, beta1=0.0)
 def encode_row(agreement: Agreement, report: WorkerReport = NO_REPORT) -> list[int]:
     """Return one worker's row of the table: its agreement, followed by its report, as integers.
 
-    Costs are rounded up to thousandths, the learning rate is stored as its float32 bits, and two flags share a cell.
+    Costs are rounded up to thousandths, and the learning rate is stored as its float32 bits. The width of the row must
+    not change, because it is part of the table's key in checkpoints.
     """
-    # Costs are rounded up to thousandths. The last field is a flag, which needs no cell of its own.
-    *costs, has_faster_link = (math.ceil(cost * FIXED_POINT) for cost in report.costs)
-
-    # Two flags share a cell, because the table's width is part of its key in checkpoints.
-    flags = report.has_new_parts + 2 * bool(has_faster_link)
+    costs = [math.ceil(cost * FIXED_POINT) for cost in report.costs]
     optimizer = float32_to_bits(report.learning_rate), int(report.beta1 * FIXED_POINT)
-    return [*agreement.to_integers(), report.accumulation, flags, *optimizer, *costs]
+    return [*agreement.to_integers(), report.accumulation, int(report.has_new_parts), *optimizer, *costs]
 
 
 def decode_row(cells: Sequence[int]) -> tuple[Agreement, WorkerReport]:
     """Return the agreement and the report in a row that `encode_row` wrote."""
     accumulation, flags, learning_rate, beta1, *costs = cells[STORED_INTEGERS:]
 
-    # Bit 0 of the flags is `has_new_parts`, and bit 1 is `has_faster_link`.
-    has_faster_link, has_new_parts = divmod(flags, 2)
     report = WorkerReport(
         accumulation=accumulation,
-        has_new_parts=bool(has_new_parts),
+        has_new_parts=bool(flags & 1),  # A table from an older checkpoint may have bit 1 set too.
         learning_rate=float32_from_bits(learning_rate),
         beta1=beta1 / FIXED_POINT,
-        costs=RoundCosts._make([*(cost / FIXED_POINT for cost in costs), has_faster_link]),
+        costs=RoundCosts._make(cost / FIXED_POINT for cost in costs),
     )
     return Agreement.from_integers(cells[:STORED_INTEGERS]), report
 

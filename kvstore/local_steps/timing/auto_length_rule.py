@@ -67,8 +67,6 @@ class RoundCosts(NamedTuple):
     """The part of `flight` until the servers had this worker's push."""
     fragment_share: float = 0.0
     """The share of the model that the largest fragment of a split would have, or 0 if that is unknown."""
-    has_faster_link: float = 0.0
-    """1 if the link, at its best recent rate, explains little of the transfer time. Only the advice reads this."""
 
     def in_steps_of(self, parts: float) -> RoundCosts:
         """Return these costs counted in steps that are `parts` times shorter.
@@ -204,14 +202,6 @@ class LengthRule:
     def overlapped_exchange(self, costs: Sequence[RoundCosts]) -> float:
         """Return the steps for which an exchange overlaps with training: the shortest flight, or 0 without a delay."""
         return min(cost.flight for cost in costs) if self.overlaps else 0.0
-
-    def is_too_long(self, length: int, load: JobLoad) -> bool:
-        """Return whether the length that `load` needs, by `length_for`, is at most `WORTH_SHRINKING` times `length`."""
-        return self.length_for(load) <= WORTH_SHRINKING * length
-
-    def is_cpu_bound(self, load: JobLoad) -> bool:
-        """Return whether the CPU work of a round alone needs longer rounds than its exchange alone does."""
-        return self.length_for(load._replace(flight=0.0)) > self.length_for(JobLoad(load.flight))
 
     def _needed(self, load: JobLoad, fragments: int) -> float:
         """Return the shortest round, in steps, that hides the exchange and limits the blocked and lost time."""

@@ -57,7 +57,6 @@ class Balancer(Piggyback):
     Attributes:
         may_skip: Whether this worker's script allows it to skip step counts.
         held: A flag for whether any worker's script does not allow that. The owner sends it before this table.
-        held_speeds: The measured speeds while the job is held, and otherwise None.
         allows_standby: Whether the caller counts idle steps while `own_steps` is 0. If not, that is at least 1.
         exchange, fragments: The values for `Speeds`. The owner keeps them and `job_step` up to date.
         end, ends_epoch, intervals: The job's last step, a test for the end of an epoch, and the script's intervals.
@@ -76,7 +75,6 @@ class Balancer(Piggyback):
         super().__init__(SPEEDS, (workers,) if key else (workers, 1), key=key)
         self.held = Piggyback("held", (1,), bool)
         self.may_skip = True
-        self.held_speeds: Speeds | None = None
         self.allows_standby = False
         self.exchange = 0.0
         self.fragments = 1
@@ -89,6 +87,7 @@ class Balancer(Piggyback):
         self.standby_rounds = 0
 
         self._rank = rank
+        self._is_held = False
         self._speed = 0  # In steps per 1e6 seconds, as it is sent.
         self._kept_seconds = 0.0  # Time from before a catch-up that counts towards the next measurement.
         self._time = time
@@ -120,7 +119,7 @@ class Balancer(Piggyback):
 
         It is the median of the recent measurements. It is 0 before the first of them, and while the job is held.
         """
-        return self._speed if self.may_skip and self.held_speeds is None else 0
+        return self._speed if self.may_skip and not self._is_held else 0
 
     @property
     def relative_speed(self) -> float:
@@ -204,7 +203,7 @@ class Balancer(Piggyback):
     def after_round(self) -> None:
         """Read all workers' speeds from the table, and set this worker's steps per round with immediate effect.
 
-        While the job is held, all present workers count as equally fast, and their real speeds go to `held_speeds`.
+        While the job is held, all present workers count as equally fast.
         This also decides whether this worker may go on standby, and keeps the old values for `keep_previous_steps`.
         """
         super().after_round()
@@ -214,9 +213,8 @@ class Balancer(Piggyback):
         speeds[self._rank] = self._speed or speeds[self._rank] or max(*speeds, 1)
 
         # While the job is held, all workers that are present count as equally fast.
-        self.held_speeds = None
-        if not self.may_skip or self.held.result.any():
-            self.held_speeds = Speeds.of(speeds)
+        self._is_held = not self.may_skip or bool(self.held.result.any())
+        if self._is_held:
             speeds = [min(speed, 1) for speed in speeds]
 
         self._previous = self._speeds, self._fewest_steps

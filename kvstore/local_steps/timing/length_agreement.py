@@ -51,8 +51,6 @@ Exchanges vary with packet loss, and waiting for one costs more than a few steps
 """
 _RECENT_ROUNDS = 3
 """The number of rounds from which a worker's typical costs are computed."""
-_MIN_LINK_SHARE = 0.5
-"""A link is blamed for a transfer's time if it needs this share of that time even at its best recent rate."""
 _MAX_LEARNING_RATE = 1000
 """A learning rate from this value on is treated as unknown."""
 
@@ -65,10 +63,8 @@ class AgreementPiggyback(Piggyback):
         job_step: The job's step count, which the owner keeps up to date.
         needed_delay: The delay, in steps, that the slowest link needs. The owner limits it.
         costs: The costs behind the last decision, for each rank that trains. Empty before the first decision.
-        has_straggler: Whether a worker had less than half of the highest speed at that decision.
         balancer, auto_scale, diversity: The piggybacks that have to be updated before this one, if the job has them.
         accumulation: The number of batches in this worker's step, if the job may divide them, and otherwise 1.
-        accumulations: The `accumulation` of each worker in the last round, by rank.
         keeps_steps: Whether the job takes the script's number of steps on any number of machines. It then has no
             missing steps to compensate for.
         split: How this worker would split its arrays into fragments.
@@ -87,13 +83,11 @@ class AgreementPiggyback(Piggyback):
         self.costs: dict[int, RoundCosts] = {}
         self.needed_delay = self.agreement.length_after
         self.rule = rule
-        self.has_straggler = False
         self.balancer: Balancer | None = None
 
         self.auto_scale: MachineCounter | None = None
         self.diversity: Diversity | None = None
         self.accumulation = 1
-        self.accumulations: dict[int, int] = {}
         self.keeps_steps = False
         self.split = Split()
 
@@ -338,7 +332,6 @@ class AgreementPiggyback(Piggyback):
                 flight_seconds=flight.seconds,
                 background=pace * background,
                 upload=pace * flight.push_seconds,
-                has_faster_link=flight.link_seconds < _MIN_LINK_SHARE * transfer,
             )
             self._recent.append(costs)
 
@@ -357,8 +350,8 @@ class AgreementPiggyback(Piggyback):
     def after_round(self) -> None:
         """Read all workers' rows from the completed round's table, and advance to the next agreement.
 
-        `next_agreement` starts from the latest agreement in those rows. This also updates `accumulations`, `costs` and
-        `needed_delay`. An empty table leaves them all unchanged.
+        `next_agreement` starts from the latest agreement in those rows. This also updates `costs` and `needed_delay`.
+        An empty table leaves them all unchanged.
         """
         super().after_round()
 
@@ -371,16 +364,14 @@ class AgreementPiggyback(Piggyback):
         # passed it yet.
         current = max((agreement for agreement, _ in rows.values()), key=Agreement.to_integers)
         worker_reports = {rank: report for rank, (_, report) in rows.items()}
-        self.accumulations = {
-            rank: report.accumulation for rank, report in worker_reports.items() if report.accumulation
-        }
-        if self._has_loaded and not self.accumulations:
+        has_reports = any(report.accumulation for report in worker_reports.values())  # The initial table has none.
+        if self._has_loaded and not has_reports:
             # A loaded round pulls the initial table again, which would undo `start_division`.
             current = self._loaded_decision or self.agreement
             worker_reports = {0: NO_REPORT}
             self._loaded_decision = None
 
-        reports = RoundReports(workers=worker_reports, updates=self._update_statistics())
+        reports = RoundReports(workers=worker_reports, updates=self._update_statistics() if has_reports else None)
         self.agreement = next_agreement(current, reports, self.rule)
 
         # The next round's cosine needs this round's mean update.
@@ -390,7 +381,7 @@ class AgreementPiggyback(Piggyback):
 
     def _update_statistics(self) -> UpdateStatistics | None:
         """Return the last round's number of machines, diversity and cosine, or None if they were not measured."""
-        if self.auto_scale is None or self.diversity is None or not self.accumulations:
+        if self.auto_scale is None or self.diversity is None:
             return None
         machines = self.auto_scale.machines
         return UpdateStatistics(
@@ -417,7 +408,5 @@ class AgreementPiggyback(Piggyback):
 
         self.costs = {rank: cost for rank, cost in costs.items() if not cost.stands_by}
         self.needed_delay = math.ceil(DELAY_MARGIN * max(cost.longest_flight for cost in costs.values()))
-        speeds = [cost.speed for cost in costs.values()]
-        self.has_straggler = 2 * min(speeds) < max(speeds)
         if self.balancer is not None and self.rule.pinned is None:
             self.balancer.exchange = self.rule.overlapped_exchange(list(self.costs.values()))

@@ -1,4 +1,4 @@
-"""`ScheduleReporter`: logs the hints and warnings of the `Advisor`, and passes a worker's figures to the dashboard."""
+"""`ScheduleReporter`: logs the messages of the `Advisor`, and passes a worker's figures to the dashboard."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class ScheduleReporter:
         self.log_for_job(self._advisor.scaling_message(), is_routine=auto_scale is not None and not auto_scale.obstacle)
 
     def after_round(self, last_step: int | None) -> None:
-        """Publish this worker's timing figures, and log the hints and warnings that are due after a round.
+        """Publish this worker's timing figures, and log the messages and warnings that are due after a round.
 
         The figures are written to the store's `participation`, from which the scheduler gets them. The job's first
         worker logs the advice, and a worker with a slow link or on standby also logs its own warning.
@@ -47,7 +47,6 @@ class ScheduleReporter:
 
         self.log_for_job(advisor.chosen_length(len(kv.workers)), is_routine=True)
         self.log_for_job(advisor.after_round(len(kv.workers)))
-        self.log_for_job(advisor.division_obstacle())
         if len(kv.workers) > 1:  # One machine's choice would not suit the job once others have joined.
             self.log_for_job(advisor.pinning_settings(), is_routine=True)
 

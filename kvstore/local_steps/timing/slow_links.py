@@ -1,4 +1,4 @@
-"""Finds workers whose slow exchanges cost the job more than their steps add, and whether their links are why.
+"""Finds workers whose slow exchanges cost the job more than their steps add.
 
 This module is pure: it uses no sockets, threads or clocks.
 """
@@ -20,8 +20,6 @@ class SlowLinks(NamedTuple):
 
     ranks: list[int]
     length_without: int
-    link_bound: list[int]
-    """The `ranks` whose links are to blame. The links of the others have been much faster than their exchanges."""
 
 
 def harmful_links(rule: LengthRule, costs: Mapping[int, RoundCosts]) -> SlowLinks | None:
@@ -59,7 +57,6 @@ def harmful_links(rule: LengthRule, costs: Mapping[int, RoundCosts]) -> SlowLink
             length = rule.length_for(load._replace(flight=kept_time))
             worth = worth_of(sum(speeds[rank] for rank in kept), length / shortest)
             if worth > best_worth:
-                link_bound = [rank for rank in sorted(slow) if not costs[rank].has_faster_link]
                 best_worth = worth
-                best = SlowLinks(sorted(slow), length, link_bound)
+                best = SlowLinks(sorted(slow), length)
     return best

@@ -42,7 +42,7 @@ class Stopwatch:
     def _stop(self, idle_seconds: float = 0.0) -> None:
         """Record the exchange's times up to now, if it was started."""
         if (handle := self._handle) is not None:  # A round from a checkpoint was never started.
-            durations = time.monotonic() - self._started, idle_seconds, handle.push_seconds, handle._link_seconds
+            durations = time.monotonic() - self._started, idle_seconds, handle.push_seconds
             self._flight = RoundTiming(*(self._scale * duration for duration in durations))
 
     def flight(self) -> RoundTiming:
@@ -115,7 +115,7 @@ class ModelledTimes(MeasuredTimes, Piggyback):
             idle_seconds = max(self._last_upload - uploaded, 0.0)
             self._now = max(self._now, uploaded + idle_seconds + one_way)
             seconds = max(2 * one_way + idle_seconds, 1 / _TICKS)  # 0 would mean unmeasured.
-            return RoundTiming(seconds, idle_seconds, push_seconds=one_way, link_seconds=2 * one_way)
+            return RoundTiming(seconds, idle_seconds, push_seconds=one_way)
 
         return Stopwatch(model=arrive)
 

@@ -155,7 +155,7 @@ class Job:
         saved = next(iter(first.auto.user_state().values()), "{}")
         exchange = first.balancer and first.balancer.exchange
         flights = {rank: cost.flight for rank, cost in first.auto.costs.items()}
-        rest = saved, self.state_in_flight, tables[-1].tolist(), exchange, flights, first.auto.has_straggler
+        rest = saved, self.state_in_flight, tables[-1].tolist(), exchange, flights
         return {
             "step": end,
             "saved": json.loads(saved).get("agreement"),

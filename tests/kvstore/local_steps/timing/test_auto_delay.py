@@ -1,4 +1,4 @@
-"""Rounds overlap with training: `delay="auto"`, its advice, and the encoding in the background."""
+"""Rounds overlap with training: `delay="auto"`, and the encoding in the background."""
 
 import threading
 import time
@@ -9,8 +9,7 @@ import pytest
 import kvstore
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.local_steps.settings import Settings
-from kvstore.local_steps.time_split import RoundTiming, TimeSplit
-from kvstore.local_steps.timing.advice import Advisor, BlockingHint
+from kvstore.local_steps.time_split import RoundTiming
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.local_steps.timing.source import Stopwatch
 from kvstore.runtime.handle import Handle
@@ -22,14 +21,13 @@ EVERY = 30
 
 
 class PinnedJob:
-    """The schedules of a fixed length with `delay="auto"`. `delays` and `advice` have an entry for each round."""
+    """The schedules of a fixed length with `delay="auto"`. `delays` has an entry for each round."""
 
     def __init__(self, rounds, sync_every=EVERY, fragments=1, step_seconds=1.0):
         """Each of the `rounds` lists its duration on each worker, in steps."""
         settings, workers = Settings(sync_every, "auto", fragments=fragments), len(rounds[0])
         self.schedules = [Schedule(settings, rank, workers, 0.0) for rank in range(workers)]
-        self.delays, self.advice = [], []
-        advisor = Advisor(self.schedules[0], settings)
+        self.delays = []
         for durations in rounds:
             for schedule in self.schedules:
                 for _ in range(sync_every):
@@ -43,7 +41,6 @@ class PinnedJob:
                 schedule.note_round(RoundTiming(steps * step_seconds))
             (delay,) = {schedule.delay_at(schedule.steps) for schedule in self.schedules}
             self.delays.append(delay)
-            self.advice.append(advisor.after_round(workers))
 
 
 @pytest.mark.parametrize(("sync_every", "longest"), [(1, 0), (2, 1), (4, 1), (10, 3), (40, 13), (100, 33)])
@@ -69,36 +66,9 @@ def test_a_worker_that_joins_gets_the_delay_from_the_table():
     assert joiner.delay_at(joiner.steps) == job.delays[-1] == 6
 
 
-def test_a_slow_link_is_reported_once_with_the_interval_that_would_do():
-    first, second, warning, *later = PinnedJob([[24, 25]] * 5).advice
-    assert "25 steps" in warning and "sync_every=75 or more" in warning
-    assert [first, second, *later] == [None] * 4
-    assert PinnedJob([[24, 25]] * 5, sync_every=75).advice == [None] * 5
-
-
-@pytest.mark.parametrize("rounds", [[[25, 2]] * 4, [[25, 25], [2, 2], [2, 2]], [[25, 25]] * 2])
-def test_a_straggler_or_one_long_round_is_not_blamed_on_the_link(rounds):
-    assert PinnedJob(rounds).advice == [None] * len(rounds)
-
-
-@pytest.mark.parametrize(
-    ("training", "blocked", "hinted_round"),
-    [(20, [5] * 6, 3), (20, [2] * 6, None), (20, [60, 1, 1, 1], None), (1, [1] * 10, None), (1, [1] * 20, 16)],
-)
-def test_the_hint_comes_once_if_rounds_block_for_a_tenth_of_the_time(training, blocked, hinted_round):
-    split, hint, now, hinted = TimeSplit(0.0), BlockingHint(), 0.0, []
-    for number, seconds in enumerate(blocked, 1):
-        split.block(now + training)
-        now += training + seconds
-        split.unblock(now)
-        if hint.after_round(split):
-            hinted.append(number)
-    assert hinted == ([hinted_round] if hinted_round else [])
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(("fragments", "delays"), [(1, [10, 10, 10, 3, 3, 10, 10]), (2, [10, 10, 3, 3, 3, 10, 10])])
-def test_all_ranks_apply_each_round_in_the_same_step_and_lose_no_progress(make_job, caplog, fragments, delays):
+def test_all_ranks_apply_each_round_in_the_same_step_and_lose_no_progress(make_job, fragments, delays):
     """A round's duration is sent with the first fragment's next round, and sets the delay of the one after that."""
 
     def train(store):
@@ -120,22 +90,6 @@ def test_all_ranks_apply_each_round_in_the_same_step_and_lose_no_progress(make_j
     for applied, weights in make_job(2, 1, timings=timings).parallel(train):
         assert applied == delays
         assert (weights == 2 * 8 * EVERY).all()
-    (warning,) = [text for text in caplog.messages if "delay" in text and "bit for bit" not in text]
-    assert "sync_every=66 or more" in warning
-
-
-@pytest.mark.slow
-def test_only_one_rank_gives_the_hint(make_job, caplog):
-    def train(store):
-        weights = {"w": np.zeros(10, np.float32)}
-        local = kvstore.LocalSteps(store, weights, 8)
-        for _ in range(80):
-            weights["w"] += store.rank
-            local.step(weights)
-
-    make_job(2, 1, timings={"step": 1, "exchange": 2}).parallel(train)
-    (hint,) = [text for text in caplog.messages if "delay='auto'" in text]
-    assert "20 % of the time" in hint
 
 
 @pytest.mark.parametrize("delay", ["always", 10, -1, 1.5])

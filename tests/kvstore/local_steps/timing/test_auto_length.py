@@ -84,9 +84,7 @@ class Job:
             schedule.auto.table[:] = table
             schedule.auto.after_round()
             link = noise * (machine.up + machine.down)
-            schedule.note_round(
-                RoundTiming(seconds, seconds - link - machine.busy, noise * machine.up + machine.busy, link)
-            )
+            schedule.note_round(RoundTiming(seconds, seconds - link - machine.busy, noise * machine.up + machine.busy))
             schedule.time.unblock(machine.now)
         return length
 
@@ -150,51 +148,11 @@ def advice_on_links(machines):
     return said
 
 
-@pytest.mark.parametrize("direction", ["up", "down"])
-def test_a_worker_whose_link_harms_the_job_is_named(direction):
-    said = advice_on_links([Machine(), Machine(up=0.5), Machine(**{direction: 8}), Machine(up=0.5)])
+@pytest.mark.parametrize("cause", ["up", "down", "busy"])
+def test_a_worker_whose_exchanges_harm_the_job_is_named(cause):
+    said = advice_on_links([Machine(), Machine(up=0.5), Machine(**{cause: 8}), Machine(up=0.5)])
     assert said.keys() == {0, 2}
     assert "better off without worker 2" in said[0] and "in place of about 3" in said[0] and "this machine" in said[2]
-
-
-def follow_advice(job, remedies):
-    """Return the first worker's advice in 30 rounds, and the length 30 rounds after the `remedies` that it names."""
-    advisor, said = Advisor(job.machines[0].schedule, AUTO), []
-    for _ in range(30):
-        job.round()
-        said += filter(None, [advisor.slow_link_warning(0, speaker=0)])
-
-    assert job.round() >= 24
-    for words, remedy in remedies.items():
-        if any(words in text for text in said):
-            remedy()
-    return said, job.run(30)[-1]
-
-
-@pytest.mark.parametrize(
-    ("costs", "named"),
-    [
-        ([{"busy": 8}, {}], ["worker 1 makes all rounds"]),
-        ([{"up": 8}, {}], ["without worker 1: a slow link"]),
-        ([{"up": 8, "busy": 0.5}, {}], ["without worker 1: a slow link"]),
-        ([{"busy": 8}, {"up": 8}], ["without worker 2: a slow link", "worker 1 makes all rounds"]),
-    ],
-    ids=["busy CPU", "slow link", "slow link and some load", "one of each"],
-)
-def test_the_advice_tells_a_busy_cpu_from_a_slow_link_and_following_it_shortens_the_rounds(costs, named):
-    job = Job(Machine(), *(Machine(**one) for one in costs), Machine(), Machine())
-
-    def set_on_all(name, value):
-        for machine in job.machines:
-            setattr(machine, name, value)
-
-    remedies = {
-        "Stop other programs": lambda: set_on_all("busy", 0.0),
-        "give it a faster link": lambda: set_on_all("up", 0.05),
-    }
-    said, length = follow_advice(job, remedies)
-    assert len(said) == len(named) and all(words in text for words, text in zip(named, said, strict=True))
-    assert length == 3
 
 
 @pytest.mark.parametrize(

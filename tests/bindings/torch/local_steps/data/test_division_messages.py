@@ -21,11 +21,10 @@ def train(make_job, accumulations, timings=TIMINGS, **settings):
 @each_length
 @pytest.mark.parametrize("accumulations", [(8, 1), (1, 8)])
 @pytest.mark.costly
-def test_a_machine_without_accumulation_is_named(make_job, caplog, accumulations, rounds):
+def test_a_machine_without_accumulation_stops_the_division(make_job, caplog, accumulations, rounds):
     loops = train(make_job, accumulations, rounds=rounds, epochs=0.3)
     assert [loop.batches for loop in loops] == [[batches] for batches in accumulations]
-    assert caplog.text.count("cannot divide its accumulation of 8 batches") == 1 and "they divide" not in caplog.text
-    assert f"on worker {accumulations.index(1)}, a step has only one batch" in caplog.text
+    assert "they divide" not in caplog.text
 
 
 def test_the_job_says_that_it_divides_once_that_machine_has_left(make_job, caplog):
@@ -36,19 +35,16 @@ def test_the_job_says_that_it_divides_once_that_machine_has_left(make_job, caplo
         return store.close()
 
     assert make_job(3, 1, min_workers=1).parallel(work) == [[4, 2], [4, 2], None]
-    before, after = caplog.text.split("on worker 2, a step has only one batch")
-    assert (before.count("they divide"), after.count("they divide")) == (0, 1)
+    assert caplog.text.count("they divide") == 1
 
 
-def test_a_machine_that_limits_the_parts_is_named(make_job, caplog):
+def test_the_smallest_accumulation_limits_the_parts(make_job):
     assert train(make_job, (6, 2, 6), epochs=0.3)[0].batches == [3]
-    assert caplog.text.count("at most 2 parts, because a step has only 2 batches on worker 1.") == 1
 
 
-def test_a_machine_that_is_too_slow_is_named(make_job, caplog):
+def test_a_machine_that_is_too_slow_ends_the_division(make_job):
     first, _ = train(make_job, (4, 4), {"step": [1, 3]}, rounds=PINNED | {"balance": True})
-    _, after = caplog.text.split("cannot divide its accumulation: the steps of worker 1 add only 33 %")
-    assert first.batches == [2, 4] and "they divide" not in after
+    assert first.batches == [2, 4]
 
 
 @each_length
@@ -56,7 +52,7 @@ def test_a_machine_that_is_too_slow_is_named(make_job, caplog):
 def test_the_hint_has_the_gain_that_opting_in_gives(make_job, caplog, rounds):
     kept, divided = (train(make_job, (8, 4, 4), divide=divide, rounds=rounds)[0] for divide in (DEFAULT, True))
     assert (kept.local.steps, divided.local.steps) == (50, 100)
-    assert caplog.text.count(HINT) == 1 and "cannot divide" not in caplog.text
+    assert caplog.text.count(HINT) == 1
     assert "these 3 machines would take up to 2 times as many optimizer steps" in caplog.text
 
 
@@ -73,4 +69,4 @@ def test_the_hint_has_the_gain_that_opting_in_gives(make_job, caplog, rounds):
 @pytest.mark.costly
 def test_no_hint_is_given_if_it_was_declined_or_would_gain_nothing(make_job, caplog, accumulations, settings):
     train(make_job, accumulations, epochs=0.3, **{"divide": DEFAULT} | settings)
-    assert HINT not in caplog.text and "cannot divide" not in caplog.text
+    assert HINT not in caplog.text

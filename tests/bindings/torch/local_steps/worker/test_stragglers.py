@@ -286,10 +286,9 @@ def test_balance_can_be_turned_off_but_only_on_all_machines(make_job):
 
 
 @pytest.mark.parametrize("silent_ranks", [(0, 1), (0,)])
-def test_no_step_is_skipped_until_every_script_has_declared_its_intervals(make_job, caplog, silent_ranks):
+def test_no_step_is_skipped_until_every_script_has_declared_its_intervals(make_job, silent_ranks):
     def train(store):
         return Machine(store, size=100, interval=store.rank not in silent_ranks and 7).train()
 
     fast, slow = make_job(2, 1, timings=timings([1, 3])).parallel(train)
     assert list(slow.times) == list(fast.times) == list(range(1, 51))
-    assert caplog.text.count("the job waits for worker 1, which has 33 % of the fastest machine's speed") == 1
