@@ -13,8 +13,7 @@ from typing import Any
 
 from kvstore.config import read_config
 from kvstore.errors import JoinError
-from kvstore.launchers.machine import this_machine
-from kvstore.launchers.place import start_timeout
+from kvstore.launchers.place import start_timeout, this_machine
 from kvstore.launchers.ray import RayJobServices
 
 try:

@@ -15,6 +15,7 @@ import os
 import re
 import shutil
 import sys
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -33,7 +34,6 @@ from kvstore.config import (
     role_in,
 )
 from kvstore.errors import ConfigError, KVStoreError
-from kvstore.server.cli_help import GroupedCommand
 from kvstore.server.cli_tools import COMMANDS, IMPORTS, ROOT, Amount, set_up_log, together
 from kvstore.server.process import imports_without_gc
 from kvstore.server.tables import command_name, remark
@@ -74,6 +74,35 @@ LAUNCH_GROUPS = {
     "Output": ("--dashboard", "--log", "--no-prefix", "--no-token"),
 }
 """The headings of `gradkv launch --help`, each with its options."""
+
+
+class GroupedCommand(click.Command):
+    """A click command whose help lists its options under headings.
+
+    `groups` maps each heading to the long names of its options, in display order. All remaining options are listed
+    under "Other options".
+    """
+
+    def __init__(self, *args: Any, groups: Mapping[str, Sequence[str]], **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.groups = groups
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the help's options in one section per heading. Arguments and hidden options are omitted."""
+        # Collect each option's row of the help, by the option's longest name.
+        records = {}
+        for parameter in self.get_params(ctx):
+            record = parameter.get_help_record(ctx)
+            if record is not None and isinstance(parameter, click.Option):
+                records[max(parameter.opts, key=len)] = record
+
+        # Each heading takes its rows out of `records`, which leaves the other options.
+        sections = {heading: [records.pop(name) for name in names] for heading, names in self.groups.items()}
+        sections["Other options"] = list(records.values())
+
+        for heading, rows in sections.items():
+            with formatter.section(heading):
+                formatter.write_dl(rows)
 
 
 class ErrorReportingGroup(click.Group):

@@ -15,8 +15,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from importlib import metadata
@@ -342,10 +342,7 @@ def run_cupy_job(environment: Mapping[str, str], timeout: float) -> tuple[Doctor
         *CUPY_WORKER,
     ]
 
-    with tempfile.TemporaryDirectory(prefix="gradkv-doctor-", ignore_cleanup_errors=True) as name:
-        folder = Path(name)
-        job = DoctorJobResult(error=_run(command, {**environment, STATE_DIR: str(folder / "state")}, folder, timeout))
-        job.output = (folder / "output").read_text(errors="replace")
+    with _finished_job(command, environment, timeout) as (job, folder):
         try:
             return job, msgspec.json.decode((folder / doctor_cupy.REPORT).read_bytes(), type=CupyReport)
         except (OSError, msgspec.DecodeError) as error:
@@ -359,11 +356,9 @@ def time_codec(environment: Mapping[str, str], timeout: float) -> list[str]:
     The timing runs in a subprocess, in a temporary directory. If it fails, the lines have the error and the end of its
     output.
     """
-    with tempfile.TemporaryDirectory(prefix="gradkv-doctor-", ignore_cleanup_errors=True) as name:
-        folder = Path(name)
-        if error := _run(CODEC_TIMER, environment, folder, timeout):
-            output = (folder / "output").read_text(errors="replace")
-            return [f"The codec auto was not timed: {error}", *output.splitlines()[-_LAST_LINES:]]
+    with _finished_job(CODEC_TIMER, environment, timeout) as (job, folder):
+        if job.error:
+            return [f"The codec auto was not timed: {job.error}", *job.output.splitlines()[-_LAST_LINES:]]
         return msgspec.json.decode((folder / doctor_codec.REPORT).read_bytes(), type=CodecRates).describe()
 
 
@@ -396,11 +391,7 @@ def run_job(environment: Mapping[str, str], timeout: float, cpu_offload: bool) -
         *WORKER,
     ]
 
-    with tempfile.TemporaryDirectory(prefix="gradkv-doctor-", ignore_cleanup_errors=True) as name:
-        folder = Path(name)
-        job = DoctorJobResult(error=_run(command, {**environment, STATE_DIR: str(folder / "state")}, folder, timeout))
-        job.output = (folder / "output").read_text(errors="replace")
-
+    with _finished_job(command, environment, timeout) as (job, folder):
         # Read the workers' reports even after a failure. The adapters are needed only if the job succeeded.
         try:
             for path in sorted(folder.glob("worker-*.json")):
@@ -414,6 +405,18 @@ def run_job(environment: Mapping[str, str], timeout: float, cpu_offload: bool) -
         except (OSError, KVStoreError, SafetensorError, msgspec.DecodeError) as error:
             job.error = job.error or f"the job's results cannot be read: {error}"
     return job
+
+
+@contextmanager
+def _finished_job(
+    command: Sequence[str], environment: Mapping[str, str], timeout: float
+) -> Iterator[tuple[DoctorJobResult, Path]]:
+    """Run `command` in a temporary directory, and yield its error and output together with that directory."""
+    with tempfile.TemporaryDirectory(prefix="gradkv-doctor-", ignore_cleanup_errors=True) as name:
+        folder = Path(name)
+        job = DoctorJobResult(error=_run(command, {**environment, STATE_DIR: str(folder / "state")}, folder, timeout))
+        job.output = (folder / "output").read_text(errors="replace")
+        yield job, folder
 
 
 def _run(command: Sequence[str], environment: Mapping[str, str], folder: Path, timeout: float) -> str:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import importlib
 import sys
-import time
+import timeit
 from collections.abc import Callable
 from pathlib import Path
 
@@ -85,12 +85,7 @@ def measure_rates(device: str, chunks: int = CHUNKS) -> CodecRates:
 
 def _least_seconds(call: Callable[[], None]) -> float:
     """Run `call` `REPEATS` times, and return the shortest time in seconds. The first call may also load kernels."""
-    seconds = []
-    for _ in range(REPEATS):
-        start = time.perf_counter()
-        call()
-        seconds.append(time.perf_counter() - start)
-    return min(seconds)
+    return min(timeit.repeat(call, number=1, repeat=REPEATS))
 
 
 if __name__ == "__main__":

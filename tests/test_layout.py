@@ -23,7 +23,7 @@ PRODUCT = ("kvstore", *COMPONENTS)
 
 # An import of the key (anywhere in a module, lazy ones included) is allowed in these files and folders only.
 OWNERS: dict[str, tuple[str, ...]] = {
-    "zmq": tuple(f"kvstore/network/{name}.py" for name in ("zmq_monitor", "zmq_poller", "security", "zmq")),
+    "zmq": tuple(f"kvstore/network/{name}.py" for name in ("zmq_events", "security", "zmq")),
     "cffi": ("bindings/c_api/",),
     "cupy": ("compression/kernels/cuda/device.py", "kvstore/values/arrays.py"),
     "torch": (

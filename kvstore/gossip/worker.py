@@ -50,8 +50,7 @@ from kvstore.config import Config
 from kvstore.errors import KVStoreError, OperationTimeoutError, ProtocolError
 from kvstore.gossip.final import FinalModelExchange
 from kvstore.gossip.model import GossipCall, LocalModel, Schema
-from kvstore.gossip.outage import Outage
-from kvstore.gossip.peers import PeerConnections
+from kvstore.gossip.peers import Outage, PeerConnections
 from kvstore.gossip.rounds import GossipRounds
 from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.sources import ModelSources

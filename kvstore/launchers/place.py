@@ -1,10 +1,13 @@
-"""Describes a worker's place in a job that another launcher has started, and has helpers for the adapters."""
+"""Describes a worker's place in a job, which is its machine and its ranks, and has helpers for the adapters."""
 
 from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
 from kvstore.config import Config
@@ -111,3 +114,22 @@ def wait_for_scheduler(read_job: Callable[[], Job], timeout: float) -> Job:
             time.sleep(RETRY)
         else:
             return job
+
+
+def this_machine() -> str:
+    """Return an id that all processes of this machine or container share: the host name and the boot id.
+
+    The two are separated by a space. If the boot id cannot be read, the id is only the host name.
+
+    The host name alone is not enough, since cloned machines may share it.
+    """
+    name = socket.gethostname()
+    with suppress(OSError):
+        name += " " + Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return name
+
+
+def free_local_rank(taken: Iterable[int]) -> int:
+    """Return the lowest local rank that is not taken, so that a replacement gets the GPU of the worker it replaces."""
+    used = set(taken)
+    return next(number for number in count() if number not in used)

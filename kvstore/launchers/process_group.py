@@ -18,8 +18,7 @@ from typing import Any
 from kvstore.config import Config, read_config
 from kvstore.errors import JoinError
 from kvstore.launchers.attempt import attempt_name
-from kvstore.launchers.machine import this_machine
-from kvstore.launchers.place import RETRY, Job, WorkerPlace, start_timeout, wait_for_scheduler
+from kvstore.launchers.place import RETRY, Job, WorkerPlace, start_timeout, this_machine, wait_for_scheduler
 from kvstore.launchers.secret import decode_job, encode_job, random_job
 from kvstore.torch_internals import new_groups_meet_in, store_of, timeout_of
 

@@ -11,8 +11,7 @@ import secrets
 import threading
 
 from kvstore.config import environment_of, read_config
-from kvstore.launchers.machine import free_local_rank
-from kvstore.launchers.place import Job, WorkerPlace, scheduler_address, start_timeout
+from kvstore.launchers.place import Job, WorkerPlace, free_local_rank, scheduler_address, start_timeout
 from kvstore.launchers.supervised import SupervisorHandle, SupervisorShare
 
 MAX_RESTARTS = 10

@@ -24,7 +24,7 @@ from kvstore.config import Config, Throttle
 from kvstore.errors import ConfigError
 from kvstore.network.addresses import GATEWAY, choose_endpoint, is_loopback, split_tcp
 from kvstore.network.tcp import HAS_TCP_INFO, connection_of, cut, tcp_info, tune
-from kvstore.network.zmq_monitor import Socket, read_event, watch
+from kvstore.network.zmq_events import Socket, read_event, watch
 
 FILE = "secret"
 """The name of the file that holds the per-user secret."""

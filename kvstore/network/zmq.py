@@ -27,8 +27,7 @@ from kvstore.network.links import Links
 from kvstore.network.security import ConnectionMonitor, admit, identify, secret_for
 from kvstore.network.tcp import HAS_TCP_INFO
 from kvstore.network.tunnel import LinkStatus
-from kvstore.network.zmq_monitor import read_event, watch
-from kvstore.network.zmq_poller import Poller
+from kvstore.network.zmq_events import Poller, read_event, watch
 from kvstore.shared_types import Frame
 
 _COPY_BELOW = 144 << 10

@@ -3,7 +3,7 @@
 A call fails after `timeout` seconds without progress. A worker whose call has been stalled for a while says so in its
 heartbeats. If other workers are busy, the scheduler answers with `Progress` notices, which extend deadlines as those of
 a transfer do (`server/scheduler/busy.py`). The worker ends that by reporting that its `peer_timeout` is used up. The
-default of that limit does not apply to commands that are still starting (`server/scheduler/slow_start.py`).
+default of that limit does not apply to commands that are still starting (`server/scheduler/start_watch.py`).
 """
 
 from __future__ import annotations

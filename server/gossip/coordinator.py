@@ -45,7 +45,7 @@ from msgspec import structs
 
 from kvstore.config import Config
 from kvstore.errors import JoinError, KVStoreError, MismatchError, listed_ranks
-from kvstore.gossip.outage import Outage
+from kvstore.gossip.peers import Outage
 from kvstore.gossip.settings import GossipSettings
 from kvstore.network.messages import Ack, AllGather, Barrier, Beat, Exited, Message, Register, Start, Status
 from kvstore.network.messages.gossip import AskSource, Exchanging, Finish, Ready, Result, RoundEnd, Unreachable

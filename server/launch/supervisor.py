@@ -20,7 +20,7 @@ from kvstore.checkpoint import late_uploads
 from kvstore.config import ENVIRONMENT, REQUIRED_FOR_GOSSIP, environment_of, read_config
 from kvstore.errors import CheckpointError
 from kvstore.launchers.link import SchedulerLink
-from kvstore.launchers.machine import this_machine
+from kvstore.launchers.place import this_machine
 from kvstore.network.addresses import scheduler_endpoint
 from kvstore.runtime.member import silence_limit
 from kvstore.server.launch.event_loop import STOPPING, EventLoop, SupervisorResources

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import mmap
 import time
+import timeit
 from functools import cache
 
 import numpy as np
@@ -45,11 +46,7 @@ def measure_merge() -> float:
     It is the best of three calls of `scaled_merge` on a random chunk of 1 MiB.
     """
     chunk = np.random.default_rng(0).standard_normal((256, 1024), np.float32)
-    seconds = []
-    for _ in range(3):
-        start = time.perf_counter()
-        scaled_merge(chunk.reshape(-1), chunk.shape, 0, 2, ())
-        seconds.append(time.perf_counter() - start)
+    seconds = timeit.repeat(lambda: scaled_merge(chunk.reshape(-1), chunk.shape, 0, 2, ()), number=1, repeat=3)
     return min(seconds) / chunk.nbytes
 
 
@@ -59,12 +56,7 @@ def measure_copy() -> float:
     It is the best of three copies of 64 MiB, and is measured again on each call.
     """
     source, target = np.ones((2, *_LARGE_SHAPE), np.float32)
-    seconds = []
-    for _ in range(3):
-        start = time.perf_counter()
-        target[:] = source
-        seconds.append(time.perf_counter() - start)
-    return min(seconds) / source.nbytes
+    return min(timeit.repeat(lambda: np.copyto(target, source), number=1, repeat=3)) / source.nbytes
 
 
 @cache

@@ -34,7 +34,7 @@ from kvstore.server.scheduler.policy import Policy
 from kvstore.server.scheduler.process import RegisteredProcess
 from kvstore.server.scheduler.rendezvous import StartRendezvous
 from kvstore.server.scheduler.roster import Slot, SlotEvent, SlotTable
-from kvstore.server.scheduler.slow_start import SlowStart
+from kvstore.server.scheduler.start_watch import SlowStart
 from kvstore.shared_types import Failure, Frame, Role
 
 log = logging.getLogger("kvstore.server")

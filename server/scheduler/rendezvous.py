@@ -45,14 +45,7 @@ class StartRendezvous:
         """Return, by node id, the rank of each waiting process of `role`: the one it requested, or the lowest free."""
         requested = {process.node: process.register.rank for process in self.of_role(role)}
         free_ranks = iter(sorted(set(range(self._sizes[role])) - set(requested.values())))
-
-        ranks = {}
-        for node, rank in requested.items():
-            if rank is None:
-                ranks[node] = next(free_ranks)
-            else:
-                ranks[node] = rank
-        return ranks
+        return {node: next(free_ranks) if rank is None else rank for node, rank in requested.items()}
 
     def assignments(self) -> list[tuple[RegisteredProcess, int]]:
         """Return each waiting process with the rank that it would get if the job started now."""

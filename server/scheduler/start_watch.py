@@ -1,7 +1,12 @@
-"""Watches the wait for the start of a job whose scheduler no launcher supervises.
+"""Watches the wait for a job's start: `SlowStart` under `gradkv launch`, and `StartWatch` without a launcher.
 
-Such a scheduler may be started hours before the other processes, so no deadline runs until one of them has registered.
-Waiting processes have their own timeouts. Once all of them have gone, they get the same timeout to be started again.
+A slow start is not a failure, since a command may download and tokenize for an hour before it registers. `launch` says
+in its heartbeats which commands are at that point, and no timeout runs while the job lacks only those. If they are too
+few to end a wait, a machine is missing, and the timeout applies.
+
+A scheduler without a launcher may be started hours before the other processes, so no deadline runs until one of them
+has registered. Waiting processes have their own timeouts. Once all of them have gone, they get the same timeout to be
+started again.
 
 This module is pure: it uses no sockets, threads or clocks.
 """
@@ -10,11 +15,45 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Sequence
 
+from kvstore.errors import listed_ranks
 from kvstore.runtime.peer_wait import MAX_LOG_PAUSE_SECONDS
-from kvstore.server.scheduler.slow_start import FIRST_LOG_DELAY_SECONDS
+from kvstore.terminal import inform
 
+FIRST_LOG_DELAY_SECONDS = 20.0
+"""How many seconds a wait lasts before it is first logged. Importing a framework takes less."""
 log = logging.getLogger("kvstore.server")
+
+
+class SlowStart:
+    """Tracks and logs a job's wait for workers whose commands are still starting. `awaited` has their ranks."""
+
+    def __init__(self) -> None:
+        self.awaited: Sequence[int] = ()
+        self._since = self._log_at = math.inf
+
+    @property
+    def text(self) -> str:
+        """A phrase for users that names the workers whose commands are still starting."""
+        if len(self.awaited) == 1:
+            return f"the command of worker {self.awaited[0]} is still starting"
+        return f"the commands of workers {listed_ranks(self.awaited)} are still starting"
+
+    def follow(self, awaited: Sequence[int], now: float) -> None:
+        """Record the ranks that the job now waits for.
+
+        Log the wait after `FIRST_LOG_DELAY_SECONDS`, and then periodically.
+        """
+        # If nothing was awaited before this call, a new wait begins.
+        if not self.awaited:
+            self._since = now
+            self._log_at = now + FIRST_LOG_DELAY_SECONDS
+
+        self.awaited = awaited
+        if awaited and now >= self._log_at:
+            self._log_at = now + MAX_LOG_PAUSE_SECONDS
+            inform("%s after %.0f s; the job waits without a time limit", self.text, now - self._since)
 
 
 class StartWatch:

@@ -14,11 +14,10 @@ from kvstore.errors import KeyNotInitializedError
 from kvstore.runtime.spare_memory import SpareMemory
 from kvstore.runtime.trace import Timer
 from kvstore.server.shard.aggregate import NewArray
-from kvstore.server.shard.async_updates import AsyncUpdates
+from kvstore.server.shard.async_updates import AsyncUpdates, StalenessTracker
 from kvstore.server.shard.installed_optimizer import ActiveOptimizers
 from kvstore.server.shard.publish import choose_pull_codec
 from kvstore.server.shard.quorum import Quorum
-from kvstore.server.shard.staleness import StalenessTracker
 from kvstore.server.shard.stored import StoredChunk, StoredKey
 from kvstore.server.shard.sync_updates import SyncUpdates
 from kvstore.server.shard.updates import KeyUpdater

@@ -66,7 +66,7 @@ class AskSource(Tagged, frozen=True, kw_only=True, tag="ask_source"):
 class Unreachable(Tagged, frozen=True, kw_only=True, tag="unreachable"):
     """Reports that worker `rank` has had no answer from `peer` in `checks` consecutive checks.
 
-    See `kvstore/gossip/outage.py`.
+    See `Outage` in `kvstore/gossip/peers.py`.
     """
 
     rank: Rank

@@ -14,8 +14,8 @@ from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
 from kvstore.server.launch.plan import JOIN_TIMEOUT
 from kvstore.server.launch.remote.address import join_address
+from kvstore.server.launch.remote.gateway import LAUNCHER_ROUTE
 from kvstore.server.launch.remote.join import LAUNCHER, MAY_HAVE_FINISHED, SHOW_FAULT_AFTER
-from kvstore.server.launch.remote.join_server import LAUNCHER_ROUTE
 from kvstore.server.tables import remark
 from kvstore.terminal import write_line
 

@@ -21,7 +21,7 @@ from kvstore.checkpoint.mounts import mount_of
 from kvstore.config import REQUIRED_FOR_GOSSIP, Config, environment_of, read_config
 from kvstore.errors import ConfigError, JoinError
 from kvstore.launchers import guard
-from kvstore.launchers.machine import this_machine
+from kvstore.launchers.place import this_machine
 from kvstore.network.addresses import is_loopback, join_gateway
 from kvstore.network.messages import JoinAssignment, JoinHeartbeat
 from kvstore.network.messages.launch import CommandState
@@ -37,7 +37,7 @@ from kvstore.server.launch.processes.exits import shell_code
 from kvstore.server.launch.processes.gpus import Gpus
 from kvstore.server.launch.remote.address import is_private, join_address
 from kvstore.server.launch.remote.checkpoint_files import CheckpointDownload, are_here
-from kvstore.server.launch.remote.join_server import LAUNCHER_ROUTE
+from kvstore.server.launch.remote.gateway import LAUNCHER_ROUTE
 from kvstore.server.launch.remote.takeover import takeover_command
 from kvstore.server.launch.remote.workers import round_trip_text
 from kvstore.server.process import SIGNAL_EXIT_BASE, caught_signals

@@ -1,7 +1,7 @@
 """The launcher's record of remote workers: which `gradkv join` has which rank, and what it should run.
 
 Each `join` runs one worker. It connects to the launcher and not to the scheduler, because only the launcher survives a
-restart of the job. `join_server.py` has the socket, and `join.py` is the other side.
+restart of the job. `gateway.py` has the socket, and `join.py` is the other side.
 
 This module knows only the connections. The roster says which ranks the job can still fill (`Supervision.closed_ranks`),
 and a remote worker's exit goes to `Supervision.exited`, like that of a local worker.
@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from msgspec import structs
 
 from kvstore.config import ENVIRONMENT
-from kvstore.launchers.machine import free_local_rank
+from kvstore.launchers.place import free_local_rank
 from kvstore.network.messages import JoinAssignment, JoinHeartbeat
 from kvstore.network.messages.launch import CommandState
 from kvstore.runtime.roster import SlotState

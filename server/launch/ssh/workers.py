@@ -15,7 +15,7 @@ import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from kvstore.config import ENVIRONMENT, environment_of
+from kvstore.config import environment_of
 from kvstore.network.messages import Exited
 from kvstore.runtime.roster import SlotState
 from kvstore.server.launch.plan import LaunchPlan
@@ -294,10 +294,9 @@ class SshWorkers:
 
         `port` is the forwarded port on the host, or 0.
         """
-        worker_env = plan.environment(ProcessSlot(Role.WORKER, 0), plan.public.dialed_port, os.environ)
         progress = environment_of(progress="bar") if self._sinks[1].colour else {}
         return SshTask(
-            token=write_token(worker_env | {ENVIRONMENT["root_uri"]: plan.public.host}),
+            token=write_token(plan.remote_environment(os.environ)),
             command=list(plan.command),
             rank=slot.rank,
             local_rank=slot.local_rank,

@@ -24,8 +24,8 @@ from kvstore.network.messages import JoinAssignment, JoinHeartbeat
 from kvstore.network.tunnel.client import LinkStatus
 from kvstore.network.wire import Wire
 from kvstore.server.cli import cli
+from kvstore.server.launch.remote import gateway as gateway_module
 from kvstore.server.launch.remote import join as join_module
-from kvstore.server.launch.remote import join_server
 from kvstore.server.launch.remote.address import PublicAddress
 from kvstore.server.launch.remote.gateway import LauncherGateway
 from kvstore.server.launch.remote.join import gossip_warning, launcher_timeout
@@ -289,7 +289,7 @@ def transport(monkeypatch):
     made.receive = lambda seconds: [("peer", Wire().encode(made.arriving.pop()))] if made.arriving else []
     monkeypatch.setattr("kvstore.network.zmq.ZmqTransport", lambda *arguments, **options: made)
     monkeypatch.setattr(join_module, "ZmqTransport", lambda config: made)
-    for module in (join_module, join_server):
+    for module in (join_module, gateway_module):
         monkeypatch.setattr(module, "time", mock.Mock(monotonic=itertools.count(0, 0.25).__next__))
     return made
 
@@ -318,7 +318,7 @@ def test_a_worker_that_has_finished_succeeds_although_the_launcher_is_gone(trans
 
 def test_a_join_is_told_that_the_checkpoint_cannot_be_read(transport):
     transport.arriving.append(JoinHeartbeat(pieces=[0]))
-    join_server.JoinServer(Config(), RemoteWorkers(dead_after=10.0)).poll(closed_ranks=())
+    gateway_module.JoinServer(Config(), RemoteWorkers(dead_after=10.0)).poll(closed_ranks=())
     answer, _ = Wire().decode(transport.send.call_args.args[1])
     assert answer.code == 1 and "cannot read its checkpoint" in answer.text
 
@@ -327,5 +327,5 @@ def test_a_join_is_told_that_the_checkpoint_cannot_be_read(transport):
 def test_only_a_launcher_in_a_hurry_ends_before_a_silent_join_counts_as_lost(transport, hurries):
     remote = RemoteWorkers(dead_after=10.0)
     remote.receive("peer", JoinHeartbeat(), closed_ranks=())
-    join_server.JoinServer(Config(), remote).end(0, "", lambda: hurries, say=lambda line: None)
+    gateway_module.JoinServer(Config(), remote).end(0, "", lambda: hurries, say=lambda line: None)
     assert bool(remote.responding) == hurries

@@ -9,11 +9,11 @@ import pytest
 
 from kvstore.network.messages import Gone
 from kvstore.runtime.roster import RosterCopy
+from kvstore.server.shard.async_updates import MAX_HISTOGRAM_AGE, StalenessTracker
 from kvstore.server.shard.dense import DenseChunk
 from kvstore.server.shard.installed_optimizer import ActiveOptimizers
 from kvstore.server.shard.keys import ServerKeys
 from kvstore.server.shard.quorum import Quorum
-from kvstore.server.shard.staleness import MAX_HISTOGRAM_AGE, StalenessTracker
 from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey
 from kvstore.shared_types import OnStale, Role
 from tests.server.shard.conftest import f

@@ -1,7 +1,8 @@
-"""Waits for messages on ZeroMQ sockets, and queries only the sockets on which something has happened.
+"""Waits for events on ZeroMQ sockets: messages, and the connects, disconnects and handshakes that a monitor reports.
 
-`zmq.Poller` queries every socket twice per wait, with two system calls each. With one store call per key, that is 65
-system calls for each key, and most of a round's time.
+`Poller` queries only the sockets on which something has happened. `zmq.Poller` queries every socket twice per wait,
+with two system calls each. With one store call per key, that is 65 system calls for each key, and most of a round's
+time.
 
 A socket's descriptor becomes readable when the socket has a new event. Any use of the socket may consume that signal,
 so the descriptor can be trusted only after the socket has reported that it has no message (ZMQ_FD in
@@ -11,15 +12,44 @@ zmq_getsockopt(3)).
 from __future__ import annotations
 
 import math
+import secrets
 import select
+import struct
 import time
+from typing import Any, TypeAlias
 
 import zmq
 
-from kvstore.network.zmq_monitor import Socket
-
+Socket: TypeAlias = "zmq.Socket[bytes]"
 _EVENTS = int(zmq.EVENTS)
 _READABLE = int(zmq.POLLIN)
+
+
+def watch(socket: Socket, events: int) -> Any:
+    """Start monitoring `socket` for `events`, and return the socket on which they arrive.
+
+    Its queue is unbounded, since a full one would block ZeroMQ's thread.
+    """
+    endpoint = f"inproc://events-{secrets.token_hex(8)}"
+    socket.monitor(endpoint, events)
+    monitor = socket.context.socket(zmq.PAIR)
+    monitor.setsockopt(zmq.RCVHWM, 0)
+    monitor.setsockopt(zmq.LINGER, 0)
+    monitor.connect(endpoint)
+    return monitor
+
+
+def read_event(monitor: Any) -> tuple[int, int, str]:
+    """Receive one event from a monitor socket, and return its type, its value (such as a descriptor) and its endpoint.
+
+    This blocks until there is an event.
+
+    pyzmq's own function would import asyncio into every process.
+    """
+    # The first frame holds a 16-bit event type and a 32-bit value.
+    header, endpoint = monitor.recv_multipart()
+    event, value = struct.unpack("=hi", header)
+    return event, value, endpoint.decode()
 
 
 class Poller:

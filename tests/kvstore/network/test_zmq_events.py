@@ -7,7 +7,7 @@ import socket
 import pytest
 import zmq
 
-from kvstore.network.zmq_poller import Poller
+from kvstore.network.zmq_events import Poller
 
 
 @pytest.fixture
