@@ -49,7 +49,7 @@ from kvstore.compression.conversions import as_float32, moved_to, norm, on_host,
 from kvstore.compression.copies import LazyDifference
 from kvstore.compression.kernels.choose import kernels_for
 from kvstore.compression.kernels.threads import MAX_DEFAULT_THREADS, in_order, in_parallel
-from kvstore.compression.plugins import normalize_payload
+from kvstore.compression.plugins import is_built_in, normalize_payload
 from kvstore.compression.registry import feedback_enabled, make_codec, wire_name
 from kvstore.compression.sent_share import SentShare
 from kvstore.errors import ArrayError, CheckpointError, ConfigError, NonFiniteError
@@ -211,7 +211,6 @@ class KeyEncoder:
         self._states: dict[int, Mapping[str, Any]] = {}  # The codec's state, by the chunk's offset.
         self._states_of = ""  # The name of the codec that owns `_states`.
         self._raw_on_error = raw_on_error
-        self._has_warned = False
 
     def prepare(self, gradient: Array, params: Params, round: int = 1) -> PreparedGradient:
         """Validate a gradient and decide how to encode it. This reads the gradient once, and changes nothing.
@@ -595,12 +594,13 @@ class KeyEncoder:
         except Exception as error:
             # Uncompressed values cannot replace an increment, and a whole uncompressed key may not fit into a message.
             has_raw_form = not codec.accumulates and ctx.n <= self.chunk_elements
-            if isinstance(error, ConfigError) or not (self._raw_on_error and has_raw_form):
+
+            # A third-party codec may have added the gradient to the residual already, which would send it twice.
+            is_intact = not (prepared.feedback and isinstance(codec, FusedFeedback)) or is_built_in(codec.params)
+            if isinstance(error, ConfigError) or not (self._raw_on_error and has_raw_form and is_intact):
                 raise
-            if not self._has_warned:
-                self._has_warned = True
-                text = "key %r, rank %d: the codec %s raised %s. Chunks on which it fails are sent uncompressed"
-                log.warning(text, self.key, self.rank, codec.params.type, repr(error))
+            text = "key %r, rank %d: the codec %s raised %s, so this chunk is sent uncompressed"
+            log.info(text, self.key, self.rank, codec.params.type, repr(error))
 
         # This is outside the handler, because the traceback keeps the codec's memory alive.
         return self._raw(x, residual, ctx)

@@ -65,6 +65,7 @@ def check_job(make_job, codec, delay, failed_at):
 
 @pytest.mark.parametrize("delay", [0, 1])
 def test_a_chunk_whose_codec_raises_is_sent_uncompressed_with_its_residual(make_job, monkeypatch, caplog, delay):
+    caplog.set_level("INFO", "kvstore")
     fail_if(monkeypatch, TopK, "send", in_chunk("b", 1))
     check_job(make_job, TOP_K, delay, failed_at=[])
     assert caplog.text.count("the codec topk raised MemoryError('none is left')") == 1
