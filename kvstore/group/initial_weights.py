@@ -13,7 +13,7 @@ import msgspec
 
 from kvstore.errors import CheckpointError, MismatchError
 from kvstore.group.command import checksum, seed_arguments
-from kvstore.group.group import Group
+from kvstore.group.group import Group, SingleProcessGroup
 from kvstore.group.mismatch import RESUME_ADVICE, accepts_mismatch
 from kvstore.group.seeds import chosen_seeds
 from kvstore.group.signatures import Signature, Versions, foreign_keys, signature_of
@@ -105,10 +105,8 @@ class InitialWeights:
         """
         if not any(checksum(key) in self._saved.tensors for key in keys):
             return
-        if group is None:
-            self._compare(saved)
-        else:
-            self.adopt(group.run_on_all_ranks(lambda: self._compare(saved), "the initial weights")[0])
+        group = group or SingleProcessGroup()
+        self.adopt(group.run_on_all_ranks(lambda: self._compare(saved), "the initial weights")[0])
 
     def _compare(self, saved: Mapping[Key, Any]) -> str:
         """Compare the script's values with the job's on rank 0, and return the record if it has changed, or ''."""

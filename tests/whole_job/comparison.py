@@ -204,7 +204,7 @@ class Comparison:
             if command.epochs or int(repeats[1]) > joins * self.lag * command.per_step:
                 yield f"joiners do not explain the repeats in {line!r}"
         if alarms := re.findall(
-            r".*(?:differs between machines|may be faulty|well above its best|takes no optimizer step).*",
+            r".*(?:may be faulty|well above its best|takes no optimizer step).*",
             "".join(self.job.outputs.values()),
         ):
             yield f"a false alarm: {alarms[0]}"

@@ -5,6 +5,7 @@ This module is pure: it uses no sockets, threads or clocks.
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol, SupportsFloat
@@ -22,6 +23,8 @@ from kvstore.values.dtypes import NDArray
 from kvstore.values.magnitude import Magnitude
 from kvstore.values.progress import FIRST_LOSS
 from kvstore.values.tally import Tally
+
+log = logging.getLogger("kvstore")
 
 MARKED_EXCESS = 0.1
 """The fraction of the requested samples that a job may train in excess, beyond `EXCESS_STEPS`, without a warning."""
@@ -265,7 +268,10 @@ class JobChecks(Piggyback):
         self._loss_sum = 0.0
 
     def _compare_settings(self, trained: dict[int, _Measurements]) -> None:
-        """Queue a warning for each optimizer setting that keeps differing between this worker and another.
+        """Log a debug message for each optimizer setting that keeps differing between this worker and another.
+
+        Workers with other optimizers or schedules are refused at their first step. A later difference is ordinary: a
+        scheduler may follow a machine's own metric, or lag by the steps that its `GradScaler` has skipped.
 
         The speaker compares itself with all other workers, and they compare themselves with the speaker. Settings of
         earlier steps are then dropped.
@@ -274,11 +280,8 @@ class JobChecks(Piggyback):
             if rank == self._rank or self._speaker not in (rank, self._rank):
                 continue
             for setting, own, other in self._settings.compare(rank, row.step, row.settings):
-                self._warnings.append(
-                    f"the {setting} differs between machines: in step {row.step + 1}, worker {rank} has {other:.4g} "
-                    f"and worker {self._rank} has {own:.4g}. Unless that is intended, give them the same settings, and "
-                    "a schedule that depends only on the step"
-                )
+                text = "the %s differs between machines: in step %d, worker %d has %.4g and worker %d has %.4g"
+                log.debug(text, setting, row.step + 1, rank, other, self._rank, own)
 
         if trained:
             self._settings.forget_before(min(row.step for row in trained.values()))

@@ -41,26 +41,37 @@ def warnings_of(workers):
     return [worker.take_warnings() for worker in workers]
 
 
-def test_a_schedule_is_no_difference_although_a_straggler_skips_steps():
-    workers = run(8, lambda rank, step: (0.01 * 0.9**step, 0.9, math.nan, 0.0), strides=(3, 1, 2))
-    assert warnings_of(workers) == [[], [], []]
+@pytest.fixture
+def differences(caplog):
+    """Run eight rounds, which must give no warning, and return the debug messages."""
+
+    def of(settings, **options):
+        caplog.set_level("DEBUG", "kvstore")
+        assert not any(warnings_of(run(8, settings, **options)))
+        return caplog.messages
+
+    return of
+
+
+def test_a_schedule_is_no_difference_although_a_straggler_skips_steps(differences):
+    assert differences(lambda rank, step: (0.01 * 0.9**step, 0.9, math.nan, 0.0), strides=(3, 1, 2)) == []
 
 
 @pytest.mark.parametrize(("place", "name"), list(enumerate(["learning rate", "beta1", "beta2", "weight decay"])))
-def test_a_differing_setting_is_named_once_with_its_machine(place, name):
+def test_a_differing_setting_is_named_once_with_its_machine(differences, place, name):
     other = [value * 0.99 if index == place else value for index, value in enumerate(ADAM)]
-    [first], second, [third] = warnings_of(run(8, lambda rank, step: other if rank == 2 else ADAM))
+    first, third = differences(lambda rank, step: other if rank == 2 else ADAM)
     assert first.startswith(f"the {name} differs between machines: in step 12, worker 2 has {other[place]:.4g} and")
-    assert second == [] and f"worker 2 has {other[place]:.4g}" in third
+    assert third.endswith(f"worker 2 has {other[place]:.4g}")
 
 
-def test_a_stragglers_setting_in_a_later_group_is_compared_too():
-    workers = run(8, lambda rank, step: (*ADAM, 0.01 + rank, *ADAM[1:]), strides=(1, 3))
-    assert warnings_of(workers)[0][0].startswith("the learning rate of parameter group 1 differs")
+def test_a_stragglers_setting_in_a_later_group_is_compared_too(differences):
+    messages = differences(lambda rank, step: (*ADAM, 0.01 + rank, *ADAM[1:]), strides=(1, 3))
+    assert messages[0].startswith("the learning rate of parameter group 1 differs")
 
 
-def test_a_difference_of_one_round_is_not_named():
-    assert warnings_of(run(8, lambda rank, step: (0.5, *ADAM[1:]) if rank and step < 6 else ADAM)) == [[], [], []]
+def test_a_difference_of_one_round_is_not_named(differences):
+    assert differences(lambda rank, step: (0.5, *ADAM[1:]) if rank and step < 6 else ADAM) == []
 
 
 @pytest.mark.parametrize(("pauses", "is_named"), [((3, 9, 3), True), ((9, 9, 9), False), ((0.1, 0.5, 0.1), False)])

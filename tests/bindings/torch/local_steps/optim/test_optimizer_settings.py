@@ -86,6 +86,7 @@ def test_the_scaled_values_in_a_checkpoint_of_0_6_0_are_repaired(job, monkeypatc
 
 
 def test_the_scripts_new_rate_applies_on_all_machines_if_the_checkpoint_is_named(job, caplog):
+    caplog.set_level("DEBUG", "kvstore")
     job().parallel(lambda store: Script(store).train(10))
     for until in (22, None):
         for script in job(3, is_named=until == 22).parallel(
@@ -121,7 +122,7 @@ def test_the_scripts_new_rate_outlasts_a_scheduler_that_is_registered_last(job):
 
 def test_the_saved_rate_holds_on_a_new_machine_too(job, caplog, monkeypatch):
     monkeypatch.setenv("KVSTORE_ALLOW_MISMATCH", "1")
-    caplog.set_level("INFO", "kvstore")
+    caplog.set_level("DEBUG", "kvstore")
     job().parallel(lambda store: Script(store).train(10))
     for script in job(3).parallel(lambda store: Script(store, rate=0.03).train()):
         script.assert_settings(0.01)
@@ -131,6 +132,7 @@ def test_the_saved_rate_holds_on_a_new_machine_too(job, caplog, monkeypatch):
 
 def test_an_intended_difference_stays_and_is_named(job, caplog, monkeypatch):
     monkeypatch.setenv("KVSTORE_ALLOW_MISMATCH", "1")
+    caplog.set_level("DEBUG", "kvstore")
     for until in (14, None):
         scripts = job().parallel(lambda store, until=until: Script(store, rate=0.01 * (1 + store.rank)).train(until))
         scripts[0].assert_settings(0.01)
