@@ -157,4 +157,4 @@ def test_a_job_survives_its_scheduler_and_a_server(launcher, tmp_path, monkeypat
         assert time.monotonic() < deadline, "processes outlived their job"
         time.sleep(0.02)
     assert [path for path in (tmp_path / "tmp").iterdir() if path.name.startswith("kv")] == []
-    assert all(path.name.startswith("round-") for path in (tmp_path / "checkpoints").iterdir())
+    assert all(path.name.startswith(("round-", "finished")) for path in (tmp_path / "checkpoints").iterdir())

@@ -233,7 +233,8 @@ def test_a_long_evaluation_is_no_stall(start, monkeypatch, caplog):
     assert "checkpoint" not in caplog.text
 
 
-def test_servers_without_a_directory_fail_the_job(tmp_path):
+def test_servers_without_a_directory_fail_the_job(tmp_path, monkeypatch):
+    monkeypatch.setattr("kvstore.distributed.checkpoint.interface.AtExit", lambda close: None)  # It would fail pytest.
     with contextlib.closing(Job()) as job:
         config = read_config({}, checkpoint_dir=str(tmp_path), checkpoint_every=1, **job.serve(1, 1, {}))
         job.stores.append(kv := DistStore("dist_sync", config))
