@@ -16,6 +16,7 @@ from kvstore.bindings.torch.checkpoint.random_state import global_state, set_glo
 from kvstore.bindings.torch.checkpoint.serialize import check_version, deserialize, serialize
 from kvstore.bindings.torch.local_steps.framework_handle import FrameworkHandle
 from kvstore.config import ALLOW_MISMATCH
+from kvstore.distributed.checkpoint.failures import MAX_FAILURES
 from kvstore.errors import CheckpointError
 from kvstore.group.mismatch import accepts_mismatch
 from kvstore.values.dtypes import NDArray
@@ -26,7 +27,8 @@ VERSION = 1
 """The format version of the checkpoint's entry.
 
 The entry is {'version': 1, 'parts': by name, 'random': by process}. Each part and each random state is a result of
-`serialize`. If some state could not be saved, 'problems' lists the reasons. Without that key, the entry is whole.
+`serialize`. If some state could not be saved, 'problems' lists the reasons as strings. Without that key, the entry is
+whole. The bindings name the parts, and an object whose part is missing keeps its state.
 """
 _NAME = "of the framework"
 _SOURCE = "the framework's state in the checkpoint"
@@ -37,8 +39,9 @@ class FrameworkState:
 
     All processes of a replica make the same calls. As in the frameworks, the first process's parts serve all.
 
-    State that cannot be serialized is refused before the first step of a job with checkpoints. If that shows only
-    later, training continues, since its result does not depend on checkpoints. Such a checkpoint cannot be resumed.
+    State that cannot be serialized is refused before the first step of a job with checkpoints. A script's hook may need
+    a step or an evaluation first, so the job fails only if the entry is not whole after `MAX_FAILURES` rounds. A later
+    failure does not end the training, whose result does not depend on checkpoints. Such a checkpoint cannot be resumed.
     """
 
     def __init__(self, handle: FrameworkHandle, parts: Callable[[], Mapping[str, Any]]) -> None:
@@ -53,7 +56,9 @@ class FrameworkState:
         """This process's saved random generators, until `begin_step` restores them."""
         self._needs_check = handle.in_leader(lambda store: store.checkpoints.steps.enabled)
         """Whether the next `begin_step` has to check that the parts can be saved."""
-        self._has_warned = False
+        self._rounds = 0
+        self._problems: list[str] = []
+        """In the replica's first process, the state that the last collected entry lacks."""
 
     def register(self) -> dict[str, Any]:
         """Add the entry to periodic checkpoints, and return this replica's saved parts, or {} if it does not resume.
@@ -86,6 +91,9 @@ class FrameworkState:
             self._random = None
         if follows_round:
             self._entry.collect_again()
+            self._rounds += 1
+            if self._rounds == MAX_FAILURES:
+                self._replica.run_on_all_ranks(self._refuse_problems)
 
     def _check_parts(self) -> None:
         """Raise CheckpointError in the replica's first process if a part cannot be serialized. All of them call it."""
@@ -94,13 +102,19 @@ class FrameworkState:
         except Exception:  # A script's hook may need what only a step or an evaluation computes.
             return
 
-        if self._replica.position == 0 and (problems := _serialize_parts(parts)[1]):
-            raise CheckpointError(f"this job writes checkpoints, but they would lack {problems[0]}")
+        if self._replica.position == 0:
+            self._problems = _serialize_parts(parts)[1]
+        self._refuse_problems()
+
+    def _refuse_problems(self) -> None:
+        """Raise CheckpointError if the entry was found to lack some state."""
+        if self._problems:
+            raise CheckpointError(f"this job writes checkpoints, but they would lack {self._problems[0]}")
 
     def _collect(self) -> NDArray | None:
         """Return the serialized entry in the replica's first process, and None in the others. All of them call it.
 
-        A part that cannot be collected or serialized is left out, and recorded as a problem. The first is logged.
+        A part that cannot be collected or serialized is left out, and recorded as a problem. A new one is logged.
         """
         random_states = self._replica.all_gather_bytes(serialize(global_state()))
 
@@ -118,9 +132,9 @@ class FrameworkState:
         entry = {"version": VERSION, "parts": serialized, "random": random_states}
         if problems:
             entry["problems"] = problems
-            if not self._has_warned:
-                self._has_warned = True
+            if not self._problems:
                 log.warning("the job cannot resume from its checkpoints while they lack %s", problems[0])
+        self._problems = problems
         return serialize(entry)
 
 

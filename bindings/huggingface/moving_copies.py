@@ -34,7 +34,11 @@ def refuse_moving_copies(trainer: Any) -> None:
 
 
 def moving_references(trainer: Any) -> dict[str, nn.Module]:
-    """Return the reference and teacher models that the Trainer's callbacks move, by their name in a checkpoint."""
+    """Return the reference and teacher models that the Trainer's callbacks move, by their name in a checkpoint.
+
+    Each is a part of the versioned entry of `FrameworkState`, and holds the model's state dict. A model whose part is
+    missing, as in a checkpoint of gradkv 0.10, keeps its weights.
+    """
     references = [callback.ref_model for callback in _trl_callbacks(trainer, _REFERENCE)]
     return {f"reference model {index}": model for index, model in enumerate(references) if model is not None}
 

@@ -16,7 +16,8 @@
 | `_optimizer_step_pre_hooks`, `_optimizer_step_post_hooks` | read, reordered | hooks cannot be given a place |
 | `_schedulers` | read, if it exists | `SequentialLR` and `ChainedScheduler` do not list their parts |
 | `_wrapped_by_lr_sched` of an optimizer's `step` | read | an optimizer does not know its schedulers |
-| `ReduceLROnPlateau.__init__` | wrapped in the class | unlike other schedulers, it leaves no mark on its optimizer |
+| `__init__` of `LRScheduler` and `ReduceLROnPlateau` | wrapped in the class | that mark does not say which ones |
+| a scheduler's `_get_closed_form_lr` | called, if it exists | `get_lr` builds on the optimizer's present rate |
 | a scheduler's `_last_lr` | set in its state | its base rates have no setter |
 | gloo's `_Options`, `_devices`; `_timeout` | set | a backend without a process group takes them in no other way |
 | `_world`, `_get_sequence_number_for_group` | read, if they exist | nothing else counts collectives without a patch |
@@ -44,7 +45,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 from datetime import timedelta
 from typing import Any
-from weakref import WeakMethod, WeakSet
+from weakref import WeakKeyDictionary, WeakMethod, ref
 
 import torch
 import torch.distributed as dist
@@ -55,8 +56,8 @@ WRAPPER_PREFIX = re.compile(r"^(module\.|_orig_mod\.)+")
 """Matches the prefixes that DDP and `torch.compile` add to the names of a model's parameters."""
 LAST_RATES = "_last_lr"
 """The entry of a scheduler's state that `get_last_lr` returns."""
-_WITH_PLATEAU_SCHEDULER: WeakSet[Any] = WeakSet()
-"""The optimizers for which a `ReduceLROnPlateau` was created since `note_plateau_schedulers`."""
+_SCHEDULERS: WeakKeyDictionary[Any, list[ref[Any]]] = WeakKeyDictionary()
+"""The schedulers that were created since `note_schedulers`, by their optimizer."""
 
 # Autograd
 
@@ -219,20 +220,32 @@ def make_innermost(optimizer: Any, pre_hook: Any, post_hook: Any) -> None:
 
 def has_scheduler(optimizer: Any) -> bool:
     """Return whether a scheduler of `torch.optim` was created for this very object, as opposed to a wrapper of it."""
-    return hasattr(optimizer.step, "_wrapped_by_lr_sched") or optimizer in _WITH_PLATEAU_SCHEDULER
+    return hasattr(optimizer.step, "_wrapped_by_lr_sched") or optimizer in _SCHEDULERS
 
 
-def note_plateau_schedulers() -> None:
-    """Let `has_scheduler` see each `ReduceLROnPlateau` that this process creates from now on. Call it once."""
-    original = torch.optim.lr_scheduler.ReduceLROnPlateau.__init__
+def stepped_schedulers(optimizer: Any) -> list[Any]:
+    """Return this very object's schedulers that are alive and have taken a step, as far as they were noted."""
+    schedulers = (reference() for reference in _SCHEDULERS.get(optimizer, ()))
+    return [scheduler for scheduler in schedulers if getattr(scheduler, "last_epoch", 0) > 0]
+
+
+def note_schedulers(kind: Any) -> None:
+    """Note each scheduler of the class `kind` that this process creates from now on. Call it once for a class."""
+    original = kind.__init__
 
     @functools.wraps(original)
     def initialize(scheduler: Any, *args: Any, **kwargs: Any) -> None:
-        """Call PyTorch's constructor, and note the scheduler's optimizer."""
+        """Call PyTorch's constructor, and note the scheduler under its optimizer."""
         original(scheduler, *args, **kwargs)
-        _WITH_PLATEAU_SCHEDULER.add(scheduler.optimizer)
+        _SCHEDULERS.setdefault(scheduler.optimizer, []).append(ref(scheduler))
 
-    torch.optim.lr_scheduler.ReduceLROnPlateau.__init__ = initialize
+    kind.__init__ = initialize
+
+
+def closed_form_rates(scheduler: Any) -> list[float] | None:
+    """Return the scheduler's rates as computed from its base rates alone, or None if it has no such formula."""
+    formula = getattr(scheduler, "_get_closed_form_lr", None)
+    return None if formula is None else list(map(float, formula()))
 
 
 def inner_schedulers(scheduler: object) -> list[Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack
 from functools import cached_property, partial
@@ -13,9 +14,12 @@ import torch
 from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState
 from kvstore.bindings.torch.checkpoint.older_settings import OlderSettings
 from kvstore.bindings.torch.checkpoint.optimizer_kind import kind_of, optimizer_in
+from kvstore.bindings.torch.checkpoint.scheduler_chain import SchedulerChain
+from kvstore.bindings.torch.checkpoint.schedulers import saves_schedule
 from kvstore.bindings.torch.checkpoint.serialize import (
     deserialize,
     deserialize_into,
+    has_other_processes,
     other_optimizer,
     records_optimizer_kind,
     represented,
@@ -23,7 +27,7 @@ from kvstore.bindings.torch.checkpoint.serialize import (
 )
 from kvstore.bindings.torch.communication.store import BindingKeys
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
-from kvstore.bindings.torch.internals import has_scheduler, note_plateau_schedulers
+from kvstore.bindings.torch.internals import has_scheduler, note_schedulers, stepped_schedulers
 from kvstore.bindings.torch.model.parameters import (
     Parameters,
     Source,
@@ -37,11 +41,17 @@ from kvstore.checkpoint.memory import ReusedMemory
 from kvstore.checkpoint.registry import Entry
 from kvstore.checkpoint.steps import StepCheckpoints
 from kvstore.errors import CheckpointError, ConfigError
+from kvstore.group.mismatch import RESUME_ADVICE, accepts_mismatch
 from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.swa_utils import SWALR
 
 log = logging.getLogger("kvstore")
-note_plateau_schedulers()  # A script may create its scheduler before the binding, but usually after its imports.
+
+# A script may create its scheduler before the binding, but usually after its imports.
+note_schedulers(LRScheduler)
+note_schedulers(ReduceLROnPlateau)  # It does not call the constructor of its base class.
 
 _BINDINGS: WeakKeyDictionary[KVStore, WeakSet[Parameters]] = WeakKeyDictionary()
 """The parameters of each store's bindings. A tensor that one binding trains and saves may be frozen to another."""
@@ -49,7 +59,11 @@ _REGISTRIES: WeakKeyDictionary[KVStore, WeakSet[RegisteredState]] = WeakKeyDicti
 """The registries of each store's bindings. A script may register one binding's scheduler with another."""
 
 _BUFFERS = "the model's buffers"
-"""The name of the entry of `add_buffers`, in checkpoints and in messages."""
+"""The name of the entry of `add_buffers`, in checkpoints and in messages.
+
+The entry is the state of a `NamedTensors`, in the versioned format of `serialize`. Without it, the buffers keep their
+values.
+"""
 
 
 class _ModelBuffers(NamedTuple):
@@ -100,6 +114,13 @@ class RegisteredState:
 
         None marks an optimizer whose entry was skipped, because it belongs to another kind of optimizer.
         """
+        self._resumed_given: dict[str, NDArray] | None = {}
+        """The saved states that `given` objects have claimed, by name. None after `note_first_step`."""
+        self._chains: dict[Any, SchedulerChain] = {}
+        """The replicated schedulers of a resumed job, by optimizer. `LocalSteps` has chains of its own."""
+        self._checked_schedulers: WeakKeyDictionary[Any, list[int]] = WeakKeyDictionary()
+        """For each optimizer that has passed `check_schedulers`, the `id` of each scheduler that had stepped."""
+        self._has_framework_state = False
 
         # With replicated state no server holds the weights, so checkpoints need them from the workers.
         if replicated:
@@ -146,10 +167,17 @@ class RegisteredState:
                     self.drop_given(_BUFFERS)
                     periodic = self._model_buffers.after_step
 
+            if self._replicated and self._checkpoints.resuming and is_schedule(stateful):
+                chain = self._chains.setdefault(stateful.optimizer, SchedulerChain(stateful.optimizer))
+                chain.add(stateful, is_resumed=True)
+
             name = str(len(self.objects))
             self.objects.append(stateful)
             self._entries.append(entry := self._new_entry(stateful, label, self._replicated, periodic))
             self._register(name, stateful, entry)
+            self._include_in_pending(name)
+            for chain in self._chains.values():
+                chain.keep_lengths()
 
     def add_given(self, name: str, stateful: Any, periodic: Any = None) -> bool:
         """Register an object that was passed to the binding itself, and return whether saved state was loaded into it.
@@ -157,6 +185,9 @@ class RegisteredState:
         It replaces any earlier object of this `name`, and is held weakly unless it is replicated. It does not shift the
         order of the script's `objects`. A checkpoint may lack it, as those of earlier releases do, and it then keeps
         its state. Periodic checkpoints save the object `periodic` in its place, if there is one.
+
+        Before the first step of a resumed job, a replacement gets the saved state too. The script then repeats a
+        replacement that preceded the checkpoint.
         """
         self.drop_given(name)
         optimizer = optimizer_in(represented(stateful))
@@ -168,7 +199,17 @@ class RegisteredState:
 
         self.given[name] = stateful
         self._given_entries[stateful] = entry
-        return self._register(name, stateful, entry)
+        is_loaded = self._register(name, stateful, entry)
+        self._include_in_pending(name)
+        return is_loaded
+
+    def _include_in_pending(self, name: str) -> None:
+        """Add an entry that is registered during training to the periodic checkpoint of the last step, if there is one.
+
+        A job that resumes from that checkpoint registers the object before its first step, and expects its state.
+        """
+        if self._resumed_given is None:
+            self._checkpoints.steps.copy_again([self._entry_name(name)])
 
     def drop_given(self, name: str) -> None:
         """Stop saving the object that `add_given` has registered under `name`, if there is one."""
@@ -191,24 +232,58 @@ class RegisteredState:
     def check_schedulers(self, optimizers: Iterable[Any]) -> None:
         """Raise ConfigError if periodic checkpoints would lack a learning-rate scheduler of one of the `optimizers`.
 
-        Call it in the first step. It does not communicate. A scheduler counts as saved if any binding of the store has
-        registered it, or an object whose state contains a scheduler's. Rates that the script sets itself are accepted,
-        since it can compute them from the step count.
+        Call it in the first step, and again in later ones, since a script may create a scheduler at any time. It does
+        not communicate. A scheduler counts as saved if any binding of the store has registered it, or an object whose
+        state contains a scheduler's. Rates that the script sets itself are accepted, since it can compute them from the
+        step count.
         """
-        if not self._checkpoints.periodic:
-            return
-
-        registries = list(_REGISTRIES[self._store])
-        saved = [represented(item) for registry in registries for item in (*registry.objects, *registry.given.values())]
-        for optimizer in optimizers:
+        for optimizer in optimizers if self._checkpoints.periodic else ():
             inner = optimizer_in(optimizer) or optimizer
+            stepped = stepped_schedulers(optimizer) + stepped_schedulers(inner)
             is_scheduled = has_scheduler(optimizer) or has_scheduler(inner)
-            if is_scheduled and not any(_saves_schedule(stateful, optimizer) for stateful in saved):
+            if not is_scheduled or self._checked_schedulers.get(optimizer) == list(map(id, stepped)):
+                continue
+
+            registries = list(_REGISTRIES[self._store])
+            saved = [represented(item) for one in registries for item in (*one.objects, *one.given.values())]
+            if self._has_framework_state:  # Lightning's weight averaging saves the scheduler that it creates.
+                saved += [scheduler for scheduler in stepped if isinstance(scheduler, SWALR)]
+            if not saves_schedule([item for item in saved if not isinstance(item, NamedTensors)], optimizer, stepped):
                 raise ConfigError(
                     f"the {type(inner).__name__} optimizer has a learning-rate scheduler that this job's checkpoints "
-                    "would lack, so a resumed job would restart the schedule: call register_state(scheduler) before "
-                    "the first step"
+                    "would lack, so a resumed job would restart the schedule: call register_state(scheduler) as soon "
+                    "as it is created"
                 )
+            self._checked_schedulers[optimizer] = list(map(id, stepped))
+
+    def note_first_step(self, lacks_optimizer: bool) -> None:
+        """Record that training has begun, so that a checkpoint need not have the objects that are added later.
+
+        `lacks_optimizer` says that the job has resumed, but none of the script's optimizers has loaded state. That
+        raises CheckpointError if the checkpoint has the state of another one, unless the user accepts the loss.
+        """
+        self._resumed_given = None
+        if not lacks_optimizer or self._store.replaces:
+            return
+
+        of_objects = re.compile(re.escape(self._entry_name("")) + r"(\d+|optimizer .*)")
+        unclaimed = self._checkpoints.registry.unclaimed
+        if any(of_objects.fullmatch(name) and records_optimizer_kind(data) for name, data in unclaimed.items()):
+            self._refuse_unless_accepted(
+                "the checkpoint has the state of an optimizer that this script has not created or not registered, and "
+                "none for the one that it trains with. Set up the optimizer as the script did at the checkpoint's step"
+            )
+        log.warning("this worker's optimizer starts without state, because the job's checkpoint has none for it")
+
+    def _refuse_unless_accepted(self, problem: str) -> None:
+        """Raise CheckpointError because a resumed job would lose saved state, unless the user has accepted that.
+
+        A worker without a file of its own is exempt: its state is lost whatever the script does.
+        """
+        checkpoints = self._checkpoints
+        has_file = self._replicated or not checkpoints.resumes_without_file
+        if checkpoints.resuming and has_file and not (checkpoints.is_named or accepts_mismatch()):
+            raise CheckpointError(f"worker {self._store.rank} cannot resume: {problem}{RESUME_ADVICE}")
 
     def add_per_rank(self, name: str, stateful: Any) -> None:
         """Register an object whose state differs between ranks, and load its saved state if there is any.
@@ -329,6 +404,10 @@ class RegisteredState:
         data = self._checkpoints.register(name, entry)
         if entry.replicated and (store.joined_at or self._checkpoints.resuming):
             data = store.group.broadcast_bytes(data, "registered state")
+        elif entry.is_optional and self._resumed_given is not None:
+            data = self._resumed_given.get(name) if data is None else data
+            if data is not None:
+                self._resumed_given[name] = data
 
         # The object's state must not overwrite the buffers that a frozen entry has loaded.
         with ExitStack() as stack:
@@ -338,10 +417,12 @@ class RegisteredState:
             if data is not None:
                 source = f"the checkpoint of round {store.joined_at}" if store.joined_at else "the loaded checkpoint"
                 return self._load(stateful, data, entry.label, source)
-            if self._checkpoints.lacks_own_checkpoint:
+            if self._checkpoints.lacks_own_checkpoint and self._resumed_given is not None:
                 return self._restore_replacement(stateful, name, entry)
 
-        if store.joined_at and not entry.is_optional:
+        is_starting = self._resumed_given is not None and store.round == store.joined_at
+        if store.joined_at and is_starting and not entry.is_optional:
+            self._refuse_unless_accepted(f"the script registers {entry.label}, but the checkpoint has no state of it")
             text = "worker %d resumes at round %d without the state of %s, which is not in its checkpoint"
             log.warning(text, store.rank, store.joined_at, entry.label)
         return False
@@ -359,23 +440,24 @@ class RegisteredState:
         unwrapped = represented(stateful)
 
         # For a scheduler, `optimizer` is the one that it schedules.
-        optimizer = optimizer_in(
-            unwrapped.optimizer if isinstance(unwrapped, torch.optim.lr_scheduler.LRScheduler) else unwrapped
-        )
+        optimizer = optimizer_in(unwrapped.optimizer if isinstance(unwrapped, LRScheduler) else unwrapped)
         if optimizer is not None and self._loaded_groups.get(optimizer, ()) is None:
             return False  # A scheduler's state would bring back the old optimizer's settings.
         if optimizer is not None and (saved_kind := other_optimizer(stateful, data)):
-            is_automatic = self._checkpoints.resuming and not self._checkpoints.is_named
-            if is_automatic and not self._checkpoints.lacks_own_checkpoint:
-                raise CheckpointError(
-                    f"worker {self._store.rank} has the optimizer {kind_of(optimizer)}, but {source} contains the "
-                    f"state of {saved_kind}. Use that optimizer, or name the checkpoint with --resume to continue "
-                    "without its state and schedule"
-                )
+            self._refuse_unless_accepted(
+                f"it has the optimizer {kind_of(optimizer)}, but {source} contains the state of {saved_kind}"
+            )
             self._loaded_groups[optimizer] = None
             text = "worker %d has the optimizer %s, which starts without state: %s contains the state of %s"
             log.info(text, self._store.rank, kind_of(optimizer), source, saved_kind)
             return False
+
+        # The machines of an elastic job come and go, so a rank may well belong to one of another size now.
+        if not self._checkpoints.elastic and has_other_processes(stateful, data):
+            self._refuse_unless_accepted(
+                f"each process has its own state of {label}, and {source} is from a machine with another number of "
+                "processes. Launch as many as before"
+            )
 
         deserialize_into(stateful, data, f"the entry for {label} in {source}")
         if optimizer is None:
@@ -412,6 +494,7 @@ class RegisteredState:
         Return the bytes that this rank has saved earlier, or None. They come from the checkpoint that was read, or for
         a replacement or joiner, from the latest file of its own rank.
         """
+        self._has_framework_state = True
         self._entries.append(_BindingEntry(name, False, lambda: None))
         if self._checkpoints.periodic:
             self._entries[-1].serialize_periodic = state
@@ -528,14 +611,7 @@ def is_shareable(stateful: Any) -> bool:
 
     That holds for tensors, modules, optimizers and schedulers. Any other object may describe one process's data.
     """
-    return isinstance(
-        stateful, NamedTensors | torch.nn.Module | torch.optim.Optimizer | torch.optim.lr_scheduler.LRScheduler
-    )
-
-
-def is_scheduler(stateful: Any) -> bool:
-    """Return whether the object has `get_last_lr`, as learning-rate schedulers and their wrappers do."""
-    return hasattr(stateful, "get_last_lr")
+    return isinstance(stateful, NamedTensors | torch.nn.Module | torch.optim.Optimizer | LRScheduler)
 
 
 def is_schedule(stateful: Any) -> bool:
@@ -544,26 +620,10 @@ def is_schedule(stateful: Any) -> bool:
     That is any `LRScheduler` with a `last_epoch`, except for `ReduceLROnPlateau`.
     """
     return (
-        isinstance(stateful, torch.optim.lr_scheduler.LRScheduler)
-        and not isinstance(stateful, torch.optim.lr_scheduler.ReduceLROnPlateau)
+        isinstance(stateful, LRScheduler)
+        and not isinstance(stateful, ReduceLROnPlateau)
         and hasattr(stateful, "last_epoch")
     )
-
-
-def _saves_schedule(stateful: Any, optimizer: Any) -> bool:
-    """Return whether the state of a registered object includes a scheduler of `optimizer`, as far as one can tell."""
-    if isinstance(stateful, torch.optim.lr_scheduler.LRScheduler):
-        return optimizer_in(stateful.optimizer) is optimizer_in(optimizer)
-    if isinstance(stateful, NamedTensors | torch.nn.Module) or hasattr(stateful, "param_groups"):
-        return False
-    return is_scheduler(stateful) or _has_scheduler_state(stateful.state_dict())
-
-
-def _has_scheduler_state(state: Any) -> bool:
-    """Return whether `state` is or contains a scheduler's state dict, which is recognized by its `last_epoch`."""
-    if isinstance(state, Mapping):
-        return "last_epoch" in state or any(map(_has_scheduler_state, state.values()))
-    return isinstance(state, list | tuple) and any(map(_has_scheduler_state, state))
 
 
 def persistent_buffers(module: Source) -> dict[str, torch.Tensor]:

@@ -8,7 +8,7 @@ import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from kvstore.bindings.torch.internals import LAST_RATES, with_inner_states
+from kvstore.bindings.torch.internals import LAST_RATES, closed_form_rates, with_inner_states
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -44,10 +44,11 @@ class SchedulerChain:
         self._has_other_lengths = False
         """Whether a checkpoint has had other step counts than the script."""
 
-    def add(self, scheduler: Any) -> None:
+    def add(self, scheduler: Any, is_resumed: bool = False) -> None:
         """Append `scheduler`, and save its current state as the earliest one that it can return to.
 
-        Call this before the scheduler loads a checkpoint.
+        Call this before the scheduler loads a checkpoint. `is_resumed` says that the optimizer may have loaded one
+        before the scheduler was created.
         """
         self._schedulers.append(scheduler)
         self._latest = None
@@ -56,6 +57,13 @@ class SchedulerChain:
             rates = LRScheduler.get_last_lr(scheduler)  # A subclass may return something else.
         except AttributeError:  # It has a `step` of its own, which does not record the rates.
             rates = None
+
+        # A recursive scheduler has then started from the checkpoint's rate, instead of the one before its first step.
+        if is_resumed and scheduler.last_epoch == 0 and (exact_rates := closed_form_rates(scheduler)):
+            rates = exact_rates
+            if earlier_rates := self._initial.learning_rates:
+                factors = [rate / base if base else 1 for rate, base in zip(rates, scheduler.base_lrs, strict=True)]
+                rates = [rate * factor for rate, factor in zip(earlier_rates, factors, strict=False)]
 
         # Extend the initial snapshot by this scheduler.
         self._initial = _State(

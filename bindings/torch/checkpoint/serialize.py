@@ -218,6 +218,19 @@ def other_optimizer(stateful: Any, data: NDArray) -> str | None:
     return "another optimizer" if is_other else None
 
 
+def has_other_processes(stateful: Any, data: NDArray) -> bool:
+    """Return whether `data` has the per-process states of another number of processes than `stateful` represents.
+
+    Unreadable data gives False.
+    """
+    try:
+        plain = json.loads(_header(data)["__metadata__"]["plain"])
+        saved = len(plain["state"]["processes"]) if plain["name"] == "PerProcess" else 1
+    except (ValueError, KeyError, TypeError):
+        return False  # Loading the data will report what is wrong.
+    return saved not in (0, stateful.processes if hasattr(stateful, "stands_for") else 1)
+
+
 def records_optimizer_kind(data: NDArray) -> bool:
     """Return whether valid serialized state records its optimizer's kind, which gradkv 0.6.0 and earlier did not."""
     return "optimizer" in _header(data)["__metadata__"]

@@ -64,6 +64,8 @@ class Hyperparameters:
         self._in_steps: dict[str, Any] = {}
         """The settings that are measured in steps, which are compared only between machines of the same `size`."""
         self._optimizers: WeakSet[Optimizer] = WeakSet()
+        self._optimizer_count = 0
+        """It includes freed optimizers, whose numbers a later one must not take."""
         self._schedulers: WeakSet[LRScheduler] = WeakSet()
 
     def add(self, stateful_objects: Iterable[Any]) -> None:
@@ -99,7 +101,8 @@ class Hyperparameters:
             return
 
         # Only the second and later optimizers and groups are numbered in the settings' names.
-        prefix = f"optimizer {len(self._optimizers)}: " if self._optimizers else ""
+        prefix = f"optimizer {self._optimizer_count}: " if self._optimizer_count else ""
+        self._optimizer_count += 1
         self._optimizers.add(optimizer)
         self._settings[f"{prefix}class"] = type(optimizer).__name__
         self._settings[f"{prefix}kind"] = kind_of(optimizer) if "." in kind_of(optimizer) else None

@@ -41,6 +41,7 @@ from kvstore.bindings.torch.local_steps.data.start import compare_data, job_batc
 from kvstore.bindings.torch.local_steps.framework_handle import FrameworkHandle
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.loads import Loaded, LoadFinisher
+from kvstore.bindings.torch.local_steps.optim.adoption import OptimizerAdoption
 from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.optim.round_check import RoundCheck
 from kvstore.bindings.torch.local_steps.replica.exclusion import check_left_alone, parameters_of
@@ -308,7 +309,8 @@ class LocalSteps(FixedSettings):
             layout, self._link, self._parameters, self._steps, self.group_spans_replicas
         )
         of_export = self._final_model.weights, self._final_model
-        of_optimizers = self._optimizers, self._steps.inner_scaling, self._steps.schedules
+        self._adoption = OptimizerAdoption(self._parameters, self._optimizers, self._adopt)
+        of_optimizers = self._adoption, self._optimizers, self._steps.inner_scaling, self._steps.schedules
         closing = LocalStepsCloser(
             layout, self._link.worker, [*of_export, self._link, *of_optimizers, self._wrapper_check]
         )
@@ -446,7 +448,8 @@ class LocalSteps(FixedSettings):
     def add_optimizer(self, *optimizers: Optimizer) -> None:
         """Add inner optimizers that were created after this object, and include them in checkpoints.
 
-        Every process of the replica calls it. In a resumed job, it also loads their state.
+        Every process of the replica calls it. In a resumed job, it also loads their state. An optimizer that steps the
+        model's shared parameters without this call is added just before that step, except directly after `finish`.
 
         Args:
             *optimizers: The new optimizers, before their first step.
@@ -462,6 +465,11 @@ class LocalSteps(FixedSettings):
         self._steps.settings.add(optimizers)
         self._steps.scale_optimizers()
         self._save_optimizers(optimizers)
+
+    def _adopt(self, optimizer: Optimizer) -> None:
+        """Add an optimizer that is about to step the model, unless the script may be using the final model alone."""
+        if not self._final_model.is_finished:
+            self.add_optimizer(optimizer)
 
     def _save_optimizers(self, optimizers: Iterable[Optimizer]) -> None:
         """Include the optimizers in checkpoints unless they are there already, and load their state from the job's."""
@@ -696,7 +704,8 @@ class LocalSteps(FixedSettings):
             )
         if self.num_slots > 1:
             self._rank_allocation.refuse()
-        if self._auto_resume and not self._steps.has_stepped:
+        is_check_due = self._link.status.syncs_next or not self._steps.has_stepped
+        if is_check_due and self._auto_resume and self._link.has_periodic_checkpoints:
             optimizers = [*self._optimizers.given, *self._checkpoints.given.values(), *self._checkpoints.registered]
             scheduled = [optimizer for optimizer in optimizers if isinstance(optimizer, Optimizer)]
             self._link.run(lambda worker: worker.checkpoints.registered.check_schedulers(scheduled))

@@ -221,9 +221,11 @@ class ReplicaSteps:
             if worker is not None:
                 self._check_finished_job(worker)
                 worker.description.compare(Subject.OPTIMIZER, self._describe_optimizer())
+                has_state = self._checkpoints.has_loaded_given or self.has_registered_optimizer
+                lacks_optimizer = self.just_resumed and bool(self._checkpoints.given) and not has_state
+                worker.checkpoints.registered.note_first_step(lacks_optimizer)
                 if self.just_resumed:
-                    lacks_state = self._checkpoints.given and not self._checkpoints.has_loaded_given
-                    worker.before_resumed_step(lacks_optimizer=bool(lacks_state) and not self.has_registered_optimizer)
+                    worker.before_resumed_step()
                 worker.own_data.at_first_step(
                     self._optimizers.given, self._layout.replica.size, self.samples is not None
                 )

@@ -206,6 +206,15 @@ def test_all_state_equals_that_of_an_undisturbed_run(make_job, tmp_path, train, 
     assert "cannot resume" not in caplog.text and "differs" not in caplog.text
 
 
+def test_a_job_whose_state_can_never_be_collected_fails(make_job, tmp_path, monkeypatch):
+    monkeypatch.setattr(Counter, "state_dict", lambda self: 1 / 0)
+    (store,) = make_job(checkpoint_dir=str(tmp_path), checkpoint_every=1).stores
+    net = Net(store, None)
+    with pytest.raises(CheckpointError, match=r"would lack the framework's state, .* ZeroDivisionError"):
+        under_accelerate(net, store, tmp_path / "out")
+    assert net.batches in (12, 13)  # three rounds
+
+
 def test_state_that_cannot_be_saved_is_refused_only_in_a_job_with_checkpoints(make_job, tmp_path):
     (store,) = make_job(checkpoint_dir=str(tmp_path), checkpoint_every=1).stores
     net = Net(store, None)

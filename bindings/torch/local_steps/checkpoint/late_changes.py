@@ -9,7 +9,8 @@ from __future__ import annotations
 import contextlib
 
 from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState
-from kvstore.bindings.torch.checkpoint.registered import RegisteredState, is_scheduler
+from kvstore.bindings.torch.checkpoint.registered import RegisteredState
+from kvstore.bindings.torch.checkpoint.schedulers import is_scheduler
 from kvstore.bindings.torch.checkpoint.serialize import represented, serialize
 from kvstore.bindings.torch.edits import checksums
 from kvstore.bindings.torch.edits.hooks import StepHooks, StepObserver

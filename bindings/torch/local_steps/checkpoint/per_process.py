@@ -93,6 +93,7 @@ class PerProcess:
         """
         self.stands_for = stored_name(stateful)
         self.own = stateful
+        self.processes = replica.size
         self._replica = replica
         self._requests = requests
         self._sharded = sharded

@@ -294,6 +294,7 @@ class CheckpointReader(_Participant):
     _outer_file: Path
     """`_own_file` and `_outer_file` are the versions that `_choose_files` has chosen."""
     _chosen_save: str | None
+    _is_strict: bool
     _metadata: Metadata
     """The metadata of replica 0's worker. It has no outer summary if that worker has read another replica's file."""
     _fallback_reason = ""
@@ -332,6 +333,7 @@ class CheckpointReader(_Participant):
         checkpoint. Unless `strict`, they also do so if a replica's file cannot be read.
         """
         self._directory = directory
+        self._is_strict = strict
         self._choose_files(strict)
 
         # Replica 0's workers read the metadata, and pass it to the other workers and from there to all processes.
@@ -603,10 +605,13 @@ class CheckpointReader(_Participant):
                 deserialize_into(states, state, source)
 
     def _restore_excluded(self) -> None:
-        """Load this process's excluded tensors, or warn if it has some and the file has none."""
+        """Load this process's excluded tensors, and warn if the checkpoint has none for it, as for a new rank."""
         file = self._own_file
-        if EXCLUDED in self._own.registered:
-            state = self._own.registered.pop(EXCLUDED)
+        state = self._own.registered.pop(EXCLUDED, None)
+        if state is None and self._fallback_reason and self._parameters.excluded:
+            state = self._read_excluded()
+
+        if state is not None:
             deserialize_into(ExcludedState(self._parameters), state, f"the excluded parameters in {file}")
         elif self._parameters.excluded:
             log.warning(
@@ -615,6 +620,25 @@ class CheckpointReader(_Participant):
                 next(iter(self._parameters.excluded)),
                 file,
             )
+
+    def _read_excluded(self) -> NDArray | None:
+        """Return the excluded tensors in this process's own file, for which replica 0's state is no substitute.
+
+        Raises `CheckpointError` if the load is strict, and would lose the values of a rank that the checkpoint had.
+        """
+        try:
+            checkpoint = self._read_file(self._own_file)
+            if metadata_of(checkpoint, self._own_file).replica_size == self._replica.size:
+                return checkpoint.registered.get(EXCLUDED)
+            problem = f"{self._own_file} is from a replica with another number of processes"
+        except CheckpointError as error:
+            problem = str(error)
+
+        is_trained = any(tensor.requires_grad for tensor in self._parameters.excluded.values())
+        if self._is_strict and is_trained and self._layout.index < self._metadata.replicas:
+            remedy = "With strict=False, they keep their current values"
+            raise CheckpointError(f"the excluded parameters cannot be loaded: {problem}. {remedy}")
+        return None
 
     def _restore_worker(self, worker: LocalStepsWorker) -> None:
         """Load the servers' state from the outer file, and then the worker's weights and step count.

@@ -5,21 +5,15 @@ Nothing here communicates, because it runs in the optimizers' hooks. `EditObserv
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 
 from kvstore.bindings.torch.edits import EditDetector, FrozenEdits
 from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
 from kvstore.bindings.torch.model.parameters import Parameters
-from kvstore.wording import remedy, setting
 from torch.optim import Optimizer
 
-log = logging.getLogger("kvstore")
-
 UNOBSERVED_FROM = 3
-"""The number of `LocalSteps.step` calls without a given optimizer's step from which another may be training."""
-WARN_FROM = 30
-"""The number of such calls that causes a warning. A GradScaler skips fewer steps while it searches for its scale."""
+"""The number of `LocalSteps.step` calls without an optimizer's step from which the script seems to use none."""
 
 
 class ProcessEdits:
@@ -54,7 +48,6 @@ class ProcessEdits:
 
         # The counter holds the calls of `LocalSteps.step` since an observed optimizer last stepped this model.
         self._steps_since_optimizer = 0
-        self._warns_of_unobserved = enabled
         optimizers.observe(self)
 
     def before_step(self, optimizer: Optimizer) -> None:
@@ -73,17 +66,16 @@ class ProcessEdits:
         self._edits.after_step(optimizer)
 
     def count_local_step(self) -> None:
-        """Count a call of `LocalSteps.step`, and warn if no known optimizer steps."""
+        """Count a call of `LocalSteps.step`."""
         self._steps_since_optimizer += 1
-        self._warn_of_unobserved_optimizer()
 
     def detect(self) -> None:
         """Report weights that were loaded or reinitialized since the last optimizer step.
 
-        This does nothing if an unobserved optimizer seems to be training, or Schedule-Free is in evaluation mode.
+        This does nothing if the script seems to train without an optimizer, or Schedule-Free is in evaluation mode.
         """
         if self._steps_since_optimizer >= UNOBSERVED_FROM:
-            return  # Another optimizer's progress would look like an edit, and rank 0's would replace the mean.
+            return  # Its progress would look like an edit, and rank 0's would replace the mean.
         if self._optimizers.copies.awaits_train_mode:
             return  # The weights that Schedule-Free has swapped in for an evaluation would look like an edit too.
         self._edits.detect(self._edits.optimized())
@@ -124,21 +116,3 @@ class ProcessEdits:
         updated = self._edits.take()
         if updated:
             self._report(updated)
-
-    def _warn_of_unobserved_optimizer(self) -> None:
-        """Warn once if none of the given optimizers has stepped the model in `WARN_FROM` steps."""
-        if self._steps_since_optimizer < WARN_FROM or not self._warns_of_unobserved:
-            return
-
-        self._warns_of_unobserved = False
-        advice = remedy(
-            script="Call local.add_optimizer(optimizer) for a new optimizer. For a loop that has none, pass",
-            command="If the command loads no weights during training, pass",
-        )
-        log.warning(
-            "no optimizer that LocalSteps was given has updated the model in the last %d steps, so loaded weights may "
-            "go unnoticed. %s %s",
-            self._steps_since_optimizer,
-            advice,
-            setting("detect_edits", False),
-        )

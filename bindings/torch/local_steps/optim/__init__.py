@@ -6,6 +6,7 @@
 | `inner_scaling` | applies the factors of `auto_scale` within their steps |
 | `optimizer_settings` | gives all workers the learning rate and other settings of a checkpoint |
 | `round_check` | stops a job whose optimizer undoes its rounds |
-| `schedules`, `scheduler_chain` | keep the learning-rate schedulers at the job's step; set them to a position |
+| `schedules` | keeps the learning-rate schedulers at the job's step |
+| `adoption` | adds an optimizer that steps the model without having been given |
 | `schedule_reports` | their positions on each worker, which the rounds carry |
 """

@@ -299,7 +299,7 @@ class Schedules(StepObserver):
             chain = next((chain for chain in chains if chain.optimizer is scheduler.optimizer), None)
             if chain is None:
                 chain = SchedulerChain(scheduler.optimizer)
-            chain.add(scheduler)
+            chain.add(scheduler, is_resumed=self._link.steps > 0 and not self._has_stepped)
             self._entries[scheduler] = _Entry(scheduler, chain)
 
             # A script's own optimizer class has no hooks, so the binding calls `before_update` instead.

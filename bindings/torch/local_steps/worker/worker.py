@@ -153,15 +153,10 @@ class LocalStepsWorker:
         loaded.clear()
         return written
 
-    def before_resumed_step(self, lacks_optimizer: bool) -> None:
-        """Prepare the first step of a resumed job: mark all trained tensors for a broadcast to the followers.
-
-        `lacks_optimizer` says that the checkpoint had no optimizer state, which a worker that began the job warns of.
-        """
+    def before_resumed_step(self) -> None:
+        """Prepare the first step of a resumed job: mark all trained tensors for a broadcast to the followers."""
         # The followers' script may have loaded its initial weights again, over those of the resumed job.
         self._written.update(self._parameters.tensors)
-        if lacks_optimizer and not self.kvstore.replaces:
-            log.warning("this worker's optimizer starts without state, because the job's checkpoint has none for it")
 
     def step(self) -> bool:
         """Count one local step, run the rounds that are due, and return whether the trained parameters were written.

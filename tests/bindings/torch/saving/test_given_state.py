@@ -26,7 +26,7 @@ def network():
 def test_buffers_and_a_computed_rate_resume_exactly_without_register_state(make_job, tmp_path, workers):
     def train(store):
         model = network()
-        optimizer = DistributedOptimizer(torch.optim.Adam(model.parameters(), 0.1), model.named_parameters(), store)
+        optimizer = DistributedOptimizer(torch.optim.Adam(model.parameters(), 0.1), model, store)
         (group,) = optimizer.param_groups
         group["initial_lr"] = 0.1
         first_round = store.round

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import kvstore
-from kvstore.checkpoint.periodic import latest_whole, resume_text
+from kvstore.checkpoint.periodic import latest_whole, named, resume_text
 from tests.kvstore.conftest import NO_WAITS, wait_for_snapshot
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -84,7 +84,7 @@ def test_the_model_is_a_part_of_the_snapshot_and_reaches_new_ranks(
 ) -> None:
     make_job(checkpoint_dir=str(tmp_path), checkpoint_every=3).parallel(partial(train, has_schedule=False))
     latest_whole(tmp_path).part(1).unlink()
-    first, second = make_job(2, resume=resume_text(latest_whole(tmp_path))).parallel(train)
+    first, second = make_job(2, resume=named(resume_text(latest_whole(tmp_path)))).parallel(train)
     assert first == second and first[0] == 3
     assert "worker 0 resumes at round 3 without the state of LambdaLR" in caplog.text
 

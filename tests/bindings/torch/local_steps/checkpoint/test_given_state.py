@@ -1,5 +1,6 @@
 """Checkpoints have the optimizers and buffers that `LocalSteps` was given, and an unsaved scheduler is refused."""
 
+import copy
 from pathlib import Path
 
 import pytest
@@ -24,8 +25,10 @@ class Run:
         self.net = torch.nn.Sequential(torch.nn.BatchNorm1d(4), torch.nn.Linear(4, 1))
         for weight in self.net.parameters():
             weight.data.fill_(0.5)
-        self.optimizers = first, second = [torch.optim.Adam(layer.parameters(), 0.1) for layer in self.net]
-        given = {"added": first, "not given": ()}.get(way, self.optimizers)
+        # Optimizers of other tensors leave a checkpoint without their state, as gradkv 0.10 wrote it.
+        trained = copy.deepcopy(self.net) if way == "unsaved" else self.net
+        self.optimizers = first, second = [torch.optim.Adam(layer.parameters(), 0.1) for layer in trained]
+        given = {"added": first, "not given": (), "unsaved": ()}.get(way, self.optimizers)
         self.local = LocalSteps(self.net, 2, store, optimizer=given, **settings)
         if way == "added":
             self.local.add_optimizer(second)
@@ -56,6 +59,7 @@ class Run:
         ("nothing", {}),
         ("nothing", {"sync_frozen": False}),
         ("added", {}),
+        ("not given", {}),
         ("scheduler", {}),
         ("scheduler and optimizer", {}),
     ],
@@ -110,12 +114,12 @@ def test_files_without_the_optimizers_load(make_job, tmp_path, workers):
         run.local.load_checkpoint(tmp_path)
         return run.local.steps, len(run.optimizers[0].state)
 
-    make_job().parallel(lambda store: Run(store, "not given").train(3).local.save_checkpoint(tmp_path))
+    make_job().parallel(lambda store: Run(store, "unsaved").train(3).local.save_checkpoint(tmp_path))
     assert make_job(workers).parallel(load) == [(3, 0)] * workers
 
 
 def test_a_periodic_checkpoint_without_the_optimizers_resumes_with_a_warning(make_job, tmp_path, caplog):
-    make_job(checkpoint_dir=str(tmp_path), checkpoint_every=3).parallel(lambda store: Run(store, "not given").train(9))
+    make_job(checkpoint_dir=str(tmp_path), checkpoint_every=3).parallel(lambda store: Run(store, "unsaved").train(9))
     job = make_job(resume=named(resume_text(latest_whole(tmp_path))))
     assert job.parallel(lambda store: Run(store).train(9).local.stats()["rounds"]) == [4]
     assert caplog.text.count("optimizer starts without state") == 1

@@ -141,26 +141,31 @@ def test_a_replaced_optimizer_is_freed():
 
 
 @pytest.mark.costly
-def test_an_optimizer_that_was_not_given_still_trains_and_gets_a_warning(make_job, caplog):
+def test_an_optimizer_that_was_not_given_is_scaled_like_an_added_one(make_job, caplog):
     def train(store, is_given):
-        run = start(store, compression_params=None).train(4, own_data=True)
-        run.optimizer = torch.optim.SGD(run.net.parameters(), RATE)
+        run = Run()
+        run.rank = store.rank
+        run.optimizer = torch.optim.Adam(run.net.parameters(), RATE)
+        run.local = LocalSteps(run.net, 4, store, None, optimizer=run.optimizer, auto_scale=True)
+        run.train(4, own_data=True).optimizer = torch.optim.Adam(run.net.parameters(), RATE)
         if is_given:
             run.local.add_optimizer(run.optimizer)
-        return run.train(36, own_data=True).weights()
+        assert run.train(8, own_data=True).local.scaling.lr_factor > 1
+        return run.weights()
 
     expected = make_job(2, 1, timings=NO_WAITS).parallel(lambda store: train(store, True))
-    assert warnings_in(caplog) == []
     assert_same(make_job(2, 1, timings=NO_WAITS).parallel(lambda store: train(store, False)), expected)
-    assert ["Call local.add_optimizer" in text for text in warnings_in(caplog)] == [True, True]
+    assert warnings_in(caplog) == []
 
 
-@pytest.mark.parametrize("detect_edits", [True, False])
-def test_a_forgotten_add_optimizer_gets_a_warning(caplog, detect_edits):
-    run = Run()
-    run.local = LocalSteps(run.net, 100, kvstore.create("device"), optimizer=(), detect_edits=detect_edits)
-    run.train(40)
-    assert sum("Call local.add_optimizer" in text for text in warnings_in(caplog)) == detect_edits
+@pytest.mark.parametrize("case", ["trains", "other model", "after finish", "after close"])
+def test_only_an_optimizer_that_trains_the_model_is_added(case):
+    store, run = kvstore.create("device"), Run()
+    local = LocalSteps(model() if case == "other model" else run.net, 4, store, optimizer=())
+    if case.startswith("after"):
+        getattr(local, case.removeprefix("after "))()
+    run.train(1)
+    assert len(store.checkpoints.registry.optimizers()) == (case == "trains")
 
 
 @pytest.mark.parametrize(

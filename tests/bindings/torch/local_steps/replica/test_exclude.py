@@ -96,6 +96,24 @@ def test_a_rank_without_a_file_does_not_get_the_excluded_tensors_of_rank_0(make_
     assert "rank 1 keeps the current values of its excluded parameters, such as '0.weight'" in caplog.text
 
 
+def test_fewer_replicas_keep_their_own_excluded_tensors(make_job, tmp_path):
+    def save(store):
+        run = Run(store, exclude="0.weight").train(2)
+        run.local.save_checkpoint(tmp_path)
+        return run.values()["0.weight"]
+
+    def load(store):
+        run = Run(store, exclude="0.weight")
+        run.local.load_checkpoint(tmp_path)
+        return run.values()["0.weight"]
+
+    saved = make_job(3, 1).parallel(save)
+    assert make_job(2, 1).parallel(load) == saved[:2] and saved[0] != saved[1]
+
+    (tmp_path / "local_steps.1.0.safetensors").unlink()
+    assert all("excluded parameters cannot be loaded" in str(error) for error in make_job(2, 1).errors(load))
+
+
 @pytest.mark.parametrize("frozen", [False, True])
 def test_max_norm_is_training_and_no_edit(make_job, frozen, caplog):
     def work(store, detect_edits):
