@@ -79,7 +79,7 @@ def wrap_in_ddp(model: Any, system: str, powersgd_rank: int, skip_warm_up: bool 
 
 def servers(model: Any, compression: Mapping[str, Any] | None) -> Training:
     """`DistributedOptimizer`: gradients are summed on the servers."""
-    optimizer = DistributedOptimizer(sgd(model), model.named_parameters(), kvstore.create("dist_sync"), compression)
+    optimizer = DistributedOptimizer(sgd(model), model, kvstore.create("dist_sync"), compression)
     return Training(model, optimizer, optimizer.synchronize)
 
 

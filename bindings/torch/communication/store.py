@@ -239,20 +239,6 @@ class BindingKeys:
         flags.define(self.store)
         return flags
 
-    def pool_statistics(self, layers: dict[str, Any]) -> PooledStatistics | None:
-        """Keep the statistics of these `normalization_layers` equal from now on, and return their piggyback, if any.
-
-        All ranks call this, with equal statistics. A lone or asynchronous worker sends nothing.
-        """
-        statistics = PooledStatistics(str(self.number), layers) if layers else None
-        is_shared = self.store.num_slots > 1 and not self.store.type.endswith("_async")
-        self.statistics = statistics if is_shared else None
-        if self.statistics is not None:
-            self.statistics.define(self.store)
-        if statistics is not None and not self.store.replaces:
-            statistics.accept()
-        return statistics
-
     def after_round(self, flags: Piggyback | None) -> None:
         """Take in the results of `flags` and of the `statistics`, once their exchange has succeeded."""
         for piggyback in self._with_statistics(flags):

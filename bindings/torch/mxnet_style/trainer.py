@@ -16,7 +16,6 @@ from kvstore.bindings.torch.checkpoint.registered import RegisteredState
 from kvstore.bindings.torch.checkpoint.serialize import load_states, save_states, saved_names
 from kvstore.bindings.torch.communication.discards import is_skipped_by_scaler
 from kvstore.bindings.torch.communication.horovod_api import equalize_workers
-from kvstore.bindings.torch.communication.statistics import normalization_layers
 from kvstore.bindings.torch.communication.store import (
     BindingKeys,
     Compression,
@@ -33,6 +32,7 @@ from kvstore.bindings.torch.model.parameters import Change, Parameters, Source, 
 from kvstore.bindings.torch.mxnet_style.step_table import StepTable
 from kvstore.bindings.torch.mxnet_style.stored_weights import StoredWeights
 from kvstore.bindings.torch.optimizer import DistributedOptimizer
+from kvstore.bindings.torch.optimizer.model_buffers import ModelBuffers
 from kvstore.bindings.torch.sparse.embedding import scale_gradients, tables_among
 from kvstore.bindings.torch.sparse.gradients import SparseGradients, SparseParameters, scale
 from kvstore.bindings.torch.weight_copies.copies import followed_by_masters
@@ -64,7 +64,8 @@ class Trainer:
     such as unfreezing or a new head. Every rank must make those between the same two steps.
 
     Args:
-        params: A module, a mapping from names to tensors, or an iterable of tensors or (name, tensor) pairs.
+        params: A module, a mapping from names to tensors, or an iterable of tensors or (name, tensor) pairs. Buffers
+            that change in training, such as BatchNorm's, need the module, or `step` raises ConfigError.
         optimizer: A `torch.optim` class or instance, which runs on this worker. Or the name of a store optimizer, such
             as "sgd" or "adam", which runs in the store: on the servers, if the store is distributed.
         optimizer_params: The arguments of the optimizer's class, such as `{"lr": 0.1}`, or the parameters of the store
@@ -176,9 +177,9 @@ class Trainer:
         check_resumed_start(store, self._keys.prefix, self._parameters.tensors, self._parameters.frozen, self.optimizer)
         if self.optimizer is not None:
             self._registered_state.add(self.optimizer)
+        self._buffers = ModelBuffers(self._keys, self._parameters, self._registered_state)
         if isinstance(params, torch.nn.Module):
-            self._registered_state.add(params)
-        self._pool_statistics()
+            self._buffers.register_state(params)
 
         # Edits are handled by `StoredWeights` if the store holds the weights, and otherwise by `WeightSync`.
         self._owns_optimizer = isinstance(optimizer, type)
@@ -205,7 +206,7 @@ class Trainer:
         Args:
             *stateful_objects: Objects with `state_dict` and `load_state_dict`.
         """
-        self._registered_state.add(*stateful_objects)
+        self._buffers.register_state(*stateful_objects)
 
     @property
     def kvstore(self) -> KVStore:
@@ -267,6 +268,7 @@ class Trainer:
         gradients = {name: self._parameters.gradient(name) for name in trained}
         assert isinstance(self._weights, StoredWeights)
         self._weights.exchange(gradients)
+        self._buffers.check_step()
         for table in tables_among(self._parameters.tensors.values()):
             table.step()
 
@@ -321,6 +323,7 @@ class Trainer:
                 else:
                     gradients[name].detach().copy_(total)
 
+        self._buffers.check_step()
         if self._flags is not None:
             self._keys.discards.after_flags(self._flags.flags(), self._parameters.tensors)
             self._weights.receive(self._flags.flags())
@@ -549,10 +552,6 @@ class Trainer:
         for group in () if self.optimizer is None else self.optimizer.param_groups:
             check_optimizer(params, group)
 
-    def _pool_statistics(self) -> None:
-        """Pool the statistics of the model's current normalization layers from the next step on."""
-        self._keys.pool_statistics(normalization_layers(self._parameters.module, self._parameters.excluded.values()))
-
     def _count_samples(self, samples: int) -> None:
         """Weigh this rank's running statistics by the size of its batch. `Module` calls this on all ranks."""
         if self._keys.statistics is not None:
@@ -574,7 +573,7 @@ class Trainer:
             self._define(change.defined)
             self._weights.accept(change.defined)
             equalize_workers(self.kvstore, change.frozen, "new frozen tensors", unknown_to_joiners=change.frozen)
-            self._pool_statistics()
+            self._buffers.follow_model()
             if self._owns_optimizer:
                 _update_parameters(self._torch_optimizer("step"), self._parameters, change)
 

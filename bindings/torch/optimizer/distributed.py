@@ -29,8 +29,9 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
     Args:
         optimizer: An optimizer of `torch.optim`. It continues to hold the state and the parameter groups.
         named_parameters: The module, or its `named_parameters()`, which give the keys their names. Parameters that the
-            optimizer does not train start with rank 0's values too. Default: None, which names them "parameter.0",
-            "parameter.1" and so on.
+            optimizer does not train start with rank 0's values too. Buffers that change in training, such as
+            BatchNorm's, need the module, or `step` raises ConfigError. Default: None, which names the keys
+            "parameter.0", "parameter.1" and so on.
         kvstore: A synchronous store, or the name of one. Default: "dist_sync".
         compression_params: The codec for the gradients: its name, or a mapping with its `type` and parameters, such as
             `{"type": "auto"}`. `gradkv codecs` lists the codecs. Default: None, which sets no codec.
@@ -68,7 +69,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         from kvstore.bindings.torch import DistributedOptimizer
 
         net = torch.nn.Linear(8, 1)
-        optimizer = DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=0.1), net.named_parameters())
+        optimizer = DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=0.1), net)
         torch.manual_seed(optimizer.kvstore.rank)  # different data on each worker
 
         for step in range(10):
@@ -139,7 +140,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
             *stateful_objects: Objects with `state_dict` and `load_state_dict`, such as a scheduler. Of the trained
                 module, only the buffers are added.
         """
-        self._stepping.register_state(*stateful_objects)
+        self._stepping.buffers.register_state(*stateful_objects)
 
     def synchronize(self) -> None:
         """Wait until all gradients are averaged across workers. A step's last backward pass and `step` do so too.

@@ -13,7 +13,6 @@ from weakref import WeakKeyDictionary, WeakSet
 import torch
 from kvstore import joined
 from kvstore.bindings.torch.checkpoint.registered import RegisteredState
-from kvstore.bindings.torch.communication.statistics import PooledStatistics, normalization_layers, statistics_buffers
 from kvstore.bindings.torch.communication.store import (
     BindingKeys,
     Compression,
@@ -31,13 +30,11 @@ from kvstore.bindings.torch.model.parameters import Exclude, Parameters, Source,
 from kvstore.bindings.torch.optimizer.exchange import GradientExchange, Timing
 from kvstore.bindings.torch.optimizer.excluded import ExcludedState, SharedState
 from kvstore.bindings.torch.optimizer.losses import MeanLoss, may_read_loss
-from kvstore.bindings.torch.optimizer.model_of_parameters import model_of, refuse_unseen_statistics
+from kvstore.bindings.torch.optimizer.model_buffers import ModelBuffers
 from kvstore.bindings.torch.sparse.gradients import SparseGradients, SparseParameters
 from kvstore.bindings.torch.weight_copies.copies import followed_by_masters
-from kvstore.checkpoint.format import Checkpoint
 from kvstore.compression.optimizers import check_optimizer
 from kvstore.errors import ConfigError, KVStoreError, NotSupportedError, is_aborted
-from kvstore.shared_types import BROADCAST
 from torch import Tensor, nn
 
 _STEP_HOOKS: WeakKeyDictionary[torch.optim.Optimizer, tuple[Any, ...]] = WeakKeyDictionary()
@@ -65,7 +62,6 @@ class OptimizerStepHooks:
 
         The arguments are those of `DistributedOptimizer`.
         """
-        module = model_of(model)
         named = named_tensors(optimizer.param_groups if model is None else model)
         sparse = SparseGradients(model, named, sparse_parameters)
         parameters = Parameters(_trained(optimizer, named), exclude, model if isinstance(model, nn.Module) else named)
@@ -117,16 +113,7 @@ class OptimizerStepHooks:
         self.registered_state.add(shared, *([] if scaler is None else [scaler]))
         if excludes:
             self.registered_state.add_per_rank("the excluded parameters", ExcludedState(optimizer, parameters))
-
-        # Buffers are saved and pooled if the model is known. Otherwise it must not have running statistics.
-        self._module: nn.Module | None = None
-        self._statistics: PooledStatistics | None = None
-        self._stop_refusing: Callable[[], object] = lambda: None
-        if module is not None:
-            self._add_buffers(module, are_equal=module is model)
-        elif store.num_slots > 1 or store.checkpoints.periodic:
-            self._stop_refusing = refuse_unseen_statistics(self, [tensor for _, tensor in named])
-        self.registered_state.after_load(self._accept_statistics)
+        self.buffers = ModelBuffers(self.keys, parameters, self.registered_state)
         self.registered_state.after_load(self.keys.discards.forget)
 
         # `WeightSync` makes the ranks' weights equal again after an edit by the script, or a step that some ranks
@@ -143,33 +130,6 @@ class OptimizerStepHooks:
         # The user's hooks may read gradients, so this one runs first.
         pre_hook = prepend_step_hook(optimizer, self._before_step)
         _STEP_HOOKS[optimizer] = (pre_hook, optimizer.register_step_post_hook(self._after_step))
-
-    def register_state(self, *objects: Any) -> None:
-        """Register objects for checkpoints. If the model was unknown, a module with trained parameters counts as it."""
-        for module in objects:
-            is_model = isinstance(module, nn.Module) and self._parameters.names.keys() & map(id, module.parameters())
-            if is_model and self._module is None:
-                self._add_buffers(module, are_equal=False)
-
-        self.registered_state.add(*objects)
-        self._accept_statistics()
-
-    def _add_buffers(self, module: nn.Module, are_equal: bool) -> None:
-        """Register the model's buffers, and pool its statistics, which get rank 0's values unless they `are_equal`."""
-        self._module = module
-        self._stop_refusing()
-        layers = normalization_layers(module, self._parameters.excluded.values())
-        if not are_equal:
-            broadcast_tensors(self.keys.store, statistics_buffers(layers), f"{BROADCAST}statistics/{self.keys.prefix}")
-
-        statistics = self._statistics = self.keys.pool_statistics(layers)
-        self.registered_state.add_buffers(module, dict if statistics is None else statistics.after_step)
-        self._accept_statistics()
-
-    def _accept_statistics(self, checkpoint: Checkpoint | None = None) -> None:
-        """Take the model's statistics as those of the last step, for example after a `checkpoint` was loaded."""
-        if self._statistics is not None:
-            self._statistics.accept()
 
     def compress(self, params: Compression | None) -> None:
         """Set the compression of the gradients from the next step on. None means uncompressed.
@@ -261,9 +221,6 @@ class OptimizerStepHooks:
     def _after_step(self, *_: object) -> None:
         """The optimizer's post-hook: record the step for edit detection, and reset the exchange for the next one."""
         self._weight_sync.after_step(self.optimizer)
-        self._stop_refusing()
-        if self.keys.statistics is None and self.keys.store.checkpoints.periodic:  # No exchange has accepted them.
-            self._accept_statistics()
         self.exchange.restart()
 
     def _averaging(self, closure: Callable[..., Any]) -> Callable[..., Any]:
@@ -298,12 +255,13 @@ class OptimizerStepHooks:
         return averaging
 
     def _check_model(self) -> None:
-        """Raise ConfigError if the optimizer has a new parameter that is not exchanged. Otherwise record the step."""
+        """Raise ConfigError if a new parameter or a changing buffer is not exchanged. Otherwise record the step."""
         if untracked := self._parameters.untracked(self.optimizer):
             raise ConfigError(
                 f"the wrapped optimizer has a new parameter of shape {tuple(untracked[0].shape)}, whose gradient is "
                 f"not exchanged: call add_param_group on the DistributedOptimizer, or create a new one, on every rank"
             )
+        self.buffers.check_step()
         self._weight_sync.check()
         self.keys.discards.applied(self._parameters.tensors)
 

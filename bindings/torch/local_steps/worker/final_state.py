@@ -70,7 +70,8 @@ class FinalState:
             is_pooled = pool_on_root(
                 self._store.group_at_round(), layers, has_trained and not is_stale, not has_trained
             )
-            pooled_ids = {id(tensor) for layer in layers for tensor in (layer.mean, layer.variance) if is_pooled}
+            moments = [tensor for layer in layers.values() for tensor in (layer.running_mean, layer.running_var)]
+            pooled_ids = set(map(id, moments)) if is_pooled else set()
             stale = [name for name, tensor in untrained.items() if is_stale and id(tensor) not in pooled_ids]
             differed = equalize_workers(self._store, tensors, "the final model", untrained, stale, any_precision=True)
 
