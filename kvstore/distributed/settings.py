@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Mapping
 
@@ -27,7 +26,6 @@ from kvstore.runtime.state_machine import SCHEDULER, server_address
 from kvstore.shared_types import Key, Role
 from kvstore.values.arrays import Template
 
-log = logging.getLogger("kvstore")
 COMPILE_TIMEOUT_SECONDS = 600.0
 """The extra seconds that servers get to compile a codec's kernels, which they do once.
 
@@ -155,17 +153,12 @@ class JobSettings:
         )
         self.compression = policy
 
-    def adopt_compression(self, wanted: CompressionPolicy | None) -> None:
-        """Adopt the servers' current compression without involving other ranks. Log a difference from `wanted`.
+    def adopt_compression(self) -> None:
+        """Ask server 0 for the job's current compression, and store it in `compression`. No other rank takes part.
 
-        This asks server 0 for its status, and stores its policy in `compression`.
+        The job may have changed its codec since the start of the script, which a replacement worker repeats.
         """
         current_json = self.status(server_address(0)).compression
-        if current_json != (None if wanted is None else policy_to_json(wanted)):
-            # The job may have changed its codec since the start of the script, which this process repeats.
-            log.info(
-                "rank %d is using the job's compression instead of its own: %s", self._rank, current_json or "none"
-            )
         self.compression = policy_from_json(current_json) if current_json else None
 
     def announce_overwrite(self) -> None:

@@ -51,9 +51,7 @@ from kvstore.optimizer.theory import make_bounded_spec, refuse_staleness
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.interrupts import defer_interrupts
 from kvstore.runtime.member import Member
-from kvstore.runtime.roster import SlotState
-from kvstore.runtime.state_machine import SCHEDULER
-from kvstore.shared_types import Key, Role
+from kvstore.shared_types import Key
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
 from kvstore.timings import Timings, parse_timings
 from kvstore.validation import convert_timeout
@@ -265,7 +263,7 @@ class DistStore(KVStore):
 
     def pushpull(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Any:
         with defer_interrupts():
-            return self._traffic.wait_for_pushpull(key, self.pushpull_async(key, value, out, priority))
+            return self._calls.wait(self.pushpull_async(key, value, out, priority))
 
     def broadcast(
         self, key: Keys, value: Array = None, out: Array = None, priority: int = 0, *, trainable: bool | None = None
@@ -493,7 +491,7 @@ class DistStore(KVStore):
         self._traffic.plans.clear()
 
         if self.replaces:
-            self._settings.adopt_compression(policy)
+            self._settings.adopt_compression()
         else:
             self._settings.set_compression(policy, flush)
 
@@ -506,10 +504,6 @@ class DistStore(KVStore):
         with self._opened():
             self._calls.flush()
             self._settings.barrier()
-
-    def agree(self, topic: str, value: str) -> None:
-        """Wait until every rank has given its value for `topic`. Raise MismatchError on all if they differ."""
-        self._group.check_equal(value, topic)
 
     @property
     def group(self) -> Group:
@@ -592,12 +586,6 @@ class DistStore(KVStore):
     def original_workers(self) -> list[int]:
         """The ranks among `workers` that are still held by the processes that began the job, by the last roster."""
         return [rank for rank in self.workers if self._member.roster.worker(rank).incarnation == 0]
-
-    def hosts_of_workers(self) -> dict[int, str]:
-        """Ask the scheduler for the host name of each live worker, by rank. No other worker takes part."""
-        processes = self._settings.status(SCHEDULER).processes
-        workers = [process for process in processes if process.role is Role.WORKER]
-        return {worker.rank: worker.host for worker in workers if worker.state == SlotState.ACTIVE}
 
     @property
     def timeout(self) -> float:

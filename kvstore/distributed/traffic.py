@@ -341,7 +341,3 @@ class PushPullFrontend:
         if outputs and outputs.single:
             avoid_overlap(outputs.single, {push.key: push.flat for push in unbucketed_pushes + key_pushes})
         return unbucketed_pushes + key_pushes + bucket_pushes
-
-    def wait_for_pushpull(self, names: Keys, handle: Handle) -> Any:
-        """Wait for a blocking `pushpull`, and return its result."""
-        return self._calls.wait(handle)

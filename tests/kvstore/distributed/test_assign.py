@@ -206,11 +206,10 @@ def test_a_replacement_enters_all_keys_in_the_same_step(replaced):
 
 
 @pytest.mark.slow
-def test_a_replacement_can_neither_change_the_compression_nor_save(replaced, tmp_path, caplog):
+def test_a_replacement_can_neither_change_the_compression_nor_save(replaced, tmp_path):
     _, kv = replaced
-    caplog.set_level("INFO", "kvstore")
     kv.set_gradient_compression("2bit")
-    assert kv.compression_of("a") is None and "using the job's compression instead of its own: none" in caplog.text
+    assert kv.compression_of("a") is None
     with pytest.raises(NotSupportedError, match="cannot take part in save or load"):
         kv.save(tmp_path / "saved")
 

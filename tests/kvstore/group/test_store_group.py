@@ -125,8 +125,8 @@ def test_a_replacement_keeps_its_own_bytes_in_a_broadcast(make_job):
     assert replace(make_job(2, min_workers=1), 1).group.broadcast_bytes(data, "state") is data
 
 
-def test_agree_compares_a_value_of_all_ranks(make_job):
+def test_check_equal_compares_a_value_of_all_ranks(make_job):
     job = make_job(2)
-    job.parallel(lambda kv: kv.agree("epochs", "3"))
-    for error in job.errors(lambda kv: kv.agree("epochs", str(kv.rank))):
+    job.parallel(lambda kv: kv.group.check_equal("3", "epochs"))
+    for error in job.errors(lambda kv: kv.group.check_equal(str(kv.rank), "epochs")):
         assert isinstance(error, MismatchError) and "epochs" in str(error)

@@ -101,7 +101,7 @@ def test_a_frozen_layer_that_all_ranks_edit_becomes_that_of_rank_0(make_job, set
 @pytest.mark.parametrize("editor", [0, 1])
 def test_an_edit_of_a_frozen_layer_on_one_rank_is_refused_without_an_agreement(make_job, editor):
     def train(store):
-        run, store.agree = Run(store, frozen=True), None
+        run = Run(store, frozen=True)
         if store.rank == editor:
             run.net[2].load_state_dict(model(1)[2].state_dict())
         run.train(EVERY)
