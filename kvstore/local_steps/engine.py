@@ -343,6 +343,7 @@ class Engine:
         if not self._current_run.has_trained:
             self.kvstore.participation.check_shards()
         self._current_run.has_trained = True
+        self._current_run.needs_finish = True
 
         # A joiner, or a worker that has missed a deadline, first moves to the job's weights and step count.
         if self._catch_up.is_behind:
@@ -536,9 +537,8 @@ class Engine:
         except KVStoreError as error:
             if is_aborted(error):
                 self._synced = False
-                self._current_run.is_aborted = True
+                self._current_run.needs_finish = False
             raise
-        self._current_run.is_aborted = False
 
         # `left_out` is the servers' reason if they have rejected this worker's push as faulty.
         reasons = [fragment.left_out for fragment in fragments if fragment.left_out]
@@ -555,6 +555,7 @@ class Engine:
             if fragment.pending is not None:
                 self.schedule.note_round(flight_times[fragment])
             fragment.end_round()
+        self._current_run.needs_finish = not self.is_merged
         self._catch_up.after_round(fragments)
         return arrays
 

@@ -76,13 +76,13 @@ class CurrentRun:
     Attributes:
         has_trained: Whether the run has taken a step or has finished. Until then, a new `LocalSteps` belongs to the
             same run.
-        is_aborted: Whether its last round was aborted, as after a divergence. The next run may then begin without
-            `finish`, which would fail too.
+        needs_finish: Whether its last step has left the workers with different weights. It is False after an aborted
+            round, as in a run that has diverged, since `finish` would fail too.
     """
 
     record: RunRecord
     has_trained: bool = False
-    is_aborted: bool = False
+    needs_finish: bool = False
 
 
 _CURRENT: WeakKeyDictionary[KVStore, CurrentRun] = WeakKeyDictionary()
@@ -112,7 +112,7 @@ def begin_run(kv: KVStore, name: str | None) -> CurrentRun:
     current = _CURRENT.get(kv)
     if current is not None:
         # Workers that run out of memory and start over may have taken different numbers of steps.
-        is_unmerged = current.has_trained and kv.participation.lacks_finish and not current.is_aborted
+        is_unmerged = current.needs_finish and kv.participation.lacks_finish and len(kv.workers) > 1
         states = kv.group.all_gather((current.has_trained, is_unmerged), "the last run's state", tuple[bool, bool])
         if any(unmerged for _, unmerged in states.values()):
             raise ConfigError(f"a new LocalSteps cannot begin, because the previous one has ended {UNMERGED}")

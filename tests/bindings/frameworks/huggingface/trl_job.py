@@ -260,6 +260,7 @@ def bare_loop(collective, sync_every=100):
         for step in range(16):
             collective(step)
             local.step()
+    local.finish()
     local.close()
     return [message for message in messages if NOTICE in message]
 

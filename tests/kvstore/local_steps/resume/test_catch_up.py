@@ -144,7 +144,7 @@ def test_periodic_checkpoint_has_the_weights_and_step_of_a_round_that_a_worker_m
 
 def test_deadline_ends_with_the_local_steps_that_set_it(make_job):
     job = make_job(2)
-    job.parallel(lambda store: Trainer(store, round_deadline=0.05).step())
+    job.parallel(lambda store: Trainer(store, round_deadline=0.05).finish(1))
     first, second = job.parallel(Trainer)
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(first.train, 4)

@@ -42,6 +42,7 @@ def training(net, make_optimizer=sgd, **settings):
     optimizer = make_optimizer(net)
     local = start(net, optimizer, **EXACT | settings)
     yield optimizer, local
+    local.finish()
     local.close()
 
 

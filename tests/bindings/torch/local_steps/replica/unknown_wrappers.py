@@ -114,6 +114,7 @@ def check_a_wrapper_that_is_put_into_the_model():
     net[0] = DistributedDataParallel(net[0])
     step(net, optimizer, local)
     assert dist.get_world_size(net[0].process_group) == 1
+    local.finish()
     local.close()
 
 
@@ -122,6 +123,7 @@ def check_an_explicit_argument_leaves_other_wrappers_alone():
     local = LocalSteps(ddp.module, optimizer=(optimizer := sgd(ddp)), ddp=(), **EXACT)
     step(ddp, optimizer, local)
     assert ddp.module.weight.item() == -2
+    local.finish()
     local.close()
 
 
@@ -138,6 +140,7 @@ def check_a_compiled_wrapper_trains(fullgraph):
         local = LocalSteps(compiled, optimizer=(optimizer := sgd(compiled)), **EXACT)
         step(compiled, optimizer, local)
     assert compiled.module.weight.item() == ALONE[rank] and len(graphs) == 1
+    local.finish()
     local.close()
 
 
