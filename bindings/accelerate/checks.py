@@ -33,7 +33,7 @@ def check_compression(accelerator: Any, model: nn.Module) -> None:
     """
     if internals.uses_fsdp2(accelerator):
         refuse_sharding_under_launch()
-    _check_data_parallel(accelerator, model, "gradient compression")
+    check_data_parallel(accelerator, model, "gradient compression")
     if accelerator.num_processes > 1:
         return
 
@@ -58,14 +58,6 @@ def check_compression_resumes(accelerator: Any) -> None:
         require_version("accelerate", "1.16", "FSDP2's optimizer state in a SHARDED_STATE_DICT")
 
 
-def check_local_steps(accelerator: Any, model: nn.Module, replica_size: int | None) -> None:
-    """Raise NotSupportedError or ConfigError unless the model has replicas that local steps can train.
-
-    It refuses DeepSpeed, FSDP1 and model parallelism, and checks FSDP2's device mesh against `replica_size`.
-    """
-    _check_data_parallel(accelerator, model, "local steps", replica_size)
-
-
 def report_dispatching(loaders: Iterable[Any], remedy: str) -> None:
     """Tell the user if a data loader broadcasts each batch from rank 0, which is the default for an `IterableDataset`.
 
@@ -75,7 +67,7 @@ def report_dispatching(loaders: Iterable[Any], remedy: str) -> None:
         inform("rank 0 broadcasts every batch to all machines, which defeats local steps: pass %s", remedy)
 
 
-def _check_data_parallel(accelerator: Any, model: nn.Module, method: str, replica_size: int | None = None) -> None:
+def check_data_parallel(accelerator: Any, model: nn.Module, method: str, replica_size: int | None = None) -> None:
     """Raise NotSupportedError or ConfigError unless every process, or every replica under FSDP2, holds the model.
 
     It refuses DeepSpeed, FSDP1, tensor, context and sequence parallelism, and sharding without accelerate's FSDP

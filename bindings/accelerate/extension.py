@@ -34,12 +34,15 @@ class AcceleratorExtension:
         cycles: The life cycle of each module, until `accelerator.free_memory`. A life cycle is the object that runs the
             module's gradient compression (`Compressor`) or local steps (`LocalTraining`).
         patches: The changes to the accelerator that `accelerator.free_memory` undoes.
+        named_step: The number in the name of the directory that the script has resumed from, or None. The script may
+            count its steps from there, whichever checkpoint the job has chosen.
     """
 
     def __init__(self, accelerator: Any) -> None:
         """Start without life cycles, and hook `save_state`, `load_state`, `log` and `free_memory` for good."""
         self.cycles: dict[nn.Module, LifeCycle] = {}
         self.patches = Patches()
+        self.named_step: int | None = None
         self._accelerator = accelerator
         self._metrics: IntervalMetrics | None = None
         self._has_chosen_checkpoint = False
@@ -54,8 +57,12 @@ class AcceleratorExtension:
         return extension
 
     def add(self, module: nn.Module, cycle: LifeCycle) -> None:
-        """Register the life cycle of `module`, and start a new interval of the logged metrics."""
+        """Register the life cycle of `module`, and start a new interval of the logged metrics.
+
+        From now on, `prepare` sends only differing weights. A script may prepare its model again, or further models.
+        """
         self.cycles[module] = cycle
+        internals.replace_initial_broadcast(self._accelerator, self.own_tensors)
         self._metrics = IntervalMetrics(self, time.monotonic())
 
     def own_tensors(self, module: nn.Module) -> set[int]:
@@ -117,7 +124,8 @@ class AcceleratorExtension:
             saved_step = 0 if input_dir is None else saved_steps(directory)
 
         # A script that passes a numbered directory may take its step count from that number.
-        script_counts = input_dir is not None and number_in(Path(input_dir)) is not None
+        self.named_step = None if input_dir is None else number_in(Path(input_dir))
+        script_counts = self.named_step is not None
         if flaw is not None:
             inform("%s", flaw)
             if script_counts and not saved_step:
@@ -216,7 +224,7 @@ class AcceleratorExtension:
         """
         self.patches.close()
         self.cycles = {}
-        self._metrics = None
+        self._metrics = self.named_step = None
         self._has_chosen_checkpoint = False
 
 

@@ -121,7 +121,6 @@ def compress_gradients(
 
     if compressor.start(training):
         extension.add(module, compressor)
-        _skip_later_broadcasts(accelerator)
         stand_in_for_ddp(extension.patches, accelerator, model, compressor)
         if extension.count(Compressor) == 1 and (everyone := compressor.job_channel()) is not None:
             _check_data_in_first_step(accelerator, everyone)
@@ -226,7 +225,7 @@ def use_local_steps(
     """
     _check_arguments(accelerator, model)
     cycle = LocalTraining(settings | {"sync_every": sync_every})
-    checks.check_local_steps(accelerator, model, cycle.settings.replica_size)
+    checks.check_data_parallel(accelerator, model, "local steps", cycle.settings.replica_size)
     if not any(optimizer is prepared for prepared in internals.prepared(accelerator).optimizers):
         raise refused("optimizer", type(optimizer).__name__, "an optimizer that accelerator.prepare returned")
 
@@ -261,7 +260,6 @@ def use_local_steps(
     # `started` is False in a single process, which needs none of these hooks.
     if started:
         extension.add(module, cycle)
-        _skip_later_broadcasts(accelerator)
         # A script may prepare its model again, with a new optimizer, after it has unfrozen layers.
         internals.after_prepare(extension.patches, accelerator, "prepare_model", cycle.add_ddp)
         internals.after_prepare(
@@ -499,7 +497,18 @@ class LocalStepsHandle(FixedSettings):
         In a single process it does nothing.
 
         Call it on every process. Training may continue afterwards.
+
+        Raises:
+            ConfigError: The loop has counted its steps from a checkpoint that was ahead of the job, and so ends early.
         """
+        loader = self._loader
+        named_step = self._extension.named_step
+        if loader is not None and not loader.is_done and named_step == loader.total_steps - loader.steps_taken:
+            raise ConfigError(
+                f"the loop has ended at the job's step {self.steps} of {loader.total_steps}, because it counts from "
+                f"this machine's checkpoint of step {named_step}, which was ahead of the job: count from local.steps"
+            )
+
         if self._cycle is not None:
             self._extension.before_training()
             self._cycle.finish()
@@ -597,14 +606,6 @@ def _register_scheduler(accelerator: Any, cycle: LocalTraining, prepared: Any) -
 def _accelerated_position(local: LocalSteps, processes: int) -> int:
     """Return `local.steps * processes`, the position of a prepared scheduler, which steps once per process."""
     return local.steps * processes
-
-
-def _skip_later_broadcasts(accelerator: Any) -> None:
-    """Have later calls of `prepare` send only differing weights.
-
-    A script may prepare its model again, or prepare further models.
-    """
-    internals.replace_initial_broadcast(accelerator, AcceleratorExtension.of(accelerator).own_tensors)
 
 
 def _check_accelerator(accelerator: Any) -> None:

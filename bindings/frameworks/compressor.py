@@ -46,7 +46,11 @@ class Compressor(LifeCycle):
 
     Attributes:
         shares_data: Whether the job divides the data among its machines, which checkpoints record.
+        needs_after_backward: Whether the binding must call `before_forward` and `after_backward`, because no DDP calls
+            the hook. The process is then a whole machine of a job, and its model is not wrapped.
     """
+
+    needs_after_backward = False
 
     def __init__(self, compression_params: Compression = AUTO, exempt: Patterns = (), number: int = 0) -> None:
         """Validate the codec. Nothing is attached until `start`.
@@ -69,7 +73,6 @@ class Compressor(LifeCycle):
         """The number of processes over which FSDP2 shards a replica, or 1 without FSDP2."""
         self._spans_groups = False
         """Whether the gradients are averaged over the process groups of several machines, under `gradkv launch`."""
-        self._has_ddp = True
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle only the settings, so that a copy has no hook attached."""
@@ -122,18 +125,17 @@ class Compressor(LifeCycle):
             return True
 
         # There are three ways to attach: to a DDP wrapper, to an FSDP2 model, or to the bare model of a lone process.
-        self._has_ddp = True
+        self.needs_after_backward = False
+        self._shards = 1
         if isinstance(model, nn.parallel.DistributedDataParallel):
             self._hook = self._hook_ddp(model)
-            self._shards = 1
         elif groups := parameter_groups(model):
             self._hook = average_shards(model, None, self._compression_params, exempt=self._exempt)
             self._shards = groups[0].shards.size()
         elif is_alone and not sharding_of(model):
             self._hook = codec_hook(self._compression_params, model=model, exempt=self._exempt)
-            self._shards = 1
             self._hook._stop_watching()
-            self._has_ddp = False
+            self.needs_after_backward = True
         else:
             sharding = sharding_of(model)
             given = f"managed by {sharding}" if sharding else f"a {type(model).__name__}"
@@ -151,14 +153,6 @@ class Compressor(LifeCycle):
     def _place(self) -> RankInJob:
         """This process's rank among the processes whose gradients are averaged, and their number."""
         return rank_in_job() if self._spans_groups else RankInJob(dist.get_rank(), dist.get_world_size())
-
-    @property
-    def needs_after_backward(self) -> bool:
-        """Whether the binding must call `before_forward` and `after_backward`, because no DDP calls the hook.
-
-        The process is then a whole machine of a job, and its model is not wrapped.
-        """
-        return not self._has_ddp
 
     def before_forward(self) -> None:
         """Join the job on the first call, which gives all machines the same weights.
@@ -191,12 +185,11 @@ class Compressor(LifeCycle):
             CheckpointError: The machines differ in `first_step`.
             MismatchError: The machines differ in `last_step` or `accumulation_steps`.
         """
-        job = find_job() if self._spans_groups else None
-        self.shares_data = shares_data and job is not None
-        if job is None:
+        everyone = self.job_channel()
+        self.shares_data = shares_data and everyone is not None
+        if everyone is None:
             return
 
-        everyone = JobChannel(job, job.new_leader_channel())
         check_same_step(everyone, first_step)
         runs = everyone.all_gather(f"{last_step} steps of {accumulation_steps} batch(es)", "the length of the run", str)
         if len(set(runs.values())) > 1:
@@ -294,9 +287,7 @@ class Compressor(LifeCycle):
             self._hook.load_state_dict(first | {"memory": {}})
             if not any(saved["memory"] for saved in state):
                 return
-            problem = f"holds the state of {len(state)} rank(s), not {self._place.world_size}"
-            if self._spans_groups:
-                problem = f"lacks the state of rank {self._place.rank} of {self._place.world_size}"
+            problem = f"lacks the state of rank {self._place.rank} of {self._place.world_size}"
 
         if self._spans_groups or self._place.rank == 0:
             inform("the checkpoint %s, so training resumes without its error feedback", problem)

@@ -62,22 +62,20 @@ def shares_by_default(store: KVStore, checkpoint: Path | None = None) -> bool:
     return shares
 
 
-def check_default_dataset(dataset: Any) -> None:
-    """Raise ConfigError if a dataset that the job is about to divide by default is a stream.
+@contextlib.contextmanager
+def explain_default(is_default: bool, loader: Any = None) -> Iterator[None]:
+    """If `is_default`, end a refusal to divide the data with the remedy for a script that has not asked for that.
 
-    The job does not compare the samples of streams, so it would not notice that the script has divided one already.
+    A `loader` of a stream is then refused at once with ConfigError. The job does not compare the samples of streams, so
+    it would not notice that the script has divided one already.
     """
-    if isinstance(dataset, IterableDataset):
+    if is_default and isinstance(getattr(loader, "dataset", None), IterableDataset):
         raise ConfigError(
             "the training data is a stream, so the job cannot tell whether the script has divided it among the "
             f"machines: pass share_data=True to the callback if all machines have the same stream, or {_OWN_DATA} if "
             "each has its own"
         )
 
-
-@contextlib.contextmanager
-def explain_default(is_default: bool) -> Iterator[None]:
-    """If `is_default`, end a refusal to divide the data with the remedy for a script that has not asked for that."""
     try:
         yield
     except (ConfigError, NotSupportedError) as error:

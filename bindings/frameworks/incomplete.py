@@ -12,7 +12,8 @@ from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.errors import CheckpointError
 from kvstore.terminal import inform
 
-_ZIP_START = b"PK"
+_PICKLE_START = b"\x80"
+"""The first byte of PyTorch's format from before zip files."""
 
 
 class _IncompleteError(CheckpointError, FileNotFoundError):
@@ -23,7 +24,7 @@ class _IncompleteError(CheckpointError, FileNotFoundError):
 
 
 def is_truncated(file: Path) -> bool:
-    """Return whether a file of `torch.save` or safetensors exists, but lacks its end. No tensor is read."""
+    """Return whether a file of `torch.save` or safetensors exists, but is not whole. No tensor is read."""
     if not file.is_file():
         return False
 
@@ -37,9 +38,9 @@ def is_truncated(file: Path) -> bool:
         except SafetensorError:
             return True
 
-    # `torch.save` writes a zip file, whose directory is at its end. An empty file counts as truncated too.
+    # `torch.save` writes a zip file, whose directory is at its end.
     with file.open("rb") as content:
-        return _ZIP_START.startswith(content.read(len(_ZIP_START))) and not zipfile.is_zipfile(content)
+        return content.read(1) != _PICKLE_START and not zipfile.is_zipfile(content)
 
 
 def first_checkpoint_loads(cycle: LocalTraining, flaw: str | None, script_counts: bool = False) -> bool:

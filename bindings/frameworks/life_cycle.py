@@ -6,7 +6,7 @@ A binding is an adapter: it translates the framework's events into these calls.
 |---|---|---|---|
 | `start` | `on_train_begin` | `compress_gradients`, `use_local_steps` | `on_train_start` |
 | `step` | `on_step_end` | `optimizer.step` | `on_train_batch_end` |
-| `finish` | the last step | `LocalStepsHandle.finish` | the last batch |
+| `finish`, of local steps | the last step | `LocalStepsHandle.finish` | the last batch |
 | `save` | `_save_checkpoint` | `save_state` | `on_save_checkpoint`, as `save_dict` |
 | `restore` | `on_train_begin` | `load_state` | `on_train_start`, as `restore_dict` |
 """
@@ -68,9 +68,6 @@ class LifeCycle(ABC):
 
     def step(self) -> None:  # noqa: B027
         """Count an optimizer step, also one that the gradient scaler skipped. By default it does nothing."""
-
-    def finish(self) -> None:  # noqa: B027
-        """Give all ranks the same model. Training may continue. By default it does nothing."""
 
     @property
     @abstractmethod

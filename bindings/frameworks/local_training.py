@@ -211,7 +211,7 @@ class LocalTraining(LifeCycle):
         With several replicas, each also gets its own random numbers from now on.
         """
         try:
-            with explain_default(self._interface in Interface.CALLBACKS and self.settings.share_data is None):
+            with explain_default(self._interface in Interface.CALLBACKS and self.settings.share_data is None, loader):
                 self.loader = self.local.share_data(loader, **arguments)
         except ParameterError as error:
             if not is_configured_by_launcher() or setting("share_data", False) in str(error):
@@ -294,17 +294,6 @@ class LocalTraining(LifeCycle):
     def uneven_settings(self) -> list[str]:
         """The names among "balance" and "round_deadline" that are set. With them, replicas differ in their steps."""
         return [name for name in ("balance", "round_deadline") if getattr(self.settings, name)]
-
-    def check_settings(self, settings: Mapping[str, object]) -> None:
-        """Raise MismatchError unless the frameworks of all replicas have these settings. Every process calls it."""
-        self.handle.in_leader(lambda store: store.group.check_settings("Trainer", settings))
-
-    def holds_on_any_replica(self, condition: bool, topic: str) -> bool:
-        """Return whether `condition` is true in any replica's first process.
-
-        It is a collective of all processes, named `topic`, for a job that no worker joins.
-        """
-        return self.handle.in_leader(lambda store: any(store.group.all_gather(condition, topic, bool).values()))
 
     def update_optimizers(self) -> None:
         """Add any optimizers that the framework has gained during the run to `local`, before their first step.

@@ -15,11 +15,13 @@ from kvstore.bindings.accelerate.compression import prepare_shard, stand_in_for_
 from kvstore.bindings.accelerate.internals import unprepared_loader
 from kvstore.bindings.accelerate.mesh import choose_mesh
 from kvstore.bindings.frameworks.compressor import Compressor
-from kvstore.bindings.frameworks.data_default import check_default_dataset, explain_default
+from kvstore.bindings.frameworks.data_default import explain_default
 from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
 from kvstore.bindings.frameworks.patches import Patches
-from kvstore.bindings.huggingface import entry_points
+
+# `base` must come first. Under `launch --local-steps`, importing it runs `automatic.install`, which needs the others.
 from kvstore.bindings.huggingface.base import CommunicationCallback
+from kvstore.bindings.huggingface.entry_points import install as install_entry_points
 from kvstore.bindings.huggingface.internals import (
     TrainerRun,
     around_batches_of_step,
@@ -84,7 +86,7 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         """Validate the codec and keep the settings. The hook is registered only when training begins."""
         super().__init__(Compressor(compression_params, exempt))
         self._share_data = share_data
-        entry_points.install()
+        install_entry_points()
 
     def _prepare(self, trainer: Any) -> None:
         """Also choose FSDP2's mesh, and unless `share_data` is False have the Trainer's loader sharded over the job."""
@@ -197,8 +199,5 @@ def _loader_of_job(trainer: Any, get_train_dataloader: Callable[[], Any]) -> Any
 
     loader = unprepared_loader(trainer.accelerator, get_train_dataloader)
     seed = trainer.args.seed if trainer.args.data_seed is None else trainer.args.data_seed
-    is_default = callback._share_data is None
-    with explain_default(is_default):
-        if is_default:
-            check_default_dataset(getattr(loader, "dataset", None))
+    with explain_default(callback._share_data is None, loader):
         return prepare_shard(job, trainer.accelerator, loader, seed)

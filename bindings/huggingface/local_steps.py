@@ -127,10 +127,6 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         super().__init__(LocalTraining(settings_among(locals()) | settings, Interface.TRAINER))
         entry_points.install()
 
-        self._share_data = self._cycle.settings.share_data
-        self._divides = self._cycle.settings.divide_accumulation
-        self._gather_within_replica = self._cycle.settings.gather_within_replica
-
         self._data: SharedData | None = None
         self._started = False
         """Whether the current or last `train` has begun local steps. It stays False in a single process."""
@@ -170,12 +166,13 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         closed at the end. It patches nothing in a single process.
         """
         trainer = loop.trainer
+        settings = self._cycle.settings
         with super()._training(loop), Patches() as patches:
             if self._cycle.has_store:
-                is_default = self._share_data is None
-                if self._share_data or (is_default and entry_points.shares_data_by_default(loop, self._cycle)):
+                is_default = settings.share_data is None
+                if settings.share_data or (is_default and entry_points.shares_data_by_default(loop, self._cycle)):
                     with explain_default(is_default):
-                        data = SharedData(trainer, patches, self._divides, is_default)
+                        data = SharedData(trainer, patches, settings.divide_accumulation)
                     self._data = patches.enter_context(contextlib.closing(data))
                     around_event(patches, trainer, "on_step_end", self._data.end_step)
                 around_event(patches, trainer, "on_train_begin", partial(self._begin_training, trainer))
@@ -234,7 +231,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         self._flow = self._report = None
 
         run = self._new_run(state)
-        checks.check_local_steps(run.trainer.accelerator, model, self._cycle.settings.replica_size)
+        checks.check_data_parallel(run.trainer.accelerator, model, "local steps", self._cycle.settings.replica_size)
         training = TrainingRunSpec(
             model,
             args.device,
@@ -287,7 +284,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         if local.group_spans_replicas:
             loader = others.get("train_dataloader")
             replica = self._cycle.handle.replica_group
-            self._collectives = DeferredCollectives(run, loader, replica, self._gather_within_replica)
+            self._collectives = DeferredCollectives(run, loader, replica, self._cycle.settings.gather_within_replica)
 
     def _register_buffers(self, args: Any, model: Any) -> None:
         """Include the model's buffers in periodic checkpoints, as `sync_frozen=True` would.
@@ -460,11 +457,12 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         Each process may have loaded another checkpoint as the best. Separate Trainers may differ in the setting, so
         among them this is a collective.
         """
-        local = self._cycle.local
         has_loaded = bool(args.load_best_model_at_end)
-        if local.group_spans_replicas:
+        if self._cycle.local.group_spans_replicas:
             return has_loaded
-        return self._cycle.holds_on_any_replica(has_loaded, "load_best_model_at_end")
+        return self._cycle.handle.in_leader(
+            lambda store: any(store.group.all_gather(has_loaded, "load_best_model_at_end", bool).values())
+        )
 
     def _finish_resumably(self, run: TrainerRun) -> None:
         """Merge the replicas, after staging their separate states if the Trainer may save at this step.

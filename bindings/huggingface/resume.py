@@ -8,11 +8,11 @@ must be able to run it again, whatever is on its disk. Nothing is deleted or ren
 from __future__ import annotations
 
 import json
-import zipfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from kvstore.bindings.frameworks.incomplete import is_truncated
 from kvstore.bindings.huggingface.internals import loads_standard_weights
 from kvstore.bindings.huggingface.publishing import own_worker
 from kvstore.bindings.torch.local_steps.checkpoint.file_names import OUTER, PATTERN, file_of, replicas_in
@@ -29,8 +29,6 @@ _WEIGHTS = (
 """The patterns of weight files. The Trainer needs a file that matches one of them."""
 _OPTIONAL = ("config.json", "optimizer.pt", "optimizer.bin", "scheduler.pt", "scaler.pt", "rng_state*.pth")
 """The Trainer resumes without these files, but not with a truncated one."""
-_PICKLE_START = b"\x80"
-"""The first byte of PyTorch's format from before zip files."""
 
 
 def checkpoint_to_resume(trainer: Any, requested: Any, job_has_state: Callable[[], bool]) -> Any:
@@ -121,22 +119,16 @@ def _find_flaw(trainer: Any, directory: Path) -> str | None:
 def _is_intact(file: Path) -> bool:
     """Return whether a file exists and is not truncated. An index also needs its shards. No tensor is read.
 
-    JSON must parse, a safetensors file must open, and a directory needs its `.metadata`. Any other file must be a zip
-    file, or begin like a pickle.
+    JSON must parse, and a directory needs its `.metadata`.
     """
-    from safetensors import SafetensorError, safe_open  # The transformers package depends on it.
+    if file.is_dir():  # These are FSDP2's shards, whose index is written last.
+        return (file / ".metadata").exists()
+    if file.suffix != ".json":
+        return file.exists() and not is_truncated(file)
 
+    # An index of sharded weights lists its shards under "weight_map". Other JSON files only have to parse.
     try:
-        # An index of sharded weights lists its shards under "weight_map". Other JSON files only have to parse.
-        if file.suffix == ".json":
-            shards = set(json.loads(file.read_bytes()).get("weight_map", {}).values())
-            return all(_is_intact(file.parent / shard) for shard in shards)
-        if file.suffix == ".safetensors":
-            with safe_open(file, framework="pt"):
-                return True
-        if file.is_dir():  # These are FSDP2's shards, whose index is written last.
-            return (file / ".metadata").exists()
-        with file.open("rb") as content:
-            return content.read(1) == _PICKLE_START or zipfile.is_zipfile(content)
-    except (FileNotFoundError, NotADirectoryError, ValueError, SafetensorError):
+        shards = set(json.loads(file.read_bytes()).get("weight_map", {}).values())
+    except (FileNotFoundError, NotADirectoryError, ValueError):
         return False
+    return all(_is_intact(file.parent / shard) for shard in shards)

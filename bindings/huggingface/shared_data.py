@@ -15,7 +15,6 @@ from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 
 from kvstore.bindings.accelerate.internals import unprepared_loader
 from kvstore.bindings.accelerate.shared_data import check_shared_data
-from kvstore.bindings.frameworks.data_default import check_default_dataset
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.patches import Patches, require_version
 from kvstore.bindings.frameworks.step_limit import explain_step_limit
@@ -40,14 +39,13 @@ class SharedData:
 
     loader: SharedLoader
 
-    def __init__(self, trainer: Any, of_run: Patches, divides: bool | None, is_default: bool = False) -> None:
+    def __init__(self, trainer: Any, of_run: Patches, divides: bool | None) -> None:
         """Patch the Trainer to use this object as its loader. Call this before the training loop.
 
         Args:
             trainer: The Trainer whose `train` is about to run.
             of_run: Collects the patches that last for the whole run.
             divides: The setting `divide_accumulation`.
-            is_default: Whether the data is shared although the script has not asked for that.
 
         Raises:
             ConfigError, ParameterError: The data cannot be shared.
@@ -59,7 +57,6 @@ class SharedData:
         self._trainer = trainer
         self._of_run = of_run
         self._divides = divides
-        self._is_default = is_default
         self._accumulation: JobAccumulation | None = None
 
         # The run's length is given either in steps or in epochs. The other one stays None.
@@ -236,8 +233,6 @@ class SharedData:
         """
         trainer = self._trainer
         loader = unprepared_loader(trainer.accelerator, get_train_dataloader)
-        if self._is_default:
-            check_default_dataset(getattr(loader, "dataset", None))
         if (prompts := prompt_loader(loader, trainer.args)) is not None:
             loader = prompts
             self._has_prompts = True

@@ -5,7 +5,7 @@ skipped step gets its `on_step_begin` and `on_step_end`, with nothing in between
 
 A callback that handles an event between those two cannot be given a skipped step. In that handler it may undo what it
 did at the step's beginning, or read the gradients, which a skipped step does not have. So no worker skips steps while a
-Trainer has such a callback, unless the callback is known to miss nothing.
+Trainer has such a callback, or a `training_step` of the script's, unless these are known to miss nothing.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from typing import Any
 
 from kvstore.bindings.huggingface.internals import TrainerRun, call_callbacks, callbacks_of, holds_in_any_process
 from kvstore.bindings.huggingface.shared_data import SharedData
+from kvstore.bindings.torch.local_steps.checkpoint.overrides import is_overridden
 from kvstore.errors import ConfigError
 from kvstore.terminal import inform
 
 _INNER_EVENTS = ("on_substep_end", "on_pre_optimizer_step", "on_optimizer_step")
 _MAY_SKIP_STEPS = (
     "transformers.trainer_jit_checkpoint.JITCheckpointCallback",
-    "trl.trainer.async_grpo_trainer._OptimizerTimeCallback",
     "llamafactory.train.callbacks.LogCallback",
 )
 """The libraries' callbacks that handle an event within a step, but do nothing that depends on the step count."""
@@ -44,14 +44,21 @@ class SkippedSteps:
         """The `TrainerControl` that collects the callbacks' requests in skipped steps, or None."""
 
     def are_allowed(self, would_balance: bool) -> bool:
-        """Return whether the callbacks of all the Trainer's processes can do with skipped steps. All of them call it.
+        """Return whether the script can do with skipped steps in all of the Trainer's processes. All of them call it.
 
-        If the job `would_balance`, the user is told which callback prevents that.
+        If the job `would_balance`, the user is told what prevents that.
         """
+        trainer = self._run.trainer
         obstacle = self._obstacle()
+
+        # Unsloth copies TRL's trainers into modules that are named after them, such as UnslothSFTTrainer.
+        may_skip = getattr(trainer, "may_skip_steps", type(trainer).__module__.startswith("Unsloth"))
+        if is_overridden(trainer, "training_step") and not may_skip:
+            obstacle = f"{type(trainer).__name__} has its own training_step, which a skipped step lacks"
+
         if obstacle is not None and would_balance:
             inform("%s. So slow machines take every step, and the others wait. %s", obstacle, _REMEDY)
-        return not holds_in_any_process(self._run.trainer, obstacle is not None)
+        return not holds_in_any_process(trainer, obstacle is not None)
 
     def before_training(self, until: int) -> None:
         """Advance `global_step` to `until`, sending both events for each skipped step.
@@ -84,11 +91,7 @@ class SkippedSteps:
         requested = self._control
         self._control = None
         if requested is not None:
-            control.should_log |= requested.should_log
-            control.should_evaluate |= requested.should_evaluate
-            control.should_save |= requested.should_save
-            control.should_epoch_stop |= requested.should_epoch_stop
-            control.should_training_stop |= requested.should_training_stop
+            vars(control).update({request: True for request, is_set in vars(requested).items() if is_set})
 
     def _callbacks(self) -> tuple[list[Any], list[Any]]:
         """Return the callbacks that get skipped steps, as two lists: those before gradkv's, and those after it.

@@ -9,7 +9,7 @@ from typing import Any
 from weakref import WeakSet
 
 from kvstore.bindings.frameworks.compressor import Compressor
-from kvstore.bindings.frameworks.data_default import check_default_dataset, explain_default
+from kvstore.bindings.frameworks.data_default import explain_default
 from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
 from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.base import CommunicationCallback
@@ -170,11 +170,8 @@ def _loader_of_job(trainer: Any, prepare: Callable[..., Any], loader: Any, shuff
 
     # As under DDP, the training data is always shuffled, with the seed of `seed_everything`.
     seed = int(os.environ.get("PL_GLOBAL_SEED", "0"))
-    is_default = callback._share_data is None
     callback._has_sharded = True
-    with explain_default(is_default):
-        if is_default:
-            check_default_dataset(getattr(loader, "dataset", None))
+    with explain_default(callback._share_data is None, loader):
         return shard_loader(job, loader, seed, shuffle=not trainer.overfit_batches)
 
 

@@ -124,7 +124,6 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         if "kvstore" in settings:
             raise refused("kvstore", repr(settings["kvstore"]), "no value under Lightning: the callback joins the job")
         super().__init__(LocalTraining(settings_among(locals()) | settings, Interface.LIGHTNING))
-        self._divides = self._cycle.settings.divide_accumulation
 
     @property
     def state_key(self) -> str:
@@ -281,7 +280,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         cycle.register(stateful_objects(trainer))
         if self._shares_data:
             with explain_default(cycle.settings.share_data is None):
-                shared_data.share(cycle, trainer, self._patches, batch_steps(trainer), self._divides)
+                shared_data.share(cycle, trainer, self._patches, batch_steps(trainer))
 
         # A periodic checkpoint has this callback's state already.
         saved_state = cycle.include_framework_state(partial(internals.without_callback, self, save_state, trainer))

@@ -11,7 +11,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, DistributedSampler
 
-from kvstore.bindings.frameworks.data_default import check_default_dataset, shares_by_default
+from kvstore.bindings.frameworks.data_default import shares_by_default
 from kvstore.bindings.frameworks.intervals import counted_from
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.patches import Patches
@@ -121,15 +121,14 @@ def check(trainer: Any) -> None:
             raise _refused(type(callback).__name__, "it replaces the scheduler and adds an epoch; use WeightAveraging")
 
 
-def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int, divides: bool | None) -> SharedLoader:
-    """Hand the Trainer's loader to the job, make Lightning train on the job's batches, and return the shared loader.
+def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int) -> None:
+    """Hand the Trainer's loader to the job, and make Lightning train on the job's batches.
 
     Args:
         cycle: The started life cycle.
         trainer: The Trainer, whose `max_epochs` or `max_steps` ends the job.
         patches: Undoes the changes to the Trainer when it is closed.
         batch_steps: How far `global_step` advances in one step of the job.
-        divides: The setting `divide_accumulation`.
 
     Raises:
         ConfigError: The loader, the `training_step` or a scheduler does not work with shared data.
@@ -138,8 +137,6 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
     if not isinstance(loader, DataLoader):
         remedy = "train on one torch.utils.data.DataLoader; ConcatDataset and StackDataset combine datasets"
         raise _refused(f"a train loader of type {type(loader).__name__}", remedy)
-    if cycle.settings.share_data is None:
-        check_default_dataset(loader.dataset)
 
     # With a `DistributedSampler`, `estimated_stepping_batches` would depend on the machine.
     if isinstance(loader.sampler, DistributedSampler):
@@ -155,7 +152,9 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
     if trainer.max_steps >= 0:
         run_length = {"steps": math.ceil(trainer.max_steps / batch_steps)}
     accumulation = trainer.accumulate_grad_batches
-    shared = cycle.share_data(loader, accumulation_steps=accumulation, divide_accumulation=divides, **run_length)
+    shared = cycle.share_data(
+        loader, accumulation_steps=accumulation, divide_accumulation=cycle.settings.divide_accumulation, **run_length
+    )
     explain_step_limit(cycle, trainer.max_steps)
 
     patches.callback(internals.set_accumulation, trainer, accumulation)  # The fetcher may change it.
@@ -164,7 +163,6 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
     # A float interval can only be 1.0 here, which means after each epoch's last batch.
     if isinstance(trainer.val_check_interval, float):
         internals.validate_every(trainer, math.inf)
-    return shared
 
 
 def _refused(what: str, remedy: str) -> ConfigError:

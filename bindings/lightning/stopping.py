@@ -27,11 +27,11 @@ def last_step_of(trainer: Any) -> int | None:
 def check_same_end(trainer: Any, cycle: LocalTraining) -> None:
     """Raise ConfigError unless all replicas, each of which counts its own epochs, have the same last step.
 
-    This is a collective, which compares `last_step_of` through `cycle.check_settings`.
+    This is a collective, which compares `last_step_of`.
     """
     last_step = last_step_of(trainer)
     try:
-        cycle.check_settings({"last step": last_step})
+        cycle.handle.in_leader(lambda store: store.group.check_settings("Trainer", {"last step": last_step}))
     except MismatchError as error:
         raise ConfigError(
             f"this machine's Trainer would stop at step {last_step}, but another machine's at a different step. Epochs "

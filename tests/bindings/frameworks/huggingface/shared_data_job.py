@@ -41,6 +41,8 @@ class Model(torch.nn.Linear):
 
 
 class Events(transformers.TrainerCallback):
+    may_skip_steps = True
+
     def __init__(self):
         self.rates, self.epoch_ends = {}, []
 

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.distributed.store import DistStore
-from kvstore.errors import CheckpointError
+from kvstore.errors import CheckpointError, ConfigError
 from tests.bindings.frameworks.huggingface.test_accelerate import Script, pytestmark, torch  # noqa: F401
 from tests.kvstore.conftest import wait_for_snapshot
 
@@ -168,6 +168,32 @@ def test_all_machines_do_as_the_first_one(start, make_job, tmp_path, lost):
     first, second = make_job(2).parallel(resume)
     assert first == second
     assert first[0] == STEPS - 6 if lost else "0/step_6 is incomplete" in first
+
+
+@pytest.mark.parametrize("counts_from_name", [True, False])
+def test_a_machine_whose_checkpoint_is_ahead_does_not_end_the_job_early(start, make_job, tmp_path, counts_from_name):
+    def save(store):
+        script = start(store)
+        script.train(islice(script.loader, 6))
+        script.accelerator.save_state(tmp_path / f"{store.rank}/step_6")
+
+    def resume(store):
+        script = start(store)
+        step = [6, 13][store.rank]
+        script.accelerator.load_state(tmp_path / f"{store.rank}/step_{step}")
+        try:
+            script.train(islice(script.loader, STEPS - (step if counts_from_name else script.local.steps)))
+            script.local.finish()
+        except ConfigError as error:
+            store.close()
+            return str(error)
+        return script.local.steps
+
+    make_job(2).parallel(save)
+    (tmp_path / "1/step_13").mkdir()
+    first, other = make_job(2, min_workers=1).parallel(resume)
+    assert first == STEPS
+    assert "count from local.steps" in other if counts_from_name else other == STEPS
 
 
 @pytest.mark.parametrize("rank", [0, 1], ids=["in place of worker 0", "worker 1"])

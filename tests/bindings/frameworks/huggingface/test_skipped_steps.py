@@ -82,6 +82,21 @@ def test_no_machine_skips_a_step_that_a_callback_may_need(make_job, tmp_path, ca
     assert caplog.text.count("Counter handles on_optimizer_step") == 1
 
 
+@pytest.mark.parametrize("may_skip", [False, True])
+@pytest.mark.costly
+def test_a_training_step_of_the_script_gets_every_step_unless_it_may_skip(make_job, tmp_path, may_skip):
+    class Own(transformers.Trainer):
+        may_skip_steps = may_skip
+
+        def training_step(self, *args, **kwargs):
+            return super().training_step(*args, **kwargs)
+
+    fast, slow = trainers = two_speeds(make_job, tmp_path, sync_every="auto")
+    slow.__class__ = Own
+    assert train_together(trainers) == [None] * 2
+    assert (slow.trained != fast.trained) == may_skip
+
+
 @pytest.mark.costly
 def test_a_job_with_just_in_time_checkpoints_balances(make_job, tmp_path):
     stock = pytest.importorskip("transformers.trainer_jit_checkpoint").JITCheckpointCallback
