@@ -84,6 +84,22 @@ def train_with_periodic_checkpoints():
     (machine.folder / f"result{machine.number}.{machine.position}").write_text(json.dumps(began))
 
 
+def fail_between_delayed_rounds():
+    """Each round sets the global weights to the mean of the machines' weights, which they save before every round."""
+
+    class Record(TrainerCallback):
+        def on_step_end(self, args, state, control, model, **others):
+            weights = fsdp.whole(model)
+            if machine.position == 0:
+                torch.save(weights, machine.folder / f"weights{machine.number}.{state.global_step}")
+            if state.global_step == 9:
+                raise InterruptedError
+
+    os.chdir(machine.folder)
+    callback = LocalStepsCallback(3, share_data=True, delay=1, outer_merge="mean", compression_params=None)
+    fsdp.trained(Record(), callback, max_steps=12, name=f"disk {machine.number}")
+
+
 def export_sharded_models():
     """Each export has the weights of the unsharded model. The process group still works afterwards."""
     os.chdir(machine.folder)
@@ -153,6 +169,8 @@ if __name__ == "__main__":
     fsdp.crossing = list  # no process group spans machines
     if sys.argv[2] == "periodic":
         train_with_periodic_checkpoints()
+    elif sys.argv[2] == "unfinished":
+        fail_between_delayed_rounds()
     elif sys.argv[2] == "export":
         export_sharded_models()
     else:

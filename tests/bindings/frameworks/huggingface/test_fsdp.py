@@ -1,5 +1,6 @@
 """FSDP2 under the Trainer and accelerate: the choice of a mesh, and the job of this folder."""
 
+import re
 from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
@@ -9,13 +10,15 @@ import pytest
 if not find_spec("peft"):
     pytest.skip("pip install '.[huggingface]' in a clone", allow_module_level=True)
 
+import torch
+from safetensors.torch import load_file
 from torch.torch_version import TorchVersion
 
 from kvstore.bindings.accelerate.mesh import mesh_shape, remedy
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
 from tests.bindings.torch.local_steps.replica.test_sharded import launch, results
 from tests.exported import export, files_in
-from tests.launched import TIMINGS, run_ranks
+from tests.launched import TIMINGS, Commands, run_ranks
 
 pytestmark = pytest.mark.slow
 needs_fsdp2 = pytest.mark.skipif(TorchVersion(version("accelerate")) < "1.12", reason="FSDP2 needs accelerate 1.12")
@@ -58,6 +61,22 @@ def test_sharded_models_are_exported(tmp_path, preloaded):
     assert len(list(tmp_path.glob("*/trainer/chat_template.jinja"))) == 4
     export(tmp_path / "checkpoints", tmp_path / "last")
     assert files_in(tmp_path / "last") == files_in(tmp_path / "0.0/overriding trainer")
+
+
+@needs_fsdp2
+def test_the_last_checkpoint_of_an_unfinished_job_has_the_global_weights_of_its_step(tmp_path, preloaded):
+    options = ["-n", "2", "--checkpoint-dir", tmp_path / "checkpoints", "--checkpoint-every", "1"]
+    with Commands() as commands:
+        commands.LIMIT = 600
+        command = [*preloaded, LAUNCHED_JOB, tmp_path, "unfinished"]
+        output = commands.start_launcher(options, command, MACHINES="fsdp2,fsdp2").finish(code=1)
+    assert "InterruptedError" in output
+
+    report = export(tmp_path / "checkpoints", tmp_path / "last", last_checkpoint=True)
+    step = re.search(r"the weights of step (\d+) ", report)[1]
+    first, other = (torch.load(tmp_path / f"weights{machine}.{step}") for machine in range(2))
+    mean = {name: (first[name] + other[name]) / 2 for name in first}
+    torch.testing.assert_close(load_file(tmp_path / "last/model.safetensors"), mean, rtol=0, atol=1e-6)
 
 
 @pytest.mark.parametrize(
