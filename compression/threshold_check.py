@@ -1,7 +1,7 @@
 """Refuses a fixed `2bit` threshold with which almost nothing of the gradients reaches the model.
 
 A threshold that is far too large sends nothing, and one that is far too small sends only a tiny part of each element.
-Either way, the rest piles up in the residuals. "Fixed thresholds" in docs/measured/published.md has the measurements.
+Either way, the rest piles up in the residuals. docs/measured/published.md has the measurements.
 """
 
 from __future__ import annotations
@@ -25,7 +25,9 @@ MEASURED_ROUND = 128
 JUDGED_ROUND = MEASURED_ROUND + SAMPLING_INTERVAL
 """The round in which the whole model is judged. It is later, because the keys may be pushed in separate calls."""
 MIN_SENT_FRACTION = 0.05
-"""Every measured training that had sent less of its gradients lost over five points of accuracy."""
+"""Every measured setting that had sent less of its gradients lost over five points of accuracy."""
+_SAMPLED_ELEMENTS = 2**20
+"""The approximate number of a large key's elements that are read, which bounds the memory."""
 
 
 class _Measurement(NamedTuple):
@@ -77,9 +79,17 @@ def _measure(push: PreparedGradient) -> _Measurement | None:
     if threshold == "auto" or encoder.residual is None or is_resumed:
         return None
 
-    # The sampled pushes may miss every element that a constant or sparse gradient sends. So also count the elements
-    # that this gradient would have sent, had it been pushed in every round.
-    magnitudes = np.minimum(np.abs(as_float32(on_host(push.flat))), threshold)
-    if_constant = float(np.floor(magnitudes / threshold * MEASURED_ROUND).sum())
-    sent = max(encoder.sent.sent * SAMPLING_INTERVAL, if_constant) * threshold
-    return _Measurement(encoder.n, sent, float(np.abs(on_host(encoder.residual)).sum(dtype=np.float64)))
+    # Read a strided sample, in units of the threshold. An odd stride does not follow one column of a matrix.
+    stride = encoder.n // _SAMPLED_ELEMENTS | 1
+    gradient = np.nan_to_num(as_float32(on_host(push.flat[::stride]))) / np.float64(threshold)
+    residual = on_host(encoder.residual[::stride]) / np.float64(threshold)
+
+    # The counted pushes may miss all that was sent, so two other signs count too. A sparse gradient leaves residuals
+    # near the threshold. For a constant one, the sum of the pushes and the residual differ by whole thresholds.
+    near_threshold = np.count_nonzero(np.abs(residual) >= 0.5)
+    difference = np.abs((push.round - 1) * gradient - residual)
+    is_whole = (np.abs(difference - np.rint(difference)) < 1e-3) & (difference < push.round)
+    uncounted = max(near_threshold, np.rint(difference[is_whole]).sum()) * stride
+
+    sent = max(encoder.sent.sent * SAMPLING_INTERVAL, uncounted)
+    return _Measurement(encoder.n, float(sent * threshold), float(np.abs(residual).sum() * stride * threshold))

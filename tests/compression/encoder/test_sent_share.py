@@ -100,5 +100,16 @@ def test_a_constant_gradient_is_accepted_even_if_the_sampled_pushes_send_nothing
     push_model({"w": size * elements})
 
 
+def test_a_table_whose_batches_touch_few_rows_is_accepted(rng):
+    policy = CompressionPolicy.parse({"type": "2bit", "threshold": 0.5})
+    encoder = KeyEncoder("table", 100_000, F4)
+    for round in range(1, 137):
+        gradient = np.zeros(encoder.n, F4)
+        gradient[rng.integers(encoder.n)] = 0.3 if round % 8 == 1 else 0.8  # The counted pushes send nothing.
+        push = encoder.prepare(gradient, policy.params_for("table", encoder.n, F4), round)
+        policy.watch.check([push])
+        list(encoder.encode(push))
+
+
 def test_a_resumed_training_is_not_judged_by_its_small_gradients():
     push_model({"w": np.full(1000, 1e-4)}, earlier=5000)
