@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 import zlib
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 import msgspec
@@ -15,9 +14,8 @@ from kvstore.errors import MismatchError, PeerLostError
 from kvstore.group.group import Gathered, Group
 from kvstore.shared_types import Role
 from kvstore.values.buckets import scratch
+from kvstore.values.chunks import group_by_size
 from torch import Tensor, nn
-
-log = logging.getLogger("kvstore")
 
 BATCH_BYTES = 2**26
 """Tensors are sent in batches of about this size, which bounds the host memory for their copies."""
@@ -75,7 +73,8 @@ def equalize(
         any_precision: Let floating-point tensors differ in dtype. Each rank rounds the values to its own.
 
     Raises:
-        MismatchError: The ranks' tensors differ in name, dtype or shape. No tensor has been changed.
+        MismatchError: The ranks' tensors differ in name, dtype or shape. No tensor has been changed. Or this rank
+            makes the call late, and differs in a tensor that the others have not sent.
     """
     tensors = {name: tensor for name, tensor in tensors.items() if has_elements(tensor)}
 
@@ -143,7 +142,7 @@ def _equalize(
     """Send each differing tensor from its source to the ranks that lack it, in batches, and copy it into place.
 
     `own` is this rank's summary, `summaries` has those of all ranks, and `sources` has the source rank of each tensor.
-    A late rank is warned if it differs in a tensor that is not sent.
+    Raises MismatchError on a late rank that differs in a tensor that is not sent.
     """
     # Find the ranks that lack each tensor, and group the tensors to send by their source.
     lacking: dict[str, set[int]] = {}
@@ -172,7 +171,7 @@ def _equalize(
     # Send each source's tensors in batches. A rank that lacks any tensor of a batch receives all of it.
     for source, targets in targets_by_source.items():
         nbytes = {name: as_stored(target).numel() * sent_as[name].itemsize for name, target in targets.items()}
-        for names in _batches(nbytes):
+        for names in group_by_size([(name, source, size) for name, size in nbytes.items()], BATCH_BYTES):
             batch = [as_stored(targets[name]) for name in names]
             receivers = set[int]().union(*(lacking[name] for name in names))
             if not outdated.isdisjoint(names):
@@ -194,8 +193,11 @@ def _equalize(
     # A late rank is not in the summaries, so the others do not send a tensor that only this rank lacks.
     sent = [name for name in tensors if lacking[name] or name in always]
     if missed := outdated.difference(sent):
-        text = "rank %d joined too late for %s, so its %r differs from the other ranks'"
-        log.warning(text, group.rank, topic, min(missed))
+        raise MismatchError(
+            f"rank {group.rank} joined too late for {topic}, so its {min(missed)!r} differs from the other ranks'. "
+            "They are not affected: use the model of one of them",
+            rank=group.rank,
+        )
     is_root = group.rank == summaries.root and not summaries.is_late
     return Equalized([name for name in sent if lacking[name] or name in outdated], is_root)
 
@@ -235,23 +237,6 @@ def _may_grow(tensor: Tensor) -> bool:
     Any tensor counts that is not a `Parameter`, does not require gradients, and is not sharded.
     """
     return not (isinstance(tensor, nn.Parameter) or tensor.requires_grad or is_sharded(tensor))
-
-
-def _batches(sizes: Mapping[str, int]) -> Iterator[list[str]]:
-    """Group the names, in order, into batches of at most `BATCH_BYTES`. A larger tensor gets a batch of its own.
-
-    Without any names, it yields one empty batch.
-    """
-    batch: list[str] = []
-    size = 0
-    for name, nbytes in sizes.items():
-        if batch and size + nbytes > BATCH_BYTES:
-            yield batch
-            batch = []
-            size = 0
-        batch.append(name)
-        size += nbytes
-    yield batch
 
 
 def _as_bytes(tensor: Tensor) -> Tensor:

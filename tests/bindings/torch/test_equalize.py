@@ -77,14 +77,20 @@ def test_a_root_that_is_lost_while_it_sends(make_job, monkeypatch, min_workers):
         assert all(isinstance(error, PeerLostError) and error.rank == 0 for error in errors)
 
 
-def test_a_late_rank_gets_what_is_always_sent_and_warns_of_the_rest(make_job, caplog):
+@pytest.mark.parametrize("differs_elsewhere", [False, True])
+def test_a_late_rank_gets_what_is_always_sent_and_fails_if_more_differs(make_job, differs_elsewhere):
     job = after_a_round(make_job(2, min_workers=1))
     job.parallel(lambda store: equalize(store.group_at_round(), tensors_of(3), "a model", always={"grown"}))
-    late, tensors = replace(job, 1), tensors_of(1)
+    late = replace(job, 1)
     late.init("w", torch.zeros(1))
-    assert equalize(late.group_at_round(), tensors, "a model", always={"grown"}) == (["grown"], False)
+
+    tensors = tensors_of(1 if differs_elsewhere else 3) | {"grown": tensors_of(1)["grown"]}
+    if differs_elsewhere:
+        with pytest.raises(MismatchError, match="rank 1 joined too late for a model, so its 'complex' differs"):
+            equalize(late.group_at_round(), tensors, "a model", always={"grown"})
+    else:
+        assert equalize(late.group_at_round(), tensors, "a model", always={"grown"}) == (["grown"], False)
     assert tensors["grown"].tolist() == [True] * 3
-    assert "rank 1 joined too late for a model, so its 'complex' differs" in caplog.text
 
 
 def test_a_late_rank_keeps_its_values_if_the_job_has_no_record_of_the_call():

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -26,6 +26,7 @@ from kvstore.bindings.torch.ddp.reduce.reducer import Reducer
 from kvstore.bindings.torch.internals import is_under_join
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.errors import CheckpointError, MismatchError, NotSupportedError
+from kvstore.values.chunks import group_by_size
 from torch import Tensor, nn
 
 SHARD_THE_DATA = (
@@ -163,8 +164,9 @@ class JobAverage:
             else:
                 dense[name] = torch.view_as_real(parameter.grad) if parameter.is_complex() else parameter.grad
 
+        sizes = [(name, gradient.dtype, gradient.numel()) for name, gradient in dense.items()]
         try:
-            for batch in _batches(dense):
+            for batch in group_by_size(sizes, BATCH_ELEMENTS):
                 self._average_dense({name: dense[name] for name in batch})
         except Exception:
             flags.close()
@@ -282,20 +284,3 @@ def _different_checkpoints(detail: str) -> CheckpointError:
         f"the machines resume from different checkpoints: {detail}. Copy one machine's checkpoint to the others, and "
         "resume from it on all of them"
     )
-
-
-def _batches(gradients: Mapping[str, Tensor]) -> Iterator[Sequence[str]]:
-    """Yield the names of the gradients in groups of one dtype and of about `BATCH_ELEMENTS` at most."""
-    for dtype in dict.fromkeys(gradient.dtype for gradient in gradients.values()):
-        batch: list[str] = []
-        elements = 0
-        for name, gradient in gradients.items():
-            if gradient.dtype != dtype:
-                continue
-            if batch and elements + gradient.numel() > BATCH_ELEMENTS:
-                yield batch
-                batch = []
-                elements = 0
-            batch.append(name)
-            elements += gradient.numel()
-        yield batch
