@@ -13,8 +13,9 @@ from typing import Any, NamedTuple
 from weakref import WeakMethod, finalize
 
 from kvstore.bindings.torch.internals import backward_pass_id, local_part, version_of
+from kvstore.torch_internals import for_each
 from kvstore.values.feedback import Feedback
-from torch import Tensor, linalg
+from torch import Tensor
 from torch.utils.hooks import unserializable_hook
 
 COPIED_ROUNDS = 100
@@ -37,7 +38,7 @@ class _Mean(NamedTuple):
     def is_zero(self) -> bool:
         """Return whether the parameter has no gradient, or one of zeros."""
         gradient = self.parameter.grad
-        return gradient is None or not (gradient.is_sparse or _norm(gradient))
+        return gradient is None or not (gradient.is_sparse or _norms([gradient])[0])
 
     def is_cleared(self) -> bool:
         """For a gradient that `is_zero`, return whether the script has cleared it, rather than the codec sent nothing.
@@ -107,11 +108,14 @@ class DiscardedGradients:
     def after_exchange(self, parameters: Mapping[str, Tensor]) -> None:
         """Start watching the gradients of these parameters, which now hold the results."""
         with self._lock:
-            for name, parameter in parameters.items():
-                gradient = parameter.grad
-                if gradient is not None and not gradient.is_sparse and self._feedback_of(name) is not None:
-                    self._means[name] = _Mean(parameter, id(gradient), version_of(gradient), _norm(gradient))
-                    self._hook(name, parameter)
+            gradients = {
+                name: parameter.grad
+                for name, parameter in parameters.items()
+                if parameter.grad is not None and not parameter.grad.is_sparse and self._feedback_of(name) is not None
+            }
+            for (name, gradient), norm in zip(gradients.items(), _norms(gradients.values()), strict=True):
+                self._means[name] = _Mean(parameters[name], id(gradient), version_of(gradient), norm)
+                self._hook(name, parameters[name])
 
     def applied(self, names: Iterable[str]) -> None:
         """Record that an optimizer's step has used the gradients of these parameters."""
@@ -197,9 +201,10 @@ def is_skipped_by_scaler(optimizer: Any) -> bool:
     return bool(getattr(optimizer, "found_inf", False))
 
 
-def _norm(gradient: Tensor) -> Tensor:
-    """Return the L2 norm of this process's part of a dense gradient, which is faster than `any`."""
-    return linalg.vector_norm(local_part(gradient.detach()))
+def _norms(gradients: Iterable[Tensor]) -> Sequence[Tensor]:
+    """Return the L2 norm of this process's part of each dense gradient. That is much faster than `any`."""
+    parts = [local_part(gradient.detach()) for gradient in gradients]
+    return for_each("norm", parts) if parts else []
 
 
 def _remove_hooks(hooks: Mapping[str, tuple[int, Any]]) -> None:

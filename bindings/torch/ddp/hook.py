@@ -329,13 +329,12 @@ class CodecHook:
         self._optimizers.watch(self._job_average.parameters)
 
     def _connected(self, state: Any, flat: Tensor) -> Reducer:
-        """Return the reducer, and connect to the other ranks first if this is the first bucket."""
-        return self._reducer or self._start(state, flat.device)
+        """Return the reducer. For the first bucket, connect to the ranks of the hook's process group, and create it."""
+        if self._reducer is not None:
+            return self._reducer
 
-    def _start(self, state: Any, device: torch.device) -> Reducer:
-        """Connect to the ranks of the hook's process group, and create, adopt and return the reducer."""
         self._group = self._group_for(state)
-        channel, machine = connect(self._group, device)
+        channel, machine = connect(self._group, flat.device)
         reducer = Reducer(self._policy, channel.rank, channel.size, machine, self._names.exempt)
         reducer.connect_by(lambda: channel)
         self._adopt_reducer(reducer)

@@ -46,7 +46,7 @@ def wrap_in_ddp(module: nn.Module, **options: Any) -> DistributedDataParallel:
         module: The module to wrap.
         **options: The keyword arguments of `DistributedDataParallel`, such as `device_ids` and `process_group`.
             `init_sync=True` restores DDP's own broadcast. `init_sync=False` equalizes only the trained parameters, and
-            warns if other tensors differ.
+            refuses frozen parameters that differ.
 
     Returns:
         The DDP wrapper.
@@ -84,7 +84,7 @@ def synchronize(ddp: DistributedDataParallel, options: Mapping[str, Any], own: C
     """Give a new DDP wrapper rank 0's weights, in place of the broadcast that `without_broadcast` turned off.
 
     This is a collective, which sends only the tensors that differ. If the script has passed `init_sync=False`, only the
-    trained parameters are equalized, and other differences cause a warning.
+    trained parameters are equalized, and frozen parameters must already be equal.
 
     It does nothing if the script has passed `init_sync=True`. `wrap_in_ddp` lists the errors.
 

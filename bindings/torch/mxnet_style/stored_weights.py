@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Mapping
 
 from kvstore.bindings.torch.communication.horovod_api import equalize_workers
 from kvstore.bindings.torch.communication.store import BindingKeys
 from kvstore.bindings.torch.edits import EditDetector, FrozenEdits
-from kvstore.bindings.torch.edits.propagation import EDITED, WINDOW, without_buffers
+from kvstore.bindings.torch.edits.propagation import WINDOW, without_buffers
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.piggyback import Piggyback
 from torch import Tensor
-
-log = logging.getLogger("kvstore")
 
 
 class StoredWeights:
@@ -25,8 +22,8 @@ class StoredWeights:
     def __init__(self, keys: BindingKeys, parameters: Parameters, detect_edits: bool) -> None:
         """Take the current weights as known, and set up the detection of edits.
 
-        In a synchronous job of several workers, this also defines the key of one flag in the store, if that is needed
-        to report edits or to carry the model's statistics.
+        In a synchronous job of several workers, this also defines the key of one flag in the store, along with which
+        the model's statistics are sent.
         """
         store = keys.store
         self._keys = keys
@@ -34,7 +31,7 @@ class StoredWeights:
         self._edits = EditDetector(parameters, resumed=bool(store.joined_at), enabled=detect_edits)
         self._flags: Piggyback | None = None
         """One flag that reports an edit of tensors that no pull overwrites: frozen ones, and rows of sparse ones."""
-        if (detect_edits or keys.statistics) and store.num_slots > 1 and not store.type.endswith("_async"):
+        if store.num_slots > 1 and not store.type.endswith("_async"):
             self._flags = keys.define_flags(1)
         self._frozen_edits = FrozenEdits(parameters.frozen, detect_edits and self._flags is not None, parameters)
         self._versions = parameters.versions()
@@ -74,12 +71,9 @@ class StoredWeights:
 
         # Report the edits that no pull would overwrite, so that the ranks can reconcile them.
         tables = self._parameters.sparse
-        unpulled: list[str] = []
-        if self._steps % WINDOW == 0:
-            unpulled += self._frozen_edits.changed(self._parameters.frozen)
-        unpulled += updated & tables
+        frozen_edits = self._frozen_edits.changed(self._parameters.frozen) if self._steps % WINDOW == 0 else ()
         if self._flags is not None:
-            self._flags.own[0] = bool(unpulled)
+            self._flags.own[0] = bool(frozen_edits or updated & tables)
 
         # The first current worker writes its edits to the store, so that the pull does not undo them.
         self._stale |= tables & edited.keys()
@@ -92,19 +86,17 @@ class StoredWeights:
             elif gradients or self._flags is not None:
                 self._keys.exchange(gradients, tensors, self._flags)
             if self._flags is not None and self._flags.result[0]:
-                self._reconcile_unpulled(unpulled)
+                self._reconcile_unpulled()
         finally:
             self.accept(tensors)
 
         self._steps += 1
 
-    def _reconcile_unpulled(self, edited: list[str]) -> None:
-        """Give all ranks rank 0's frozen and sparse parameters. Log it if they differed and this rank `edited` one."""
-        parameters = self._parameters
+    def _reconcile_unpulled(self) -> None:
+        """Give all ranks rank 0's frozen and sparse parameters."""
         frozen = without_buffers(self._parameters.frozen)
-        tables = {name: tensor for name, tensor in parameters.tensors.items() if name in parameters.sparse}
-        if equalize_workers(self._keys.store, tables | frozen, "edited weights", unknown_to_joiners=frozen) and edited:
-            log.info(EDITED, self._keys.store.rank, edited[0], "all ranks continue with rank 0's weights")
+        tables = {name: tensor for name, tensor in self._parameters.tensors.items() if name in self._parameters.sparse}
+        equalize_workers(self._keys.store, tables | frozen, "edited weights", unknown_to_joiners=frozen)
         self._frozen_edits.accept(frozen)
 
     def _exchange_rows(self, gradients: Mapping[str, Tensor]) -> None:
@@ -115,10 +107,7 @@ class StoredWeights:
         """
         store = self._keys.store
         tables = self._parameters.sparse.intersection(gradients)
-        if store.type.endswith("_async"):
-            whole = tables
-        else:
-            whole = tables & self._stale
+        whole = tables if store.type.endswith("_async") else tables & self._stale
 
         # The tables are stale until their rows are written, because the round may complete even if this call fails.
         self._stale |= tables

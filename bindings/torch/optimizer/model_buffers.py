@@ -124,7 +124,7 @@ class _UnknownBuffers:
         """Raise ConfigError if a normalization layer is in training mode, or the first step has changed a buffer."""
         self._remove_hook()
         changing = [layer for layer in self._layers if layer.training and hasattr(layer, "num_batches_tracked")]
-        changing += [module for module, before in self._checksums.items() if _checksums(module) != before]
+        changing += [module for module, before in self._checksums.items() if self._read(module) != before]
         if changing:
             raise ConfigError(
                 f"training changes the buffers of a {type(changing[0]).__name__}, which can be neither kept equal on "
@@ -141,9 +141,9 @@ class _UnknownBuffers:
         self._seen.update(module.modules())
         if not self._parameters.names.keys().isdisjoint(map(id, module.parameters())):
             self._layers += normalization_layers(module, self._parameters.excluded.values()).values()
-            if self._are_saved:
-                self._checksums[module] = _checksums(module)
+            self._checksums[module] = self._read(module)
 
-
-def _checksums(module: nn.Module) -> list[int]:
-    return checksums(persistent_buffers(module).values())
+    def _read(self, module: nn.Module) -> list[int]:
+        """Return the checksums of those buffers of `module` that the binding would save or pool."""
+        layers = normalization_layers(module, self._parameters.excluded.values())
+        return checksums((persistent_buffers(module) if self._are_saved else statistics_buffers(layers)).values())

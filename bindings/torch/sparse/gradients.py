@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable
 from typing import TypeAlias
 
@@ -12,8 +11,6 @@ from kvstore.errors import nearest_first
 from kvstore.torch_internals import indices_and_values
 from kvstore.values.rows import RowSparse
 from torch import Tensor, nn
-
-log = logging.getLogger("kvstore")
 
 SparseParameters: TypeAlias = Iterable[Tensor | str] | Tensor | str | None
 """Parameters whose gradients are sparse, or their names."""
@@ -69,13 +66,8 @@ class SparseGradients:
 
         The result is sparse, unless this parameter has ever had a dense gradient.
         """
-        if not sent.is_sparse and name not in self._were_dense:
+        if not sent.is_sparse:
             self._were_dense.add(name)
-            log.debug(
-                "parameter %r is declared sparse but has a dense gradient, so all its rows are sent uncompressed. If "
-                "it is tied to a dense layer, leave it out of sparse_parameters and create it with sparse=False",
-                name,
-            )
 
         gradient = coalesced(rows.indices, rows.values, sent)
         return gradient.to_dense() if name in self._were_dense else gradient

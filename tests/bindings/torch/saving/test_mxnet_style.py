@@ -147,8 +147,7 @@ def test_the_threshold_applies_to_the_scripts_gradient_at_any_batch_size(tmp_pat
 
 
 @pytest.mark.parametrize("whole", [False, True])
-def test_the_saved_optimizer_replaces_the_scripts(tmp_path, caplog, whole):
-    caplog.set_level("INFO", "kvstore")
+def test_the_saved_optimizer_replaces_the_scripts(tmp_path, whole):
     weight = torch.nn.Parameter(torch.zeros(4))
     saved = Trainer([weight], "sgd", {"lr": 1, "schedule": {"name": "factor", "step": 1, "factor": 0.5}})
     step_size(saved, weight)
@@ -156,7 +155,6 @@ def test_the_saved_optimizer_replaces_the_scripts(tmp_path, caplog, whole):
     trainer = Trainer([weight], "adam", {"lr": 0.1})
     (trainer.kvstore.load if whole else trainer.load_states)(tmp_path / "states")
     assert step_size(trainer, weight) == trainer.learning_rate == 0.5
-    assert "continuing with the saved optimizer, which has name=sgd" in caplog.text
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", torch.optim.SGD])

@@ -109,8 +109,7 @@ def test_rows_are_exact_beside_compressed_layers_also_in_a_second_binding(make_j
 
 
 @pytest.mark.parametrize("declared", [False, True])
-def test_the_gradient_of_tied_weights_stays_dense(make_job, regression, caplog, declared):
-    caplog.set_level("DEBUG", "kvstore")
+def test_the_gradient_of_tied_weights_stays_dense(make_job, regression, declared):
     """Adam would refuse a sparse one. In the last step only the embedding has a gradient."""
 
     def run(net, optimizer, rank):
@@ -130,7 +129,6 @@ def test_the_gradient_of_tied_weights_stays_dense(make_job, regression, caplog, 
 
     alone = model(tied=True)
     regression.check(make_job(2, 1).parallel(work), run(alone, torch.optim.Adam(alone.parameters()), None))
-    assert ("all its rows are sent uncompressed" in caplog.text) == declared
 
 
 def test_an_overflow_and_a_step_that_one_rank_gives_up_are_skipped_by_all(make_job, regression):
