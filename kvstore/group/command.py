@@ -19,6 +19,7 @@ from typing import Literal
 
 import msgspec
 
+from kvstore.config import ENVIRONMENT
 from kvstore.errors import CheckpointError
 
 MAX_WORDS = 100
@@ -173,9 +174,15 @@ def _describe(word: str, began: float) -> Word:
 
 
 def _files_at(path: Path) -> list[Path]:
-    """Return the regular file at `path`, or the first `MAX_FILES_PER_FOLDER` files below it that are not hidden."""
+    """Return the regular file at `path`, or the first `MAX_FILES_PER_FOLDER` files below it.
+
+    A folder's hidden files are left out, and so is the job's checkpoint directory.
+    """
+    checkpoint_dir = os.environ.get(ENVIRONMENT["checkpoint_dir"])
     files = [path]
     for folder, subfolders, names in islice(os.walk(path), MAX_FILES_PER_FOLDER):
+        if checkpoint_dir and Path(folder).resolve().is_relative_to(checkpoint_dir):
+            continue
         subfolders[:] = sorted(name for name in subfolders if not name.startswith((".", "__pycache__")))
         files += [Path(folder, name) for name in sorted(names)[:MAX_FILES_PER_FOLDER] if not name.startswith(".")]
         if len(files) > MAX_FILES_PER_FOLDER:

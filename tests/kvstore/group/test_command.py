@@ -101,6 +101,14 @@ def test_what_the_training_writes_is_no_input(describe):
     assert describe(line).difference_from_finished(ended) == ""
 
 
+def test_the_checkpoints_in_a_named_folder_are_no_input(describe, monkeypatch):
+    Path("images/saved").mkdir()
+    monkeypatch.setenv("KVSTORE_CHECKPOINT_DIR", str(Path("images/saved").resolve()))
+    earlier = describe("train.py images")
+    Path("images/saved/finished").write_text("written")
+    assert describe("train.py images").difference_from_finished(earlier) == ""
+
+
 def test_a_huge_file_is_read_in_part_up_to_its_end(describe):
     with Path("huge").open("wb") as file:
         file.truncate(1 << 40)
