@@ -5,7 +5,8 @@ skipped step gets its `on_step_begin` and `on_step_end`, with nothing in between
 
 A callback that handles an event between those two cannot be given a skipped step. In that handler it may undo what it
 did at the step's beginning, or read the gradients, which a skipped step does not have. So no worker skips steps while a
-Trainer has such a callback, or a `training_step` of the script's, unless these are known to miss nothing.
+Trainer has such a callback, or a `training_step` of the script's, unless these are known to miss nothing or the user
+has set `balance=True`.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from kvstore.bindings.huggingface.shared_data import SharedData
 from kvstore.bindings.torch.local_steps.checkpoint.overrides import is_overridden
 from kvstore.errors import ConfigError
 from kvstore.terminal import inform
+from kvstore.wording import setting
 
 _INNER_EVENTS = ("on_substep_end", "on_pre_optimizer_step", "on_optimizer_step")
 _MAY_SKIP_STEPS = (
@@ -25,7 +27,6 @@ _MAY_SKIP_STEPS = (
     "llamafactory.train.callbacks.LogCallback",
 )
 """The libraries' callbacks that handle an event within a step, but do nothing that depends on the step count."""
-_REMEDY = "If it does nothing that depends on the step count, give it the attribute may_skip_steps = True"
 
 
 class SkippedSteps:
@@ -33,13 +34,15 @@ class SkippedSteps:
 
     The callbacks' requests, such as to save, are collected until `pass_on_requests`.
 
-    `own` is gradkv's callback. Neither it nor the Trainer's `DefaultFlowCallback` gets these events.
+    `own` is gradkv's callback. Neither it nor the Trainer's `DefaultFlowCallback` gets these events. `is_requested`
+    says that the user has set `balance=True`, and so accepts that the script sees only the trained steps.
     """
 
-    def __init__(self, run: TrainerRun, data: SharedData | None, own: Any) -> None:
+    def __init__(self, run: TrainerRun, data: SharedData | None, own: Any, is_requested: bool) -> None:
         self._run = run
         self._data = data
         self._own = own
+        self._is_requested = is_requested
         self._control: Any = None
         """The `TrainerControl` that collects the callbacks' requests in skipped steps, or None."""
 
@@ -53,11 +56,11 @@ class SkippedSteps:
 
         # Unsloth copies TRL's trainers into modules that are named after them, such as UnslothSFTTrainer.
         may_skip = getattr(trainer, "may_skip_steps", type(trainer).__module__.startswith("Unsloth"))
-        if is_overridden(trainer, "training_step") and not may_skip:
+        if is_overridden(trainer, "training_step") and not (may_skip or self._is_requested):
             obstacle = f"{type(trainer).__name__} has its own training_step, which a skipped step lacks"
 
         if obstacle is not None and would_balance:
-            inform("%s. So slow machines take every step, and the others wait. %s", obstacle, _REMEDY)
+            inform("%s. So slow machines take every step, and the others wait. %s", obstacle, _remedy())
         return not holds_in_any_process(trainer, obstacle is not None)
 
     def before_training(self, until: int) -> None:
@@ -102,7 +105,7 @@ class SkippedSteps:
         if obstacle := self._obstacle():
             raise ConfigError(
                 f"{obstacle}. It was added during training, and this machine skips steps: add it before "
-                f"trainer.train(). {_REMEDY}"
+                f"trainer.train(). {_remedy()}"
             )
 
         default_flow = sys.modules["transformers"].DefaultFlowCallback
@@ -116,6 +119,9 @@ class SkippedSteps:
 
     def _obstacle(self) -> str | None:
         """Return a phrase that names a callback which needs every step to be trained, or None if there is none."""
+        if self._is_requested:
+            return None
+
         for callback in callbacks_of(self._run.trainer, object):
             kind = type(callback)
             may_skip = getattr(callback, "may_skip_steps", f"{kind.__module__}.{kind.__name__}" in _MAY_SKIP_STEPS)
@@ -134,6 +140,10 @@ class SkippedSteps:
         self._run.skip_to(state.global_step + 1)
         if self._data is not None:
             state.epoch = self._data.loader.epoch_at(state.global_step)
+
+
+def _remedy() -> str:
+    return f"If it does nothing that depends on the step count, use {setting('balance', True)}"
 
 
 def _inner_event(callback: Any) -> str | None:

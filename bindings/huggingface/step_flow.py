@@ -31,7 +31,7 @@ class StepFlow:
         self._cycle = cycle
         self._local = cycle.local
         self._data = data
-        self._skipped = SkippedSteps(run, data, callback)
+        self._skipped = SkippedSteps(run, data, callback, is_requested=bool(cycle.settings.balance))
         self._own_step: int = run.trainer.state.global_step + 1
         """The `global_step` that the current step would reach if no steps were skipped."""
 

@@ -100,7 +100,6 @@ class Events(transformers.TrainerCallback):
 def test_callbacks_get_every_step_on_a_slow_machine(make_job, tmp_path, seconds):
     class Count(transformers.TrainerCallback):
         steps = 0
-        may_skip_steps = True
 
         def on_optimizer_step(self, args, state, control, **others):
             self.steps += 1

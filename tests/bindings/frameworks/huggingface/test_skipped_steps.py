@@ -72,10 +72,9 @@ def two_speeds(make_job, folder, **settings):
 
 
 @pytest.mark.parametrize("rank", [0, 1], ids=["on the fast machine", "on the slow machine"])
-@pytest.mark.parametrize("settings", [{"sync_every": "auto"}, {"sync_every": 6, "balance": True}], ids=str)
 @pytest.mark.costly
-def test_no_machine_skips_a_step_that_a_callback_may_need(make_job, tmp_path, caplog, settings, rank):
-    trainers = two_speeds(make_job, tmp_path, **settings)
+def test_no_machine_skips_a_step_that_a_callback_may_need(make_job, tmp_path, caplog, rank):
+    trainers = two_speeds(make_job, tmp_path, sync_every="auto")
     trainers[rank].add_callback(counter := Counter())
     assert train_together(trainers) == [None] * 2
     assert trainers[0].trained == trainers[1].trained == counter.steps == list(range(trainers[0].state.global_step))
@@ -113,7 +112,7 @@ def test_a_callback_that_is_added_too_late_for_that_is_refused(make_job, tmp_pat
         def on_epoch_begin(self, args, state, control, **others):
             trainers[1].add_callback(Counter())
 
-    trainers = two_speeds(make_job, tmp_path, sync_every=6, balance=True)
+    trainers = two_speeds(make_job, tmp_path, sync_every="auto")
     trainers[1].add_callback(Adder())
     _, error = train_together(trainers)
     assert isinstance(error, ConfigError) and "It was added during training" in str(error)
