@@ -15,7 +15,7 @@ from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState
 from kvstore.bindings.torch.checkpoint.older_settings import OlderSettings
 from kvstore.bindings.torch.checkpoint.optimizer_kind import kind_of, optimizer_in
 from kvstore.bindings.torch.checkpoint.scheduler_chain import SchedulerChain
-from kvstore.bindings.torch.checkpoint.schedulers import saves_schedule
+from kvstore.bindings.torch.checkpoint.schedulers import SchedulerCheck
 from kvstore.bindings.torch.checkpoint.serialize import (
     deserialize,
     deserialize_into,
@@ -27,7 +27,6 @@ from kvstore.bindings.torch.checkpoint.serialize import (
 )
 from kvstore.bindings.torch.communication.store import BindingKeys
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
-from kvstore.bindings.torch.internals import has_scheduler, note_schedulers, stepped_schedulers
 from kvstore.bindings.torch.model.parameters import (
     Parameters,
     Source,
@@ -40,18 +39,13 @@ from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.memory import ReusedMemory
 from kvstore.checkpoint.registry import Entry
 from kvstore.checkpoint.steps import StepCheckpoints
-from kvstore.errors import CheckpointError, ConfigError
+from kvstore.errors import CheckpointError
 from kvstore.group.mismatch import RESUME_ADVICE, accepts_mismatch
 from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
-from torch.optim.swa_utils import SWALR
 
 log = logging.getLogger("kvstore")
-
-# A script may create its scheduler before the binding, but usually after its imports.
-note_schedulers(LRScheduler)
-note_schedulers(ReduceLROnPlateau)  # It does not call the constructor of its base class.
 
 _BINDINGS: WeakKeyDictionary[KVStore, WeakSet[Parameters]] = WeakKeyDictionary()
 """The parameters of each store's bindings. A tensor that one binding trains and saves may be frozen to another."""
@@ -114,13 +108,12 @@ class RegisteredState:
 
         None marks an optimizer whose entry was skipped, because it belongs to another kind of optimizer.
         """
-        self._resumed_given: dict[str, NDArray] | None = {}
-        """The saved states that `given` objects have claimed, by name. None after `note_first_step`."""
+        self._has_stepped = False
+        self._resumed_given: dict[str, NDArray | None] = {}
+        """Until the first step, the saved states that `given` objects have claimed, by name."""
         self._chains: dict[Any, SchedulerChain] = {}
         """The replicated schedulers of a resumed job, by optimizer. `LocalSteps` has chains of its own."""
-        self._checked_schedulers: WeakKeyDictionary[Any, list[int]] = WeakKeyDictionary()
-        """For each optimizer that has passed `check_schedulers`, the `id` of each scheduler that had stepped."""
-        self._has_framework_state = False
+        self._scheduler_check = SchedulerCheck()
 
         # With replicated state no server holds the weights, so checkpoints need them from the workers.
         if replicated:
@@ -208,7 +201,7 @@ class RegisteredState:
 
         A job that resumes from that checkpoint registers the object before its first step, and expects its state.
         """
-        if self._resumed_given is None:
+        if self._has_stepped:
             self._checkpoints.steps.copy_again([self._entry_name(name)])
 
     def drop_given(self, name: str) -> None:
@@ -233,28 +226,16 @@ class RegisteredState:
         """Raise ConfigError if periodic checkpoints would lack a learning-rate scheduler of one of the `optimizers`.
 
         Call it in the first step, and again in later ones, since a script may create a scheduler at any time. It does
-        not communicate. A scheduler counts as saved if any binding of the store has registered it, or an object whose
-        state contains a scheduler's. Rates that the script sets itself are accepted, since it can compute them from the
-        step count.
+        not communicate.
         """
-        for optimizer in optimizers if self._checkpoints.periodic else ():
-            inner = optimizer_in(optimizer) or optimizer
-            stepped = stepped_schedulers(optimizer) + stepped_schedulers(inner)
-            is_scheduled = has_scheduler(optimizer) or has_scheduler(inner)
-            if not is_scheduled or self._checked_schedulers.get(optimizer) == list(map(id, stepped)):
-                continue
+        if self._checkpoints.periodic:
+            for optimizer in optimizers:
+                self._scheduler_check.run(optimizer, self._objects_of_store)
 
-            registries = list(_REGISTRIES[self._store])
-            saved = [represented(item) for one in registries for item in (*one.objects, *one.given.values())]
-            if self._has_framework_state:  # Lightning's weight averaging saves the scheduler that it creates.
-                saved += [scheduler for scheduler in stepped if isinstance(scheduler, SWALR)]
-            if not saves_schedule([item for item in saved if not isinstance(item, NamedTensors)], optimizer, stepped):
-                raise ConfigError(
-                    f"the {type(inner).__name__} optimizer has a learning-rate scheduler that this job's checkpoints "
-                    "would lack, so a resumed job would restart the schedule: call register_state(scheduler) as soon "
-                    "as it is created"
-                )
-            self._checked_schedulers[optimizer] = list(map(id, stepped))
+    def _objects_of_store(self) -> list[Any]:
+        """Return the objects that any binding of the store has registered, except for plain tensors."""
+        objects = [item for one in list(_REGISTRIES[self._store]) for item in (*one.objects, *one.given.values())]
+        return [represented(item) for item in objects if not isinstance(item, NamedTensors)]
 
     def note_first_step(self, lacks_optimizer: bool) -> None:
         """Record that training has begun, so that a checkpoint need not have the objects that are added later.
@@ -262,7 +243,8 @@ class RegisteredState:
         `lacks_optimizer` says that the job has resumed, but none of the script's optimizers has loaded state. That
         raises CheckpointError if the checkpoint has the state of another one, unless the user accepts the loss.
         """
-        self._resumed_given = None
+        self._has_stepped = True
+        self._resumed_given.clear()
         if not lacks_optimizer or self._store.replaces:
             return
 
@@ -404,10 +386,8 @@ class RegisteredState:
         data = self._checkpoints.register(name, entry)
         if entry.replicated and (store.joined_at or self._checkpoints.resuming):
             data = store.group.broadcast_bytes(data, "registered state")
-        elif entry.is_optional and self._resumed_given is not None:
-            data = self._resumed_given.get(name) if data is None else data
-            if data is not None:
-                self._resumed_given[name] = data
+        elif entry.is_optional and not self._has_stepped:
+            data = self._resumed_given[name] = self._resumed_given.get(name) if data is None else data
 
         # The object's state must not overwrite the buffers that a frozen entry has loaded.
         with ExitStack() as stack:
@@ -417,10 +397,10 @@ class RegisteredState:
             if data is not None:
                 source = f"the checkpoint of round {store.joined_at}" if store.joined_at else "the loaded checkpoint"
                 return self._load(stateful, data, entry.label, source)
-            if self._checkpoints.lacks_own_checkpoint and self._resumed_given is not None:
+            if self._checkpoints.lacks_own_checkpoint and not self._has_stepped:
                 return self._restore_replacement(stateful, name, entry)
 
-        is_starting = self._resumed_given is not None and store.round == store.joined_at
+        is_starting = not self._has_stepped and store.round == store.joined_at
         if store.joined_at and is_starting and not entry.is_optional:
             self._refuse_unless_accepted(f"the script registers {entry.label}, but the checkpoint has no state of it")
             text = "worker %d resumes at round %d without the state of %s, which is not in its checkpoint"
@@ -494,7 +474,7 @@ class RegisteredState:
         Return the bytes that this rank has saved earlier, or None. They come from the checkpoint that was read, or for
         a replacement or joiner, from the latest file of its own rank.
         """
-        self._has_framework_state = True
+        self._scheduler_check.in_framework = True
         self._entries.append(_BindingEntry(name, False, lambda: None))
         if self._checkpoints.periodic:
             self._entries[-1].serialize_periodic = state

@@ -77,6 +77,7 @@ class ReplicaCheckpoints:
             if _is_among(optimizer, stateful_objects):
                 self._drop_given(name)
 
+        self._optimizers.displaced -= set(filter(None, map(optimizer_in, stateful_objects)))
         self._register_with_worker(stateful_objects, is_excluded_state=False)
         self.registered += stateful_objects
 
@@ -97,6 +98,9 @@ class ReplicaCheckpoints:
         """
         replica = self._layout.replica
         for name, optimizer in _by_entry_name(optimizers, self._parameters).items():
+            if name in self.given and self._link.has_periodic_checkpoints:
+                self._optimizers.displaced.add(unwrap(self.given[name]))
+            self._optimizers.displaced.discard(unwrap(optimizer))
             self._drop_given(name)
             self.given[name] = stateful = optimizer
             if self._layout.has_followers:

@@ -12,6 +12,7 @@ from kvstore.bindings.torch.checkpoint.optimizer_kind import optimizer_in
 from kvstore.bindings.torch.internals import takes_hooks
 from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
 from kvstore.bindings.torch.model.parameters import Parameters
+from kvstore.errors import ConfigError
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
@@ -35,7 +36,16 @@ class OptimizerAdoption:
         _OPEN[id(self)] = self
 
     def claim(self, optimizer: Optimizer) -> bool:
-        """Return whether `optimizer` belongs to this object's model, and add it if it is new."""
+        """Return whether `optimizer` belongs to this object's model, and add it if it is new.
+
+        Raises ConfigError if checkpoints lack it, because a later optimizer was taken for its replacement.
+        """
+        if optimizer in self._optimizers.displaced:
+            raise ConfigError(
+                f"two {type(optimizer).__name__} optimizers train the same parameters in turn, but this job's "
+                "checkpoints would have only the later one: give them together, as optimizer=[first, second]"
+            )
+
         given = self._optimizers.given
         if optimizer in given:
             return True

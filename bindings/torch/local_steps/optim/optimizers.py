@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable
 from contextlib import suppress
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from kvstore.bindings.torch.edits.hooks import StepHooks, StepObserver, unwrap
 from kvstore.bindings.torch.model.parameters import Parameters
@@ -22,6 +22,7 @@ class InnerOptimizers:
 
     Attributes:
         given: The optimizers of the argument `optimizer` and of `add_optimizer`, without their wrappers.
+        displaced: The given optimizers whose place in the periodic checkpoints a later one has taken.
         copies: Tracks the weight copies of the given or registered optimizers.
     """
 
@@ -29,6 +30,7 @@ class InnerOptimizers:
         """Add the `given` optimizers. Raises `ParameterError` if an object is not an optimizer."""
         self.copies = copies
         self.given: WeakKeyDictionary[Optimizer, None] = WeakKeyDictionary()  # Unlike a set, it keeps their order.
+        self.displaced: WeakSet[Optimizer] = WeakSet()
         self._hooks: list[StepHooks] = []
         self.add(given)
 

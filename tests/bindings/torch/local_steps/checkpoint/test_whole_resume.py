@@ -101,6 +101,23 @@ def test_a_longer_run_follows_its_own_schedule(job, caplog, kind, is_local):
     assert not caplog.messages
 
 
+def test_a_longer_run_with_shared_data_follows_its_own_schedule(job):
+    def train(store, steps):
+        script, rates = Script(store), {}
+        scheduler = lr_scheduler.CosineAnnealingLR(script.optimizer, steps)
+        for _ in script.local.share_data(torch.utils.data.DataLoader(range(100)), steps=steps, scheduler=scheduler):
+            script.optimizer.step()
+            rates[script.steps] = script.optimizer.param_groups[0]["lr"]
+            scheduler.step()
+            script.local.step()
+            wait_for_snapshot(store)
+        return rates
+
+    job().parallel(lambda store: train(store, 10))
+    expected = {step: 0.05 * (1 + math.cos(math.pi * step / 20)) for step in range(8, 20)}
+    assert job().parallel(lambda store: train(store, 20)) == [pytest.approx(expected)] * 2
+
+
 @pytest.mark.parametrize("is_local", [True, False])
 def test_an_object_that_the_checkpoint_lacks_needs_a_named_checkpoint(job, is_local):
     def register(store):
@@ -159,6 +176,24 @@ def test_a_scheduler_that_is_created_later_must_be_registered_too(job, is_local,
         return script.schedule(script.scheduler).train(6).steps
 
     assert job().parallel(train) == [6, 6]
+
+
+@pytest.mark.parametrize("remedy", ["none", "given together", "registered"])
+def test_two_alternating_optimizers_of_one_class_must_both_be_saved(make_job, tmp_path, remedy):
+    (store,) = make_job(checkpoint_dir=str(tmp_path)).stores
+    net = torch.nn.Linear(1, 1)
+    first, second = (torch.optim.Adam(net.parameters()) for _ in range(2))
+    local = LocalSteps(net, 2, store, optimizer=[first, second] if remedy == "given together" else first)
+    second.step()
+    if remedy == "none":
+        with pytest.raises(ConfigError, match=r"optimizer=\[first, second\]"):
+            first.step()
+        return
+
+    if remedy == "registered":
+        local.register_state(first)
+    first.step()
+    assert len(store.checkpoints.registry.optimizers()) == 2
 
 
 def test_state_of_another_number_of_processes_needs_a_named_checkpoint(job):
