@@ -97,8 +97,7 @@ def _after_step(reference: ref[ModelBuffers]) -> Mapping[str, Tensor]:
 class _UnknownBuffers:
     """Refuses a model whose buffers change in training, for a binding that was given only its parameters.
 
-    Until the first step, a forward hook on all modules notes those that contain a trained parameter. It does not see
-    calls within compiled code.
+    Until the first step, a forward hook on all modules notes those that contain a trained parameter.
     """
 
     def __init__(self, parameters: Parameters, are_saved: bool) -> None:
@@ -113,17 +112,23 @@ class _UnknownBuffers:
 
         weak_note = WeakMethod(self._note)
 
-        def before_forward(module: nn.Module, _: object) -> None:
+        @torch.compiler.disable  # type: ignore[untyped-decorator]
+        def note_eagerly(module: nn.Module) -> None:
             """Call `_note`, unless its object has been freed."""
-            if not torch.compiler.is_compiling() and (note := weak_note()) is not None:
+            if (note := weak_note()) is not None:
                 note(module)
+
+        def before_forward(module: nn.Module, _: object) -> None:
+            """Note the module. That would break a compiled graph, so there it is done only for a layer to refuse."""
+            if not torch.compiler.is_compiling() or _tracks_batches(module):
+                note_eagerly(module)
 
         self._remove_hook = finalize(self, nn.modules.module.register_module_forward_pre_hook(before_forward).remove)
 
     def check(self) -> None:
         """Raise ConfigError if a normalization layer is in training mode, or the first step has changed a buffer."""
         self._remove_hook()
-        changing = [layer for layer in self._layers if layer.training and hasattr(layer, "num_batches_tracked")]
+        changing = [layer for layer in self._layers if _tracks_batches(layer)]
         changing += [module for module, before in self._checksums.items() if self._read(module) != before]
         if changing:
             raise ConfigError(
@@ -147,3 +152,8 @@ class _UnknownBuffers:
         """Return the checksums of those buffers of `module` that the binding would save or pool."""
         layers = normalization_layers(module, self._parameters.excluded.values())
         return checksums((persistent_buffers(module) if self._are_saved else statistics_buffers(layers)).values())
+
+
+def _tracks_batches(module: nn.Module) -> bool:
+    """Return whether the module is a normalization layer whose forward pass updates its running statistics."""
+    return module.training and getattr(module, "num_batches_tracked", None) is not None

@@ -64,7 +64,7 @@ check(gradients(ddp))
 check_bits(pushed() - before)
 
 net = model()
-optimizer = DistributedOptimizer(torch.optim.SGD(net.parameters(), 0.0), net.named_parameters(), kv, {"type": "auto"})
+optimizer = DistributedOptimizer(torch.optim.SGD(net.parameters(), 0.0), net, kv, {"type": "auto"})
 check(gradients(net, step_after=optimizer.step))
 
 net, mesh = model(), init_device_mesh(DEVICE, (2, size // 2), mesh_dim_names=("machines", "devices"))

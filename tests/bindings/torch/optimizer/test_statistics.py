@@ -120,6 +120,20 @@ def test_statistics_that_the_binding_cannot_reach_are_refused(make_job, binding,
     assert make_job(2).parallel(train) == [1, 1]
 
 
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # PyTorch reads it after a graph break.
+@pytest.mark.parametrize("has_statistics", [False, True])
+def test_compiled_code_is_refused_only_with_statistics(make_job, tmp_path, has_statistics):
+    def train(store):
+        model = network(track_running_stats=has_statistics)
+        optimizer = WITHOUT_MODEL["named_parameters"](model, store)
+        loss = torch.compile(lambda inputs: model(inputs).sum(), backend="eager", fullgraph=not has_statistics)
+        loss(batch(0, 0)).backward()
+        optimizer.step()
+
+    (error,) = make_job(1, checkpoint_dir=str(tmp_path)).errors(train)
+    assert ("pass the model" in str(error)) if has_statistics else (error is None)
+
+
 @pytest.mark.parametrize("binding", WITHOUT_MODEL)
 def test_statistics_need_no_model_until_they_change(make_job, binding):
     def train(store):
