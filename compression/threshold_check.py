@@ -24,7 +24,7 @@ MEASURED_ROUND = 128
 """The round in which each key is measured. Shorter programs, such as tests of MXNet's rule, are never refused."""
 JUDGED_ROUND = MEASURED_ROUND + SAMPLING_INTERVAL
 """The round in which the whole model is judged. It is later, because the keys may be pushed in separate calls."""
-MIN_SENT_FRACTION = 0.05
+MIN_SENT_FRACTION = 0.08
 """Every measured setting that had sent less of its gradients lost over five points of accuracy."""
 _SAMPLED_ELEMENTS = 2**20
 """The approximate number of a large key's elements that are read, which bounds the memory."""
