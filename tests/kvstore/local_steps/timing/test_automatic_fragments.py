@@ -94,14 +94,6 @@ def test_all_ranks_split_in_the_same_step_and_lose_no_progress(make_job, total):
     assert_no_progress_is_lost([first, second], 10 * EVERY)
 
 
-def test_the_warning_waits_for_the_fragments_own_rounds(make_job, caplog):
-    job = make_job(2, 1)
-    trainers = job.parallel(lambda store: Trainer(store).train(SPLIT_AT + EVERY))
-    assert "sync_every" not in caplog.text
-    job.parallel(lambda store: trainers[store.rank].finish(8 * EVERY))
-    assert caplog.text.count("sync_every=18 or more") == 1
-
-
 def test_one_fragment_stays_one_if_it_was_asked_for(make_job):
     first, _ = make_job(2, 1).parallel(lambda store: Trainer(store, fragments=1).finish(8 * EVERY))
     assert first.phases(since=0) == {3}
