@@ -114,7 +114,7 @@ __all__ = [
     "WriteState",
 ]
 
-PROTOCOL_VERSION = 26
+PROTOCOL_VERSION = 27
 
 Message: TypeAlias = (
     Register
