@@ -604,14 +604,14 @@ class FusedFeedback(Codec):
 
 
 class Scaled(Codec):
-    """A codec with a threshold, clip or range that has to suit the gradient's scale, as `bench-codec` checks."""
+    """A codec with a threshold, clip or range that has to suit the gradient's scale; `sent_share` warns if not."""
 
     usual_shares: tuple[float, float] = (0.0, 1.0)
     """The minimum and maximum fraction of the elements that is sent if the codec's setting suits the gradient."""
 
     @abstractmethod
     def advice(self, threshold: float) -> str:
-        """Return the advice for an unusual share of sent elements: which parameter to set, and how.
+        """Return the advice for the warning about an unusual share of sent elements: which parameter to set, and how.
 
         `threshold` is the value that would suit the `2bit` codec for this gradient.
         """
@@ -619,6 +619,6 @@ class Scaled(Codec):
     def is_set_to(self, threshold: float) -> bool:
         """Return whether the codec already has about the setting that `advice` would recommend for `threshold`.
 
-        An unusual share of sent elements is then a property of the gradient, and gets no advice. The default is False.
+        An unusual share of sent elements is then a property of the gradient, and gets no warning. The default is False.
         """
         return False

@@ -29,8 +29,7 @@ from kvstore.compression.kernels.choose import kernels_for
 from kvstore.compression.payloads import shares_of_codes
 from kvstore.compression.plugins import is_built_in
 from kvstore.compression.registry import feedback_enabled, make_codec
-from kvstore.compression.sent_share import SentShare, is_counted, is_weighed
-from kvstore.compression.threshold_check import JUDGED_ROUND, MEASURED_ROUND
+from kvstore.compression.sent_share import SentShare, is_counted, is_watched, is_weighed
 from kvstore.validation import FLOAT32_MAX
 
 _SENT = attrgetter("sent")
@@ -75,8 +74,8 @@ class PreparedBucket(msgspec.Struct, frozen=True, eq=False, gc=False):
     bound: float
 
     def watched(self) -> Iterable[PreparedGradient]:
-        """Return a `PreparedGradient` for each key, for `ThresholdCheck`, or none if it ignores these rounds."""
-        if self.distinct_rounds.isdisjoint((MEASURED_ROUND, JUDGED_ROUND)):
+        """Return a `PreparedGradient` for each key, for `SentWatch.check`, or none if it ignores these rounds."""
+        if not any(map(is_watched, self.distinct_rounds)):
             return ()
         codec = self.bucket.codec
         feedback = self.bucket.two_bit is not None
@@ -262,7 +261,7 @@ def count_shares(
 
     for sent, n, share, round in zip(statistics, elements, shares, rounds, strict=True):
         if is_counted(round) and n:
-            sent.count_share(n, share)
+            sent.count_share(n, share, round)
 
 
 def joined_payload(codec: str, frames: Sequence[Any], metas: Sequence[Mapping[str, Any]]) -> BucketPayload:

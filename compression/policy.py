@@ -18,7 +18,7 @@ from kvstore.compression.buckets import check_pulls, is_encoded_whole
 from kvstore.compression.codec import Codec, Context, Params, chunk_length, parameter_error
 from kvstore.compression.codecs.balanced import BalancedParams
 from kvstore.compression.codecs.none import NoneParams
-from kvstore.compression.codecs.twobit import TwoBitParams
+from kvstore.compression.codecs.twobit import TwoBitParams, threshold_for
 from kvstore.compression.concatenated import BucketEncoder, sum_payloads
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.kernels.compiling import at_first_compilation
@@ -34,7 +34,7 @@ from kvstore.compression.registry import (
     parse_params,
     type_name,
 )
-from kvstore.compression.threshold_check import ThresholdCheck
+from kvstore.compression.sent_share import SentWatch
 from kvstore.errors import ConfigError
 from kvstore.shared_types import Key
 from kvstore.terminal import inform
@@ -63,13 +63,13 @@ class CompressionPolicy:
         per_key: Pairs of a case-sensitive shell pattern (`*.bias`, `embed.*`) and parameters. The first match wins. An
             integer key is matched as its decimal text.
         given: The settings as the user wrote them, without the defaults.
-        watch: Refuses a fixed threshold that does not suit the gradients.
+        watch: Warns if the settings do not suit the gradients.
     """
 
     default: Params | None = None
     per_key: tuple[tuple[str, Params], ...] = ()
     given: tuple[Setting, ...] = field(default=(), compare=False, repr=False)
-    watch: ThresholdCheck = field(default_factory=ThresholdCheck, compare=False, repr=False)
+    watch: SentWatch = field(default_factory=SentWatch, compare=False, repr=False)
 
     @classmethod
     def parse(cls, params: Setting | None, per_key: Mapping[str, Setting] | None = None) -> CompressionPolicy:
@@ -233,6 +233,7 @@ def _run_once(params: Params) -> None:
     sparse = np.eye(1, _ELEMENTS)[0]
     for values in (varied, equal, sparse, np.linspace(-1, 1, 512)):
         x = values.astype(np.float32)
+        threshold_for(x)  # `SentWatch` calls this for its warnings, whatever the codec.
         encoder = KeyEncoder("warm-up", x.size, x.dtype)
         for chunk in encoder.encode(encoder.prepare(x, params, params.warmup_rounds + 1)):
             codec = chunk.decoder

@@ -114,7 +114,7 @@ class Bf16(Fp16):
     params_type = Bf16Params
     kind: ClassVar[FloatFormat] = BF16
     largest = BF16.largest
-    usual_shares = Scaled.usual_shares  # Nothing underflows, so zeros are the gradient's own.
+    usual_shares = Scaled.usual_shares  # Nothing underflows, so zeros are no reason to warn.
     fixed_payload_size = True
 
 

@@ -40,6 +40,7 @@ from kvstore.compression.codec import (
     Opened,
     Params,
     Payload,
+    Scaled,
     State,
     parameter_error,
 )
@@ -258,13 +259,14 @@ class DgcParams(SparseParams, frozen=True, tag="dgc"):
     stage_rounds: Annotated[int, msgspec.Meta(ge=1)] = 100
 
 
-class Dgc(SparseCodec):
+class Dgc(SparseCodec, Scaled):
     """Deep gradient compression: the largest elements after momentum correction, with warm-up."""
 
     params_type = DgcParams
     params: DgcParams
     masks_momentum = True
     feedback = True
+    usual_shares = 0.01, 1.0  # Here this is the share of the gradient's norm that clipping leaves.
 
     def __init__(self, params: Params | None = None) -> None:
         """Set `most_sent` to the first round's share, and `largest_norm` to `clip`, or to infinity if that is 0."""
@@ -284,6 +286,13 @@ class Dgc(SparseCodec):
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
         """Encode the largest elements of `x`, as many as `ratio_at` gives for this round. The state is unchanged."""
         return self.send_largest(x, self.ratio_at(ctx.earlier + ctx.round))[0], state
+
+    def advice(self, threshold: float) -> str:
+        """Return the advice to raise `clip` or to disable clipping. `threshold` is ignored."""
+        return (
+            f"clip is {self.params.clip:g}, far below the gradient's l2 norm: increase it, or set it to 0 to disable "
+            "clipping"
+        )
 
 
 class Ef21Params(SparseParams, frozen=True, tag="ef21"):

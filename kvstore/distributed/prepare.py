@@ -106,7 +106,7 @@ class Preparer:
         keys = [gradient.key for gradient in gradients]
         check_whole(zip(keys, prepared_gradients, strict=True), self._limit)
         if policy is not None:
-            policy.watch.check(prepared_gradients)
+            policy.watch.check(prepared_gradients)  # This warns of ill-suited settings.
 
         # Encoding changes residuals, so it comes after all checks that may refuse the call.
         if batch is not None:

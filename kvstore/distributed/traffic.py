@@ -325,7 +325,7 @@ class PushPullFrontend:
         # This may encode on a GPU, so it comes after all checks that can refuse the call.
         unbucketed_pushes = self._preparer.prepare_round(gradients, policy) if gradients else []
         if policy is not None:
-            policy.watch.check(watched)
+            policy.watch.check(watched)  # This warns of ill-suited settings.
 
         # Feed the check for identical batches. For a `MachineSum`, `DistStore.fingerprint_gradients` does that.
         if self.first_pushes.is_active:

@@ -452,7 +452,7 @@ class LocalStore(KVStore):
             local: local.prepare_push(arrays, self._policy, on_device=self._kind == DEVICE) for local, arrays in others
         }
 
-        # Refuse a fixed threshold that does not suit the gradients.
+        # Warn of compression settings that do not suit the gradients.
         if self._policy is not None:
             first_prepared = [prepared[0] for _, prepared in prepared_by_key.values() if prepared]
             self._policy.watch.check(first_prepared if gpu_push is None else first_prepared + gpu_push.first_positions)

@@ -263,11 +263,11 @@ def _unfit(arrays: Sequence[Floats], encoders: Sequence[KeyEncoder], params: Par
     """Return advice if a codec with a threshold sends unusually many or few elements, and otherwise "".
 
     The advice is given if the share that the `encoders` have sent is outside the codec's `usual_shares`. It suggests
-    the median of `thresholds`, and is omitted if the codec is already set to that.
+    the median of `thresholds`, and is omitted if the codec is already set to that. Codecs that mask momentum get none.
     """
     codec = make_codec(params)
     share = share_of(encoder.sent for encoder in encoders)
-    if not isinstance(codec, Scaled):
+    if not isinstance(codec, Scaled) or codec.masks_momentum:  # These codecs send a share that the user has asked for.
         return ""
 
     min_share, max_share = codec.usual_shares

@@ -14,8 +14,8 @@ from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.kernels import choose
 from kvstore.compression.kernels.reference.twobit import packed_size
 from kvstore.compression.registry import codec_named, parse_params
-from kvstore.compression.threshold_check import ThresholdCheck
-from kvstore.errors import ArrayError, ConfigError
+from kvstore.compression.sent_share import SentWatch
+from kvstore.errors import ArrayError
 from kvstore.server.shard.aggregate import Aggregate, EncodedPush
 
 FLOAT32 = np.dtype(np.float32)
@@ -87,6 +87,7 @@ def test_changing_buckets_equal_single_pushes(backend, rng, setting, sizes):
     alone = encoders_of(sizes)
     for first, second in zip(together, alone, strict=True):
         first.earlier = second.earlier = int(rng.integers(5))
+    watches = SentWatch(), SentWatch()
 
     rounds = np.zeros(len(sizes), int)
     for _ in range(24):
@@ -94,7 +95,8 @@ def test_changing_buckets_equal_single_pushes(backend, rng, setting, sizes):
         rounds[keys] += 1
         gradients = [random_gradient(rng, sizes[key]) for key in keys]
         subsets = [[encoders[key] for key in keys] for encoders in (together, alone)]
-        push_both_ways(*subsets, params, gradients, rounds[keys].tolist())
+        push_both_ways(*subsets, params, gradients, rounds[keys].tolist(), watches)
+        assert vars(watches[0]) == vars(watches[1])
 
 
 def test_a_sample_of_zeros_gives_way_to_the_other_elements(backend, rng):
@@ -104,16 +106,16 @@ def test_a_sample_of_zeros_gives_way_to_the_other_elements(backend, rng):
     push_both_ways(encoders_of([x.size]), encoders_of([x.size]), params_of("2bit"), [x], [3])
 
 
-def test_a_bucket_gets_the_same_refusal(rng):
-    params = params_of("2bit,threshold=0.01")
+def test_a_bucket_gets_the_same_warning(rng, caplog):
+    params = params_of("2bit,threshold=1000")
     encoders = encoders_of([100, 300]), encoders_of([100, 300])
-    watches = ThresholdCheck(), ThresholdCheck()
-    gradients = [rng.standard_normal(n).astype(np.float32) for n in (100, 300)]
-    for round in range(1, 136):
+    watches = SentWatch(), SentWatch()
+    for round in range(1, 25):
+        gradients = [rng.standard_normal(n).astype(np.float32) for n in (100, 300)]
         push_both_ways(*encoders, params, gradients, [round] * 2, watches)
-    assert vars(watches[0]) == vars(watches[1])
-    with pytest.raises(ConfigError, match=r"2bit has sent only 1\.\d %"):
-        push_both_ways(*encoders, params, gradients, [136] * 2, watches)
+    first, second = caplog.messages
+    assert first == second
+    assert "key 1 and 1 more" in first
 
 
 @pytest.mark.parametrize(

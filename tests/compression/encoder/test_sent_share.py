@@ -1,7 +1,9 @@
-"""The share of a gradient that gets through, and the refusal of a threshold that lets almost none through."""
+"""The share of a gradient that gets through, and the warning where a setting does not suit it."""
 
 from __future__ import annotations
 
+import logging
+import re
 from typing import Any
 
 import numpy as np
@@ -12,7 +14,6 @@ from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.compression.registry import codec_named
 from kvstore.compression.sent_share import SentShare
-from kvstore.errors import ConfigError
 
 F4 = np.dtype(np.float32)
 
@@ -33,22 +34,35 @@ def train(params: dict[str, Any], scale: float, rng: np.random.Generator, rounds
     return encoders
 
 
-@pytest.mark.parametrize(("scale", "percent"), [(1e-4, "0"), (1e3, "0.7")])
-def test_a_threshold_that_sends_almost_nothing_is_refused(scale: float, percent: str, rng: np.random.Generator) -> None:
-    train({"type": "2bit", "threshold": 0.5}, scale, rng, rounds=135)
-    with pytest.raises(ConfigError, match=rf"2bit has sent only {percent}\d? % of the gradients.*Omit 'threshold'"):
-        train({"type": "2bit", "threshold": 0.5}, scale, rng, rounds=136)
-
-
-@pytest.mark.parametrize("scale", [0.0, 0.01, 1.0, 30.0])
-def test_a_threshold_that_is_only_inexact_is_accepted(scale: float, rng: np.random.Generator) -> None:
-    train({"type": "2bit", "threshold": 0.5}, scale, rng, rounds=136)
+@pytest.mark.parametrize(
+    ("params", "scale", "expected"),
+    [
+        (
+            {"type": "2bit", "threshold": 0.5},
+            1e-4,
+            "2bit transmits only 0 %.* key 'a' and 1 more, .*threshold is 0.5: use about 0.00",
+        ),
+        ({"type": "2bit", "threshold": 1e-6}, 1.0, "2bit saturates in 100 % .*too small.*'auto'"),
+        ({"type": "fp16"}, 1e-9, "fp16 transmits only 0 %.*bf16"),
+        ({"type": "terngrad", "clip": 0.01}, 1.0, "terngrad saturates in .*clip is 0.01"),
+        ({"type": "dgc", "clip": 0.01}, 1.0, "dgc transmits only .*clip is 0.01"),
+    ],
+)
+def test_what_does_not_suit_the_gradient_is_said_once(
+    params: dict[str, Any], scale: float, expected: str, rng: np.random.Generator, caplog: pytest.LogCaptureFixture
+) -> None:
+    train(params, scale, rng)
+    assert [record.levelno for record in caplog.records] == [logging.WARNING]
+    assert re.search(expected, caplog.text)
 
 
 @pytest.mark.parametrize("scale", [1e-3, 1.0, 1e3])
 @pytest.mark.parametrize("codec", ["2bit", "fp16", "bf16", "terngrad", "dgc", "topk", "qsgd"])
-def test_defaults_suit_any_gradient(codec: str, scale: float, rng: np.random.Generator) -> None:
-    train({"type": codec}, scale, rng, rounds=136)
+def test_defaults_suit_any_gradient(
+    codec: str, scale: float, rng: np.random.Generator, caplog: pytest.LogCaptureFixture
+) -> None:
+    train({"type": codec}, scale, rng, rounds=32)
+    assert not caplog.records
 
 
 def test_shares_are_counted(rng: np.random.Generator) -> None:
@@ -66,14 +80,20 @@ def test_a_count_that_nobody_has_checked_does_no_harm() -> None:
     assert share.share == 0.75
 
 
-def push_model(gradients: dict[str, Any], together: bool = True, per_key: Any = None, earlier: int = 0) -> None:
-    """Push the same gradients for 136 rounds with MXNet's usual setting, in one call or with a call per key."""
+@pytest.mark.parametrize(("codec", "warns"), [("fp16", True), ("bf16", False)])
+def test_users_of_bf16_are_not_told_to_take_bf16(
+    codec: str, warns: bool, rng: np.random.Generator, caplog: pytest.LogCaptureFixture
+) -> None:
+    nearly_all_zero: Any = np.eye(1, 1000)
+    train({"type": codec}, nearly_all_zero, rng)
+    assert ("use bf16" in caplog.text) == warns
+
+
+def push_model(gradients: dict[str, Any], together: bool, per_key: Any = None) -> None:
+    """Push the same gradients for 40 rounds with MXNet's usual setting, in one call or with a call per key."""
     policy = CompressionPolicy.parse({"type": "2bit", "threshold": 0.5}, per_key)
     encoders = [KeyEncoder(name, x.size, F4) for name, x in gradients.items()]
-    for encoder in encoders:
-        encoder.earlier = earlier
-
-    for round in range(1, 137):
+    for round in range(1, 41):
         for call in [encoders] if together else [[encoder] for encoder in encoders]:
             prepared = [e.prepare(gradients[e.key].astype(F4), policy.params_for(e.key, e.n, F4), round) for e in call]
             policy.watch.check(prepared)
@@ -83,33 +103,28 @@ def push_model(gradients: dict[str, Any], together: bool = True, per_key: Any = 
 
 @pytest.mark.parametrize("together", [True, False])
 @pytest.mark.parametrize("per_key", [None, {"weight": {"type": "none"}}])
-def test_a_stalled_bias_is_accepted(together, per_key, rng):
+def test_a_stalled_bias_is_no_reason_to_warn(together, per_key, rng, caplog):
     push_model({"bias": np.full(10, 1e-4), "weight": rng.normal(0, 0.2, 1000)}, together, per_key)
+    assert not caplog.records
 
 
 @pytest.mark.parametrize("together", [True, False])
-def test_frozen_and_uncompressed_keys_do_not_hide_a_stalled_model(together):
-    gradients = {"frozen": np.zeros(5000), "bias": np.ones(10), "weight": np.full(1000, 1e-3)}
-    with pytest.raises(ConfigError, match="sent only 0 %"):
-        push_model(gradients, together, {"bias": {"type": "none"}})
+def test_a_saturated_bias_is(together, rng, caplog):
+    """With momentum, such a job lost half of its accuracy."""
+    push_model({"bias": np.full(10, 4.0), "weight": rng.normal(0, 0.2, 1000)}, together)
+    (record,) = caplog.records
+    assert re.search(r"saturates in 100 % of the gradient of key 'bias'.*use about 4", record.message)
 
 
-@pytest.mark.parametrize("size", [0.005, 0.125, 0.5, 1.0, 5.0])
-@pytest.mark.parametrize("elements", [np.eye(1, 1000)[0], np.ones(1000)], ids=["sparse", "dense"])
-def test_a_constant_gradient_is_accepted_even_if_the_sampled_pushes_send_nothing(elements, size):
-    push_model({"w": size * elements})
+@pytest.mark.parametrize("together", [True, False])
+def test_stalled_layers_add_up_and_frozen_ones_do_not_hide_them(together, rng, caplog):
+    stalled = {"bias": np.full(10, 2.0**-20), "first": np.full(80, 2.0**-10), "second": np.full(70, 2.0**-12)}
+    push_model({"frozen": np.zeros(5000), **stalled, "weight": rng.normal(0, 0.2, 1000)}, together)
+    (record,) = caplog.records
+    assert re.search(r"key 'first' and 2 more, so training will barely progress.*use about 0.00098", record.message)
 
 
-def test_a_table_whose_batches_touch_few_rows_is_accepted(rng):
-    policy = CompressionPolicy.parse({"type": "2bit", "threshold": 0.5})
-    encoder = KeyEncoder("table", 100_000, F4)
-    for round in range(1, 137):
-        gradient = np.zeros(encoder.n, F4)
-        gradient[rng.integers(encoder.n)] = 0.3 if round % 8 == 1 else 0.8  # The counted pushes send nothing.
-        push = encoder.prepare(gradient, policy.params_for("table", encoder.n, F4), round)
-        policy.watch.check([push])
-        list(encoder.encode(push))
-
-
-def test_a_resumed_training_is_not_judged_by_its_small_gradients():
-    push_model({"w": np.full(1000, 1e-4)}, earlier=5000)
+@pytest.mark.parametrize("gradient", [0.5 * np.eye(1, 1000)[0], np.full(1000, 0.5)], ids=["sparse", "dense"])
+def test_the_threshold_that_is_set_is_never_advised(gradient, caplog):
+    push_model({"w": gradient}, together=True)
+    assert not caplog.records

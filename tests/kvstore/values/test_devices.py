@@ -78,11 +78,11 @@ def test_sums_of_several_devices_equal_those_of_the_host(put, make_job, name, tm
 
 
 @pytest.mark.parametrize("name", ["device", "dist_device_sync"])
-def test_refusals_work_on_another_device(put, make_job, name):
+def test_warnings_and_refusals_work_on_another_device(put, make_job, name, caplog):
     kv = make_job(store=name).stores[0] if "dist" in name else kvstore.create(name)
     kv.set_gradient_compression({"type": "2bit", "threshold": 1e6})
-    with pytest.raises(kvstore.ConfigError, match="2bit has sent only 0 %"):
-        train(kv, "w", put, np.float32, rounds=136)
+    train(kv, "w", put, np.float32, rounds=24)
+    assert "training will barely progress" in caplog.text
     with pytest.raises(NonFiniteError):
         kv.push("w", [put(np.full(SHAPE, np.nan, np.float32), device) for device in (1, 2)])
 

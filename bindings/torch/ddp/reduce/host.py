@@ -24,7 +24,7 @@ from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.kernels.threads import in_parallel
 from kvstore.compression.plugins import is_built_in
 from kvstore.compression.registry import codec_named, make_codec
-from kvstore.compression.threshold_check import ThresholdCheck
+from kvstore.compression.sent_share import SentWatch
 from kvstore.errors import ConfigError, PayloadError
 from kvstore.values.arrays import host_view
 from torch import Tensor
@@ -57,7 +57,7 @@ _HEADER = msgspec.msgpack.Decoder(list[_Label])
 class HostCoder:
     """The `PieceCoder` of a flat tensor in host memory."""
 
-    def __init__(self, flat: Tensor, memory: PieceMemory, watch: ThresholdCheck, rank: int, world_size: int) -> None:
+    def __init__(self, flat: Tensor, memory: PieceMemory, watch: SentWatch, rank: int, world_size: int) -> None:
         """Keep the flat tensor and the codec state, with a NumPy view of a float32 or float64 tensor."""
         self._flat = flat
         self._in_place: Array | None = flat.numpy() if flat.dtype in (torch.float32, torch.float64) else None
@@ -116,7 +116,7 @@ class HostCoder:
         """Encode one piece of this rank's gradient, or with `second` its mean, and return the label and payload.
 
         It uses the piece's `KeyEncoder` from the `PieceMemory`, and so updates any residual. Only this rank's own
-        gradients are passed to the `ThresholdCheck`.
+        gradients are passed to the `SentWatch`.
 
         A mean is encoded as if it came from rank `world_size`, whichever rank owns it. A piece with NaN or Inf gets a
         label that names this rank.
