@@ -25,9 +25,10 @@ from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.checkpoint.scheduler_chain import SchedulerChain
 from kvstore.bindings.torch.edits.hooks import StepHooks, StepObserver, unwrap
 from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.optim.schedule_reports import SchedulerReport
+from kvstore.bindings.torch.local_steps.optim.schedule_reports import MAX_SCHEDULERS, SchedulerReport
 from kvstore.bindings.torch.local_steps.replica.layout import Layout
-from kvstore.errors import ParameterError
+from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
+from kvstore.errors import ConfigError, ParameterError
 from torch.optim import Optimizer
 
 log = logging.getLogger("kvstore")
@@ -57,6 +58,8 @@ class _Entry:
     """Whether the worker has skipped steps for which it was not corrected."""
     followed_step: int = 0
     """The step of the last report by which the scheduler was corrected."""
+    is_unknown_to_job: bool = False
+    """Whether this worker has joined others whose last round had no position for this scheduler."""
     has_warned: bool = False
 
     def observe(self) -> None:
@@ -194,6 +197,8 @@ class Schedules(StepObserver):
         """Observe the schedulers that the script steps before `local.step()`, and report all positions at a round.
 
         The first call also finds out on which side of `local.step()` the script steps each scheduler.
+
+        Raises `ConfigError` before a round if this worker has joined with a scheduler whose position nobody can tell.
         """
         for entry in self._registered_only():
             if entry.steps_later is None:
@@ -201,6 +206,12 @@ class Schedules(StepObserver):
                 entry.steps_later = entry.scheduler.last_epoch == entry.last_position
             if not entry.steps_later:
                 entry.observe()
+            if is_round and entry.is_unknown_to_job and entry.is_stale and not entry.is_per_step:
+                raise ConfigError(
+                    f"worker {self._layout.rank} cannot join the job, since it would train at a wrong learning rate: "
+                    f"its {type(entry.scheduler).__name__} does not step with each local.step(), and no other worker "
+                    f"reports its position. Register the same schedulers, at most {MAX_SCHEDULERS}, on all workers"
+                )
         if is_round and self._entries:
             self._send_reports()
 
@@ -339,13 +350,18 @@ class Schedules(StepObserver):
         # Only a worker receives the reports, so the leader passes them to its followers.
         worker = self._link.worker
         indices = range(len(self._entries))
-        received = self._layout.replica.leader_value(worker and list(map(worker.schedule_reports.received, indices)))
+        received, has_joined = self._layout.replica.leader_value(
+            worker and (list(map(worker.schedule_reports.received, indices)), _has_joined_after_a_round(worker))
+        )
         pairs = msgspec.convert(received, list[tuple[SchedulerReport | None, SchedulerReport | None]])
 
         # If no worker is up to date, nothing tells where a scheduler belongs that does not step in every step.
         for entry, (job_report, own_report) in zip(self._entries.values(), pairs, strict=False):
             if not entry.is_stale or entry.position is not None:
                 continue
+            entry.is_unknown_to_job = has_joined and job_report is None and not entry.followed_step
+            if entry.is_unknown_to_job:
+                continue  # Only the next steps show whether the step count gives its position.
             if job_report is not None:
                 entry.follow(job_report, own_report, last_jump)
             if not entry.is_per_step and (job_report is None or job_report.is_stale):
@@ -364,3 +380,9 @@ class Schedules(StepObserver):
             type(entry.scheduler).__name__,
             entry.scheduler.last_epoch,
         )
+
+
+def _has_joined_after_a_round(worker: LocalStepsWorker) -> bool:
+    """Return whether `worker` has joined other workers that had completed a round, and so had sent their reports."""
+    store = worker.kvstore
+    return store.participation.first_step is not None and len(store.workers) > 1 and bool(worker.checks.result.any())

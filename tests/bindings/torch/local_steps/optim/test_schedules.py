@@ -58,13 +58,14 @@ ORDERS = pytest.mark.parametrize("order", ["schedulers first", "local.step first
 class Script:
     """`rates` has both optimizers' rates in each step. One scheduler steps in every step, the other once per epoch."""
 
-    def __init__(self, store, order="schedulers first", registers_epochs=True, **settings):
+    def __init__(self, store, order="schedulers first", registers_epochs=True, registers_steps=True, **settings):
         net, self.rates, self.order = torch.nn.Linear(1, 1), {}, order
         self.optimizers = [torch.optim.SGD([parameter], 1.0) for parameter in net.parameters()]
         self.per_step = lr_scheduler.ExponentialLR(self.optimizers[0], 0.9)
         self.per_epoch = lr_scheduler.StepLR(self.optimizers[1], 1, 0.5)
         self.local = LocalSteps(net, 4, store, None, optimizer=self.optimizers, **settings)
-        self.local.register_state(*self.optimizers, self.per_step, *[self.per_epoch] * registers_epochs)
+        schedulers = [self.per_step] * registers_steps + [self.per_epoch] * registers_epochs
+        self.local.register_state(*self.optimizers, *schedulers)
 
     def train(self, until):
         while (step := self.local.steps) < until:
@@ -99,6 +100,41 @@ def test_a_joiner_has_the_jobs_rates(make_job, caplog, order, settings):
     _, *counted = joiner.rates  # its first step is discarded
     joiner.check_rates(counted)
     assert len(counted) > 10 and "may be behind" not in caplog.text
+
+
+@ORDERS
+@pytest.mark.parametrize("settings", [{}, {"delay": 1}], ids=str)
+def test_a_joiner_whose_scheduler_no_worker_reports_leaves_before_its_first_round(make_job, order, settings):
+    job = make_job(2, min_workers=1)
+    first, _ = job.parallel(lambda store: Script(store, order, registers_epochs=False, **settings).train(21))
+    joiner = Script(replace(job, 1), order, **settings)
+    with ThreadPoolExecutor(1) as pool:
+        joiner.train(22)
+        rest = pool.submit(first.train, 40)
+        with pytest.raises(kvstore.ConfigError, match=r"its StepLR does not step.*Register the same schedulers"):
+            joiner.train(40)
+        joiner.local.kvstore._leave(failed=True)
+        rest.result().check_rates(range(40))
+    assert joiner.local.steps < 24
+
+
+@ORDERS
+def test_a_joiner_needs_no_report_of_a_scheduler_that_follows_the_steps(make_job, caplog, order):
+    job = make_job(2, min_workers=2)
+    first, _ = job.parallel(lambda store: Script(store, order, False, registers_steps=False).train(21))
+    joiner = Script(replace(job, 1), order, registers_epochs=False)
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(lambda script: script.train(32), [first, joiner]))
+    assert joiner.rates[31][0] == pytest.approx(0.9**31) and "may be behind" not in caplog.text
+
+
+def test_a_worker_that_joins_before_the_first_round_needs_no_reports(make_job):
+    job = make_job(2, min_workers=2)
+    first, _ = job.parallel(lambda store: Script(store).train(1))
+    joiner = Script(replace(job, 1))
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(lambda script: script.train(20), [first, joiner]))
+    joiner.check_rates(range(4, 20))
 
 
 @ORDERS
