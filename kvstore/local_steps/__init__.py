@@ -8,7 +8,7 @@
 | `engine` | implements `step` and `finish`; the public class holds an `Engine` |
 | `loop_engine` | the engine that PyTorch's worker holds, and its status after each call |
 | `departure` | ends a training run of that engine, so that the next run can use the store |
-| `unmerged` | fails a process whose script has left out `finish` |
+| `unmerged` | fails a process whose script has left out `finish`, or whose job has fallen short |
 | `ownership`, `arrays` | configure the store; read and write the user's arrays |
 | `time_split` | measures how a worker's time divides into training and rounds |
 | `footprint` | estimates the memory and disk space that a machine needs |

@@ -488,6 +488,7 @@ class LoopEngine(Engine):
         if ledger is not None:
             ledger.time_finish(self.clock())
         self.kvstore.participation.tally = tally = ledger.tally() if ledger else None
+        self.kvstore.participation.answers_for_tally = self._checks.is_speaker
         self._checks.after_finish(tally, ledger.samples_per_step() if ledger else 0.0)
         return arrays
 

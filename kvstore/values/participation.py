@@ -41,6 +41,8 @@ class Participation:
     """The number of samples of shared data that it has trained on, or of batches if those are shared whole."""
     tally: Tally | None = None
     """The job's `Tally` as of the last round, if the job shares its data."""
+    answers_for_tally = False
+    """Whether this worker fails at its exit if the `tally` falls short. At most the job's lowest rank does."""
     throughput: Throughput | None = None
     """This worker's `Throughput` as of the last round, if the job shares its data and knows its end."""
     overhead_seconds = 0.0

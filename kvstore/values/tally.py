@@ -1,4 +1,4 @@
-"""`Tally`: how much a job has trained, beside what it was asked for. Workers report it, and `launch` judges it."""
+"""`Tally`: how much a job has trained, beside what it was asked for. A job that falls short of it fails."""
 
 from __future__ import annotations
 

@@ -760,7 +760,9 @@ class Supervision:
         if may_leave and self.roster.has_finished and self.roster.ended_unmerged and not self.is_stopped:
             self.fail_at_end(f"the last workers have left {UNMERGED}", 1)
         if self.roster.has_finished and (tally := self.roster.tally) and tally.falls_short:
-            self.fail_at_end(tally.describe_shortfall(), 1)
+            # The lowest rank exits with 1 for this reason too, which explains more than its exit code.
+            _, code = self._first_failure or ("", 1)
+            self._first_failure = tally.describe_shortfall(), code
         if self._first_failure is not None and not self.verdict:
             self._set_verdict(*self._first_failure)
 

@@ -112,6 +112,11 @@ class JobChecks(Piggyback):
         self._warnings: list[str] = []
         self._has_named_rise = self._has_judged_tally = False
 
+    @property
+    def is_speaker(self) -> bool:
+        """Whether this worker was the lowest rank of the last round."""
+        return self._rank == self._speaker
+
     def initial_table(self, kv: KVStore) -> NDArray:
         """Begin a new loss curve, since a run starts or restarts from other weights, and return a table of zeros."""
         self._losses = []
@@ -224,7 +229,7 @@ class JobChecks(Piggyback):
 
         Only the speaker warns, and it gives each warning once. `tally` is None without shared data.
         """
-        if self._rank != self._speaker:
+        if not self.is_speaker:
             return
 
         if not self._has_named_rise and (rise := find_rise(self._losses, self._first_loss)):

@@ -43,6 +43,15 @@ def test_the_last_line_has_what_was_trained_and_what_was_asked(tally, code, line
     assert (job.describe_success() + job.closing_message).partition(". ")[0] == line
 
 
+def test_the_last_line_names_the_shortfall_for_which_a_worker_has_failed():
+    job = supervised(LaunchPlan(command=("true",), workers=2, servers=1))
+    report = Report(tally=Tally("samples", 80, 60, 20, False))
+    job.update_roster(reporting(status("left", "left", servers=["left"], is_final=True), report=report))
+    for process in (W0, W1, S0, SCHED):
+        job.exited(Exit(process, int(process == W0)), 1.0)
+    assert job.exit_code == 1 and job.closing_message.startswith("the job has fallen short: 60 samples trained")
+
+
 def test_a_job_fails_if_any_worker_has_stopped_it_at_a_limit_from_the_loaders_length():
     job = supervised(LaunchPlan(command=("true",), workers=2, servers=1))
     answer = status("left", "left", servers=["left"], is_final=True)
