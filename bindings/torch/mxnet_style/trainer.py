@@ -31,7 +31,7 @@ from kvstore.bindings.torch.model.parameters import Change, Parameters, Source, 
 from kvstore.bindings.torch.mxnet_style.step_table import StepTable
 from kvstore.bindings.torch.mxnet_style.stored_weights import StoredWeights
 from kvstore.bindings.torch.optimizer import DistributedOptimizer
-from kvstore.bindings.torch.optimizer.model_buffers import ModelBuffers
+from kvstore.bindings.torch.optimizer.model_buffers import ModelBuffers, module_of
 from kvstore.bindings.torch.sparse.embedding import scale_gradients, tables_among
 from kvstore.bindings.torch.sparse.gradients import SparseGradients, SparseParameters, scale
 from kvstore.bindings.torch.weight_copies.copies import followed_by_masters
@@ -61,7 +61,8 @@ class Trainer:
 
     Args:
         params: A module, a mapping from names to tensors, or an iterable of tensors or (name, tensor) pairs. Buffers
-            that change in training, such as BatchNorm's, need the module, or `step` raises ConfigError.
+            that change in training, such as BatchNorm's, need the module or its `parameters()`. With a list, `step`
+            raises ConfigError.
         optimizer: A `torch.optim` class or instance, which runs on this worker. Or the name of a store optimizer, such
             as "sgd" or "adam", which runs in the store: on the servers, if the store is distributed.
         optimizer_params: The arguments of the optimizer's class, such as `{"lr": 0.1}`, or the parameters of the store
@@ -126,6 +127,7 @@ class Trainer:
         check_switch(detect_edits)
         check_switch(hierarchical, "hierarchical")
 
+        module = module_of(params)
         self._parameters = Parameters(params)
         if per_rank_names := [name for name, tensor in self._parameters.excluded.items() if tensor.requires_grad]:
             allowed = "parameters that all ranks share; DistributedOptimizer also trains those of one rank"
@@ -173,7 +175,7 @@ class Trainer:
         check_resumed_start(store, self._keys.prefix, self._parameters.tensors, self._parameters.frozen, self.optimizer)
         if self.optimizer is not None:
             self._registered_state.add(self.optimizer)
-        self._buffers = ModelBuffers(self._keys, self._parameters, self._registered_state)
+        self._buffers = ModelBuffers(self._keys, self._parameters, self._registered_state, module)
         if isinstance(params, torch.nn.Module):
             self._buffers.register_state(params)
 

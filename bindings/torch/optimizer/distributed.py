@@ -30,7 +30,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         optimizer: An optimizer of `torch.optim`. It continues to hold the state and the parameter groups.
         named_parameters: The module, or its `named_parameters()`, which give the keys their names. Parameters that the
             optimizer does not train start with rank 0's values too. Buffers that change in training, such as
-            BatchNorm's, need the module, or `step` raises ConfigError. Default: None, which names the keys
+            BatchNorm's, need one of these two, or `step` raises ConfigError. Default: None, which names the keys
             "parameter.0", "parameter.1" and so on.
         kvstore: A synchronous store, or the name of one. Default: "dist_sync".
         compression_params: The codec for the gradients: its name, or a mapping with its `type` and parameters, such as

@@ -1,10 +1,11 @@
 """The buffers of a model that `DistributedOptimizer` or `Trainer` trains: saves them, and pools running statistics.
 
-That needs the module. A binding that was given only parameters refuses a model whose buffers would need it.
+That needs the module. A binding that was given only a list of parameters refuses a model whose buffers would need it.
 """
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Mapping
 from functools import partial
 from typing import Any
@@ -22,11 +23,23 @@ from kvstore.shared_types import BROADCAST
 from torch import Tensor, nn
 
 
+def module_of(source: object) -> nn.Module | None:
+    """Return `source` if it is a module, the module whose unread `named_parameters()` it is, or else None.
+
+    Horovod's programs pass that generator, and its bound argument is the module. The same holds for `parameters()`.
+    """
+    if inspect.isgenerator(source):
+        source = inspect.getgeneratorlocals(source).get("self")
+    return source if isinstance(source, nn.Module) else None
+
+
 class ModelBuffers:
     """Keeps the buffers of one binding's model in checkpoints, and its running statistics equal on all ranks."""
 
-    def __init__(self, keys: BindingKeys, parameters: Parameters, registered_state: RegisteredState) -> None:
-        """Register the buffers of `parameters.module`, which must be equal on all ranks. All ranks call this."""
+    def __init__(
+        self, keys: BindingKeys, parameters: Parameters, registered_state: RegisteredState, module: nn.Module | None
+    ) -> None:
+        """Register the buffers of `module`, which is the `module_of` the binding's argument. All ranks call this."""
         store = keys.store
         self._keys = keys
         self._parameters = parameters
@@ -38,6 +51,8 @@ class ModelBuffers:
 
         if self._module is not None:
             self._register(self._module)
+        elif module is not None:
+            self._adopt(module)
         elif self._is_pooled or store.checkpoints.periodic:
             self._unknown = _UnknownBuffers(parameters, are_saved=store.checkpoints.periodic)
         registered_state.after_load(self._accept)
@@ -47,11 +62,7 @@ class ModelBuffers:
         for module in objects:
             is_model = isinstance(module, nn.Module) and self._parameters.names.keys() & map(id, module.parameters())
             if is_model and self._module is None:
-                self._module = module
-                self._unknown = None
-                buffers = statistics_buffers(normalization_layers(module, self._parameters.excluded.values()))
-                broadcast_tensors(self._keys.store, buffers, f"{BROADCAST}statistics/{self._keys.prefix}")
-                self._register(module)
+                self._adopt(module)
 
         self._registered_state.add(*objects)
         self._accept()
@@ -72,6 +83,14 @@ class ModelBuffers:
             self._unknown.check()
         if not self._is_pooled and self._keys.store.checkpoints.periodic:  # No exchange has accepted the statistics.
             self._accept()
+
+    def _adopt(self, module: nn.Module) -> None:
+        """Take `module` as the model of the binding's bare parameters, and give all ranks rank 0's statistics."""
+        self._module = module
+        self._unknown = None
+        buffers = statistics_buffers(normalization_layers(module, self._parameters.excluded.values()))
+        broadcast_tensors(self._keys.store, buffers, f"{BROADCAST}statistics/{self._keys.prefix}")
+        self._register(module)
 
     def _register(self, module: nn.Module) -> None:
         """Start pooling the model's statistics, and register its buffers, which loads them in a resumed job."""

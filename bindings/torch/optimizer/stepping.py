@@ -30,7 +30,7 @@ from kvstore.bindings.torch.model.parameters import Exclude, Parameters, Source,
 from kvstore.bindings.torch.optimizer.exchange import GradientExchange, Timing
 from kvstore.bindings.torch.optimizer.excluded import ExcludedState, SharedState
 from kvstore.bindings.torch.optimizer.losses import MeanLoss, may_read_loss
-from kvstore.bindings.torch.optimizer.model_buffers import ModelBuffers
+from kvstore.bindings.torch.optimizer.model_buffers import ModelBuffers, module_of
 from kvstore.bindings.torch.sparse.gradients import SparseGradients, SparseParameters
 from kvstore.bindings.torch.weight_copies.copies import followed_by_masters
 from kvstore.compression.optimizers import check_optimizer
@@ -62,6 +62,7 @@ class OptimizerStepHooks:
 
         The arguments are those of `DistributedOptimizer`.
         """
+        module = module_of(model)
         named = named_tensors(optimizer.param_groups if model is None else model)
         sparse = SparseGradients(model, named, sparse_parameters)
         parameters = Parameters(_trained(optimizer, named), exclude, model if isinstance(model, nn.Module) else named)
@@ -113,7 +114,7 @@ class OptimizerStepHooks:
         self.registered_state.add(shared, *([] if scaler is None else [scaler]))
         if excludes:
             self.registered_state.add_per_rank("the excluded parameters", ExcludedState(optimizer, parameters))
-        self.buffers = ModelBuffers(self.keys, parameters, self.registered_state)
+        self.buffers = ModelBuffers(self.keys, parameters, self.registered_state, module)
         self.registered_state.after_load(self.keys.discards.forget)
 
         # `WeightSync` makes the ranks' weights equal again after an edit by the script, or a step that some ranks

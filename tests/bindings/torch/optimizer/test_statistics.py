@@ -19,6 +19,8 @@ def sgd(model):
 
 BINDINGS = {
     "module": lambda model, store: DistributedOptimizer(sgd(model), model, store, "2bit"),
+    "generator": lambda model, store: DistributedOptimizer(sgd(model), model.named_parameters(), store),
+    "Trainer of a generator": lambda model, store: Trainer(model.parameters(), sgd(model), kvstore=store),
     "registered": lambda model, store: registered(model, DistributedOptimizer(sgd(model), kvstore=store)),
     "registered with a Trainer": lambda model, store: registered(model, WITHOUT_MODEL["Trainer"](model, store)),
     "Trainer": lambda model, store: Trainer(model, sgd(model), kvstore=store),
@@ -26,9 +28,9 @@ BINDINGS = {
 }
 WITHOUT_MODEL = {
     "optimizer": lambda model, store: DistributedOptimizer(sgd(model), kvstore=store),
-    "named_parameters": lambda model, store: DistributedOptimizer(sgd(model), model.named_parameters(), store),
-    "Trainer": lambda model, store: Trainer(model.parameters(), sgd(model), kvstore=store),
-    "store optimizer": lambda model, store: Trainer(model.parameters(), "sgd", kvstore=store),
+    "named_parameters": lambda model, store: DistributedOptimizer(sgd(model), dict(model.named_parameters()), store),
+    "Trainer": lambda model, store: Trainer(list(model.parameters()), sgd(model), kvstore=store),
+    "store optimizer": lambda model, store: Trainer(list(model.parameters()), "sgd", kvstore=store),
 }
 
 
@@ -70,7 +72,9 @@ def test_all_ranks_get_the_statistics_of_one_process_with_all_batches(make_job, 
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-@pytest.mark.parametrize("binding", ["Trainer", "store optimizer", "registered with a Trainer"])
+@pytest.mark.parametrize(
+    "binding", ["Trainer", "Trainer of a generator", "store optimizer", "registered with a Trainer"]
+)
 def test_a_trainer_resumes_with_exactly_the_statistics_of_its_checkpoint(make_job, tmp_path, binding, workers):
     def train(store):
         model = network()
