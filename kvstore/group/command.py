@@ -101,10 +101,12 @@ class Command(msgspec.Struct, kw_only=True):
         """
         if self.script.content != ended.script.content:
             return "its script differs in more than numbers"
-        if [word.name for word in self.words] != [word.name for word in ended.words]:
+        if len(self.words) != len(ended.words):
             return "its arguments differ in more than numbers"
 
         for text, word, earlier in zip(_words(), self.words, ended.words, strict=False):
+            if word.name != earlier.name:
+                return f"its arguments differ in more than numbers, first in {text!r}"
             if word.content and earlier.content and word.content != earlier.content:
                 return f"{text!r} has other content"
         return ""

@@ -231,8 +231,8 @@ class DistParticipation(Participation):
             raise ConfigError(
                 "the script has read num_workers or num_replicas, which count the vacant slots of this elastic job "
                 "(--max-workers) too, so data that is sharded by them would stay unread. Divide the data with "
-                "local.share_data or ElasticSampler, or give each worker its own data or seed. For the current number "
-                "of workers read len(kv.workers), and for a table with a row for each rank, kv.num_slots"
+                "local.share_data or ElasticSampler. If the script does not shard by that number, replace it: "
+                "len(kv.workers) counts the present workers, and kv.num_slots sizes a table with a row for each rank"
             )
         self.has_checked_shards = True
 

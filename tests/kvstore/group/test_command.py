@@ -40,7 +40,7 @@ def describe(tmp_path, monkeypatch):
         ("train.py --epochs 3 --data a.csv", "train.py --epochs 5 --data a.csv", "", ""),
         ("train.py --data a.csv", "train.py --epochs=5 lr=1e-3 --data=./a.csv --warmup 0.1 7", "", ""),
         ("train.py --out run-20250101-1200", "train.py --out run-20250102-0900", "", ""),
-        ("train.py --data a.csv", "train.py --data b.csv", "arguments", "'b.csv'"),
+        ("train.py --data a.csv", "train.py --data b.csv", "first in 'b.csv'", "'b.csv'"),
         ("train.py data=a.csv", "train.py data=images", "arguments", "'images'"),
         ("train.py", "train.py --data b.csv", "arguments", "'b.csv'"),
         ("train.py --dataset cifar10", "train.py --dataset cifar100", "arguments", ""),
