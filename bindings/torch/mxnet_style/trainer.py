@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import statistics
 from collections.abc import Callable, Mapping
 from os import PathLike
@@ -38,10 +39,13 @@ from kvstore.bindings.torch.weight_copies.copies import followed_by_masters
 from kvstore.checkpoint.format import Checkpoint, read_header
 from kvstore.compression.optimizers import check_optimizer
 from kvstore.errors import ConfigError, UnknownNameError
+from kvstore.group.mismatch import differences
 from kvstore.optimizer.schedules import Rate
-from kvstore.optimizer.spec import OptimizerSpec, make_spec
+from kvstore.optimizer.spec import OptimizerSpec, make_spec, spec_to_json
 from kvstore.store import KVStore
 from kvstore.validation import convert_value
+
+log = logging.getLogger("kvstore")
 
 Optimizer: TypeAlias = str | torch.optim.Optimizer | type[torch.optim.Optimizer]
 
@@ -475,9 +479,19 @@ class Trainer:
         self._adopt_settings(checkpoint)
 
     def _adopt_settings(self, checkpoint: Checkpoint) -> None:
-        """Replace the Trainer's record of the store optimizer by the one in `checkpoint`, if that has one."""
-        if checkpoint.optimizer is not None:
-            self._optimizer = convert(checkpoint.optimizer, OptimizerSpec)
+        """Replace the Trainer's record of the store optimizer by the one in `checkpoint`, if that has one.
+
+        Rank 0 reports it if the two differ in more than `rescale_grad`.
+        """
+        if checkpoint.optimizer is None:
+            return
+
+        assert isinstance(self._optimizer, OptimizerSpec)
+        saved = convert(checkpoint.optimizer, OptimizerSpec)
+        texts = [spec_to_json(make_spec(spec, rescale_grad=None)) for spec in (saved, self._optimizer)]
+        if texts[0] != texts[1] and self.kvstore.rank == 0:
+            log.info("continuing with the saved optimizer, which has %s; the script's has %s", *differences(texts))
+        self._optimizer = saved
 
     def _build_optimizer(self, optimizer: Any) -> OptimizerSpec | torch.optim.Optimizer:
         """Validate the argument `optimizer`, and return the optimizer to use.
