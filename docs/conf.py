@@ -14,7 +14,8 @@ from kvstore import __version__  # noqa: E402
 
 stand_in("torch", "torch.distributed", "torch.futures", "torch.optim", "torch.optim.optimizer", "torch.torch_version")
 stand_in("torch.multiprocessing.reductions", "torch.nn", "torch.nn.parallel", "torch.nn.parallel.distributed")
-stand_in("torch.optim.lr_scheduler", "torch.profiler", "torch.utils.data", "torch.utils.hooks", "torch.utils.weak")
+stand_in("torch.optim.lr_scheduler", "torch.optim.swa_utils")
+stand_in("torch.profiler", "torch.utils.data", "torch.utils.hooks", "torch.utils.weak")
 stand_in("lightning", "lightning.pytorch")
 stand_in("transformers", "transformers.trainer", "jax", "jax.numpy")
 stand_in("ray", "ray.exceptions", "ray.train", "ray.train.backend", "ray.util.scheduling_strategies")

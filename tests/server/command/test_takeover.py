@@ -122,6 +122,9 @@ def test_a_joined_machine_has_the_servers_weights_and_continues_the_job(start, t
     servers, copy = latest_whole(tmp_path / "first/saved"), latest_whole(folder)
     assert (copy.round, copy.job) == (servers.round, servers.job) and len(parts_in(folder)) == 1
     theirs, own = servers.read(), copy.read()
+
+    # Each machine records its own command, whose paths may differ.
+    assert own.extra[USER_STATE].pop("gradkv/command") != theirs.extra[USER_STATE].pop("gradkv/command")
     assert own.extra[USER_STATE] == theirs.extra[USER_STATE] and own.optimizer == theirs.optimizer
     assert own.arrays.keys() == theirs.arrays.keys() - {key for key in theirs.arrays if is_piggyback_key(key)}
     for key, arrays in own.arrays.items():
