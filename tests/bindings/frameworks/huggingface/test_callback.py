@@ -163,9 +163,11 @@ def test_a_periodic_checkpoint_resumes_exactly(callback: Any, make_job: Any, tmp
         model = Climbing()
         model.forward = lambda x: {"loss": (torch.nn.functional.linear(x, model.weight, model.bias) - 9).square().sum()}
         with contextlib.suppress(KeyboardInterrupt):
-            climber(model, tmp_path / "out", callbacks, max_steps=8, **adam).train()
+            climber(model, tmp_path / "out", callbacks, max_steps=8, ignore_data_skip=is_old, **adam).train()
         return steps, model.weight.tolist()
 
+    # An older Trainer cannot continue within its data, and is refused unless it may read it from the beginning.
+    is_old = torch.torch_version.TorchVersion(version("transformers")) < "5.3"
     _, undisturbed = train(make_job(), None)
     train(make_job(checkpoint_dir=str(tmp_path), checkpoint_every=2), 5)
     assert train(make_job(resume=resume_text(latest_whole(tmp_path))), None) == ([4, 5, 6, 7], undisturbed)
