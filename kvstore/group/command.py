@@ -1,7 +1,7 @@
 """Describes the command of a training script, and decides whether another command continues the same training.
 
-gradkv does not see the data of a script that reads it by itself. The command stands in for that data: the script, its
-arguments, and the files and folders that they name. Only checksums are stored, since an argument may be a secret.
+gradkv does not see the data of a script that loads its own dataset. The command stands in for that data: the script,
+its arguments, and the files and folders that they name. Only checksums are stored, since an argument may be a secret.
 """
 
 from __future__ import annotations

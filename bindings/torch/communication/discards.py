@@ -33,7 +33,7 @@ class _Mean(NamedTuple):
     identity: int
     version: int
     norm: Tensor
-    """It stays on the device, and is only read if no step follows."""
+    """The gradient's L2 norm after the exchange. It stays on the device, and is read only if no step follows."""
 
     def is_zero(self) -> bool:
         """Return whether the parameter has no gradient, or one of zeros."""

@@ -65,7 +65,7 @@ class Hyperparameters:
         """The settings that are measured in steps, which are compared only between machines of the same `size`."""
         self._optimizers: WeakSet[Optimizer] = WeakSet()
         self._optimizer_count = 0
-        """It includes freed optimizers, whose numbers a later one must not take."""
+        """The number of described optimizers. It includes freed ones, whose numbers a later one must not take."""
         self._schedulers: WeakSet[LRScheduler] = WeakSet()
 
     def add(self, stateful_objects: Iterable[Any]) -> None:
