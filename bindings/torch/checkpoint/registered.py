@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack
 from functools import cached_property, partial
@@ -241,20 +240,17 @@ class RegisteredState:
         """Record that training has begun, so that a checkpoint need not have the objects that are added later.
 
         `lacks_optimizer` says that the job has resumed, but none of the script's optimizers has loaded state. That
-        raises CheckpointError if the checkpoint has the state of another one, unless the user accepts the loss.
+        raises CheckpointError, unless the user accepts the loss.
         """
         self._has_stepped = True
         self._resumed_given.clear()
         if not lacks_optimizer or self._store.replaces:
             return
 
-        of_objects = re.compile(re.escape(self._entry_name("")) + r"(\d+|optimizer .*)")
-        unclaimed = self._checkpoints.registry.unclaimed
-        if any(of_objects.fullmatch(name) and records_optimizer_kind(data) for name, data in unclaimed.items()):
-            self._refuse_unless_accepted(
-                "the checkpoint has the state of an optimizer that this script has not created or not registered, and "
-                "none for the one that it trains with. Set up the optimizer as the script did at the checkpoint's step"
-            )
+        self._refuse_unless_accepted(
+            "the checkpoint has no state for the optimizer that this script trains with. If it was saved, set up and "
+            "register the optimizer as the script did at the checkpoint's step"
+        )
         log.warning("this worker's optimizer starts without state, because the job's checkpoint has none for it")
 
     def _refuse_unless_accepted(self, problem: str) -> None:

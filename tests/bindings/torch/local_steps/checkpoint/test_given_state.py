@@ -7,7 +7,7 @@ import pytest
 
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, named, resume_text
-from kvstore.errors import ConfigError
+from kvstore.errors import CheckpointError, ConfigError
 from tests.kvstore.conftest import NO_WAITS, wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -118,8 +118,11 @@ def test_files_without_the_optimizers_load(make_job, tmp_path, workers):
     assert make_job(workers).parallel(load) == [(3, 0)] * workers
 
 
-def test_a_periodic_checkpoint_without_the_optimizers_resumes_with_a_warning(make_job, tmp_path, caplog):
+def test_a_periodic_checkpoint_without_the_optimizers_resumes_only_if_it_is_named(make_job, tmp_path, caplog):
     make_job(checkpoint_dir=str(tmp_path), checkpoint_every=3).parallel(lambda store: Run(store, "unsaved").train(9))
+    (error,) = make_job(resume=resume_text(latest_whole(tmp_path))).errors(lambda store: Run(store).train(9))
+    assert isinstance(error, CheckpointError) and "no state for the optimizer" in str(error)
+
     job = make_job(resume=named(resume_text(latest_whole(tmp_path))))
     assert job.parallel(lambda store: Run(store).train(9).local.stats()["rounds"]) == [4]
     assert caplog.text.count("optimizer starts without state") == 1
