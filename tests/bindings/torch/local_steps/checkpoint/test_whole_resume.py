@@ -158,7 +158,7 @@ def test_a_script_that_leaves_the_saved_optimizer_unused_is_refused(job):
 
     job().parallel(train)
     for error in job().errors(train):
-        assert isinstance(error, CheckpointError) and "an optimizer that this script has not created" in str(error)
+        assert isinstance(error, CheckpointError) and "no state for the optimizer that this script" in str(error)
     assert job(is_named=True).parallel(train) == [10, 10]
 
 
