@@ -123,20 +123,14 @@ def work(
     if parts > 1:  # each step gets one batch of the accumulation
         loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.arange(steps * local.num_replicas)))
         batches = local.share_data(loader, epochs=1, accumulation_steps=parts, divide_accumulation=True)
-    common = torch.Generator().manual_seed(0)
     torch.manual_seed(1 + local.replica)
     exchanges = record_exchanges(local.kvstore)
-
-    def gradient(shape: tuple[int, int]) -> torch.Tensor:
-        """Unrelated gradients would end the division."""
-        own = torch.randn(shape)
-        return own if parts == 1 else own + 2 * torch.randn(shape, generator=common)
 
     lost, starts, totals = [], [0], []
     for _ in batches:
         began = time.perf_counter()
         if local.steps + 1 == local.next_round:
-            gradients = {shape: gradient(shape) for shape in set(shapes)}
+            gradients = {shape: torch.randn(shape) for shape in set(shapes)}
             for parameter, shape in zip(weights, shapes, strict=True):
                 parameter.grad = gradients[shape]
             optimizer.step()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from kvstore.local_steps.auto_scale.division import Division, next_division
+from kvstore.local_steps.auto_scale.division import parts_for
 
 PACKET = 1448
 """Bytes of payload in a TCP packet."""
@@ -57,12 +57,8 @@ class PlannedJob:
 
     @property
     def parts(self) -> float:
-        """The number of optimizer steps into which local steps divide a step, while the machines' updates agree.
-
-        It is the `parts` that `next_division` chooses for these machines and this accumulation, starting from a default
-        `Division`.
-        """
-        return next_division(Division(), self.machines, self.accumulation).parts
+        """The number of optimizer steps into which local steps divide a step."""
+        return parts_for(self.machines, self.accumulation)
 
     @property
     def machines(self) -> int:

@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from kvstore.local_steps.auto_scale.division import Division, batches_per_step, next_division
+from kvstore.local_steps.auto_scale.division import parts_for, units_per_step
 from kvstore.local_steps.auto_scale.gain import next_gain, usual_gain
 from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.auto_scale.rule import count_machines, scaling_for
@@ -37,14 +37,13 @@ def test_scaling_by_the_diversity():
 
 
 def test_dividing_the_accumulation():
-    division = next_division(Division(), 8, 8)
+    parts = parts_for(8, 8)
     for diversity in (3.0, 7.5):
-        division = next_division(division, 8, 8, diversity)
-        length = LengthRule(parts=division.parts).length_for(JobLoad(0.6 * division.parts))
-        gain = usual_gain(8, division.parts)
-        one = scaling_for(8, length, diversity, division.parts, gain=gain, has_gained=gain > 1)
+        length = LengthRule(parts=parts).length_for(JobLoad(0.6 * parts))
+        gain = usual_gain(8, parts)
+        one = scaling_for(8, length, diversity, parts, gain=gain, has_gained=gain > 1)
         factors = f"\N{MULTIPLICATION SIGN} {one.lr_factor:.2f} | {one.outer_momentum:.2f} | {0.9**one.beta1_power:.2f}"
-        assert f"| {diversity:g} | {division.parts:g} | {factors} | {length} |" in RULES
+        assert f"| {diversity:g} | {parts:g} | {factors} | {length} |" in RULES
 
 
 def decisions():
@@ -55,13 +54,11 @@ def decisions():
         length_after=15,
         parts_before=8,
         parts_after=8,
-        max_parts=8,
         learning_rate=1e-4,
     )
     for diversity, cosine in [(3, 0.7), (7.5, 0.1), (7.5, 0), (4, 0.6)]:
         report = WorkerReport(
-            accumulation=8,
-            has_new_parts=state.parts_before != state.parts_after,
+            units=8,
             learning_rate=1e-4,
             costs=RoundCosts(flight=0.6),
         )
@@ -88,11 +85,10 @@ def test_four_decisions_in_a_row():
 
 
 def test_the_parts_for_each_number_of_machines():
-    parts = [next_division(Division(), machines, 8).parts for machines in (1, 2, 3, 4, 7, 8, 16)]
-    assert f"| batches | {' | '.join(str(batches_per_step(8, one)) for one in parts)} |" in RULES
-    assert f"four machines start with {batches_per_step(8, parts[3])} batches per step" in GUIDE
+    parts = [parts_for(machines, 8) for machines in (1, 2, 3, 4, 7, 8, 16)]
+    assert f"| batches | {' | '.join(str(units_per_step(8, one)) for one in parts)} |" in RULES
+    assert f"four machines start with {units_per_step(8, parts[3])} batches per step" in GUIDE
     assert f"| m | {' | '.join(f'{one:.3g}' for one in parts)} |" in RULES
-    assert f"machines join, m becomes {next_division(Division(parts=2, max_parts=4), 8, 8).parts:g}." in RULES
 
 
 def test_the_momentum_of_long_rounds():

@@ -1,9 +1,8 @@
-"""The rule by which a job divides the script's gradient accumulation among its machines.
+"""The rule by which a job divides the script's optimizer step among its machines.
 
-With a large batch the machines' updates agree, and progress needs more optimizer steps, not more samples. So each
-machine cuts the script's accumulation into *parts*, and takes an optimizer step for each. At first there is one part
-per machine, and a step of the job has the batch of one machine alone. The parts are halved while the machines' updates
-are nearly orthogonal, and doubled again while they agree. There are never more parts than machines or batches.
+A step consists of *units*: its accumulated batches, or its samples if those batches may be split. Each machine cuts the
+script's step into *parts*, and takes an optimizer step for each. With one part per machine, a step of the job has the
+batch of one machine alone. A part has a whole number of units, which is rounded up.
 
 This module is pure: it uses no sockets, threads or clocks.
 """
@@ -11,62 +10,34 @@ This module is pure: it uses no sockets, threads or clocks.
 from __future__ import annotations
 
 import math
-from typing import NamedTuple
 
-AGREEING = 0.5
-"""The parts double if the `disagreement` is below this value."""
-ORTHOGONAL = 0.9
-"""The parts halve if the `disagreement` is above this value."""
+MACHINES_MARGIN = 0.25
+"""The parts stay the same while they suit any number of machines that is this close to the measured one.
+
+Stragglers make that number vary from round to round, and a compiled model recompiles for each new batch size.
+"""
 
 
-class Division(NamedTuple):
-    """How many optimizer steps each machine takes for one gradient accumulation of the script.
+def units_per_step(units: int, parts: float) -> int:
+    """Return the units in each of the `parts` of a step that has `units`: their quotient, rounded and at least 1."""
+    return max(round(units / parts), 1)
 
-    Attributes:
-        parts: The current number of steps. It need not be a whole number.
-        max_parts: The largest number that the job's machines and accumulations allow. It need not be whole either.
+
+def parts_for(machines: float, units: int) -> float:
+    """Return the parts that give the smallest steps of which `machines` together cover the script's `units`.
+
+    The result need not be whole: three machines take 3 of 8 units each, which makes 8/3 parts.
     """
-
-    parts: float = 1.0
-    max_parts: float = 1.0
+    return units / math.ceil(units / round(machines))
 
 
-def disagreement(diversity: float, machines: float) -> float:
-    """Rescale the gradient diversity of several machines to 0 for equal updates, and 1 for orthogonal ones."""
-    return (diversity - 1) / (machines - 1)
-
-
-def batches_per_step(accumulation: int, parts: float) -> int:
-    """Return the batches in each of the `parts` of an accumulation: their quotient, rounded and at least 1."""
-    return max(round(accumulation / parts), 1)
-
-
-def next_division(current: Division, machines: float, accumulation: int, diversity: float | None = None) -> Division:
-    """Choose how many optimizer steps to take per accumulation in the next round.
-
-    The parts double while the machines' updates agree, and halve while they are nearly orthogonal. If the limit has
-    changed, they change in proportion instead.
+def next_parts(current: float, machines: float, units: int) -> float:
+    """Return the parts for the next round, which are the `current` ones unless the machines have changed enough.
 
     Args:
-        current: The division so far.
-        machines: N, the sum of the machines' speeds.
-        accumulation: The smallest number of batches in the accumulation of any machine.
-        diversity: The gradient diversity of a round with the current parts, or None if there is none.
+        current: The parts so far.
+        machines: N, the sum of the machines' speeds. A whole number always gets the result of `parts_for`.
+        units: The smallest number of units in the script's step on any machine.
     """
-    # There are at most as many parts as machines, and each part has a whole number of batches.
-    fewest_batches = math.ceil(accumulation / round(machines))
-    max_parts = accumulation / fewest_batches
-
-    wanted_parts = current.parts
-    if not math.isclose(max_parts, current.max_parts, rel_tol=0.01):
-        # Machines have come or gone. Keep the batch size of the job as a whole.
-        wanted_parts *= max_parts / current.max_parts
-    elif diversity is not None and max_parts > 1:
-        if disagreement(diversity, machines) < AGREEING:
-            wanted_parts *= 2
-        elif disagreement(diversity, machines) > ORTHOGONAL:
-            wanted_parts /= 2
-
-    # A step has a whole number of batches.
-    batches = min(max(batches_per_step(accumulation, wanted_parts), fewest_batches), accumulation)
-    return Division(accumulation / batches, max_parts)
+    suitable = parts_for(machines - MACHINES_MARGIN, units), parts_for(machines + MACHINES_MARGIN, units)
+    return min(suitable, key=lambda parts: abs(parts - current))

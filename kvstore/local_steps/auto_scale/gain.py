@@ -14,8 +14,8 @@ from __future__ import annotations
 
 import math
 
-from kvstore.local_steps.auto_scale.division import ORTHOGONAL, disagreement
-
+ORTHOGONAL = 0.9
+"""The sum of disagreement and persistence above which hardly any share of the update overshoots."""
 PERSISTENT = 0.5
 """The persistence above which the script's rate counts as low. It also does if hardly any share overshoots."""
 OVERSHOOTING = 0.25
@@ -29,6 +29,11 @@ The merge gives up to the square root. Assuming less compensates for a slow star
 """
 _JITTER = 1.05
 """The ratio to the usual gain above which a gain counts as raised, since the count of machines varies a little."""
+
+
+def disagreement(diversity: float, machines: float) -> float:
+    """Rescale the gradient diversity of several machines to 0 for equal updates, and 1 for orthogonal ones."""
+    return (diversity - 1) / (machines - 1)
 
 
 def persistence(cosine: float, beta1: float, length: int) -> float:

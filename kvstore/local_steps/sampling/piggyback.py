@@ -13,7 +13,7 @@ from kvstore.config import ALLOW_MISMATCH
 from kvstore.errors import CheckpointError
 from kvstore.group.description import DATASET_LENGTH, STREAM_SHARDS
 from kvstore.group.mismatch import accepts_mismatch
-from kvstore.local_steps.auto_scale.division import batches_per_step
+from kvstore.local_steps.auto_scale.division import units_per_step
 from kvstore.local_steps.sampling import plan
 from kvstore.local_steps.sampling.ledger import MAX_WORKERS, SHARDS, BatchCount, Goal, Ledger
 from kvstore.local_steps.sampling.plan import Planner, ThroughputReport
@@ -246,7 +246,7 @@ class LedgerPiggyback(Piggyback):
         The value is stored here and in `schedule.auto`, without communication. That also gets `keeps_steps`, which is
         True if the planner ends the job by steps.
         """
-        self.accumulation = self.schedule.auto.accumulation = accumulation
+        self.accumulation = self.schedule.auto.units = accumulation
         self.schedule.auto.keeps_steps = self._planner is not None and self._planner.epochs is None
 
     @property
@@ -260,7 +260,7 @@ class LedgerPiggyback(Piggyback):
     def share_of_accumulation(self, accumulation: int | None = None) -> Fraction:
         """Return the fraction of a worker's `accumulation`, by default this worker's, that the next step uses."""
         accumulation = accumulation or self.accumulation
-        return Fraction(batches_per_step(accumulation, self.schedule.parts_at(self.schedule.steps)), accumulation)
+        return Fraction(units_per_step(accumulation, self.schedule.parts_at(self.schedule.steps)), accumulation)
 
     def start_division(self) -> None:
         """Offer this worker's accumulation again, and call `start_division` on `schedule.auto`.

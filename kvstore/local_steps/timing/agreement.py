@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 
-from kvstore.local_steps.auto_scale.division import Division
 from kvstore.local_steps.timing.grid import Grid
 
 FIXED_POINT = 1000
@@ -45,9 +44,9 @@ class Agreement:
     """The last measured gradient diversity. Updates count as equal at first, since a few long steps can ruin a run."""
     parts_before: float = 1.0
     parts_after: float = 1.0
-    """The number of optimizer steps into which each machine divides the script's gradient accumulation."""
+    """The number of optimizer steps into which each machine divides the script's step."""
     max_parts: float = 1.0
-    """The largest number of parts that the job's machines and their accumulations allow."""
+    """A place in the stored layout, whose value no rule reads."""
     fragment_seed: int = 0
     """The seed of the hash that assigns arrays to fragments."""
 
@@ -62,15 +61,6 @@ class Agreement:
     def grid(self) -> Grid:
         """The steps at which rounds begin."""
         return Grid(self.pivot, self.length_before, self.length_after)
-
-    @property
-    def division(self) -> Division:
-        """The division of the accumulation from the pivot on."""
-        return Division(self.parts_after, self.max_parts)
-
-    def with_division(self, division: Division) -> Agreement:
-        """Return a copy whose `parts_after` and `max_parts` are those of `division`, rounded to thousandths."""
-        return replace(self, parts_after=quantize(division.parts), max_parts=quantize(division.max_parts))
 
     def parts_at(self, step: int) -> float:
         """Return the number of parts for the step that follows the step count `step`."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from kvstore.local_steps.auto_scale.division import next_division
+from kvstore.local_steps.auto_scale.division import next_parts
 from kvstore.local_steps.auto_scale.gain import next_gain, persistence
 from kvstore.local_steps.auto_scale.rule import scaling_for
 from kvstore.local_steps.timing.agreement import Agreement, convert_steps, quantize
@@ -28,10 +28,8 @@ USUAL_BETA1 = 0.9
 class WorkerReport:
     """The settings and costs that one worker sends with a round."""
 
-    accumulation: int = 1
-    """The batches of a step that the job may divide. It is 0 in the row that carries a checkpoint's agreement."""
-    has_new_parts: bool = False
-    """Whether the parts changed at this round, so that its updates were made with the previous parts."""
+    units: int = 1
+    """The batches or samples of a step that the job may divide. It is 0 in the row with a checkpoint's agreement."""
     learning_rate: float = 0.0
     """The script's learning rate in the round's last step, or 0 if it is unknown or must not be raised."""
     beta1: float = USUAL_BETA1
@@ -81,10 +79,10 @@ def next_agreement(current: Agreement, reports: RoundReports, rule: LengthRule) 
     """
     agreement = current
 
-    # 1. The gain follows the updates, and so do the parts.
+    # 1. The gain follows the updates, and the parts follow the machines.
     if reports.updates is not None:
         agreement = _with_next_gain(agreement, reports, reports.updates)
-        agreement = _with_next_parts(agreement, reports, reports.updates)
+        agreement = _with_next_parts(agreement, reports, reports.updates.machines)
 
         # 2. More parts make steps shorter. The rounds get more steps, so that they last as long as before.
         length = convert_steps(current.length_after, from_parts=current.parts_after, to_parts=agreement.parts_after)
@@ -103,7 +101,7 @@ def next_agreement(current: Agreement, reports: RoundReports, rule: LengthRule) 
 
 
 def _with_next_gain(agreement: Agreement, reports: RoundReports, updates: UpdateStatistics) -> Agreement:
-    """Return `agreement` with the gain that the round's updates call for, and with the script's learning rate.
+    """Return `agreement` with the gain that the round's updates call for, their diversity and the script's rate.
 
     That rate is the highest that any worker has reported. Without a diversity the gain stays the same, and without a
     cosine it cannot fall. `has_gained` is set once the gain exceeds 1.
@@ -128,26 +126,14 @@ def _with_next_gain(agreement: Agreement, reports: RoundReports, updates: Update
         # The persistence needs two rounds, and a short run cannot wait for the second one.
         gain = max(gain, next_gain(gain, machines, parts, diversity, persists=0, may_raise=False))
 
+    if diversity is not None:
+        agreement = replace(agreement, diversity=quantize(diversity))
+
     gain = quantize(gain)
     return replace(agreement, gain=gain, learning_rate=learning_rate, has_gained=agreement.has_gained or gain > 1)
 
 
-def _with_next_parts(agreement: Agreement, reports: RoundReports, updates: UpdateStatistics) -> Agreement:
-    """Return `agreement` with the round's diversity, and with the division of the accumulation that it calls for.
-
-    `next_division` chooses it, from the smallest accumulation that a worker has reported. It gets no diversity if any
-    worker's updates were made with the previous parts.
-    """
-    if updates.diversity is not None:
-        agreement = replace(agreement, diversity=quantize(updates.diversity))
-
-    # Updates that were made with the previous parts would change the parts a second time for the same reason.
-    is_outdated = any(report.has_new_parts for report in reports.workers.values())
-    accumulation = min(report.accumulation for report in reports.workers.values() if report.accumulation)
-    division = next_division(
-        agreement.division,
-        machines=updates.machines,
-        accumulation=accumulation,
-        diversity=None if is_outdated else updates.diversity,
-    )
-    return agreement.with_division(division)
+def _with_next_parts(agreement: Agreement, reports: RoundReports, machines: float) -> Agreement:
+    """Return `agreement` with the parts for these `machines`, and for the smallest step that a worker has reported."""
+    units = min(report.units for report in reports.workers.values() if report.units)
+    return replace(agreement, parts_after=quantize(next_parts(agreement.parts_after, machines, units)))

@@ -18,11 +18,11 @@ from statistics import median_low
 import numpy as np
 
 from kvstore.local_steps.auto_scale.diversity import Diversity
-from kvstore.local_steps.auto_scale.division import next_division
+from kvstore.local_steps.auto_scale.division import parts_for
 from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.rounds.assignment import Split
 from kvstore.local_steps.time_split import LapTimer, RoundTiming, TimeSplit
-from kvstore.local_steps.timing.agreement import Agreement, convert_steps
+from kvstore.local_steps.timing.agreement import Agreement, convert_steps, quantize
 from kvstore.local_steps.timing.agreement_formats import (
     NO_REPORT,
     decode_checkpoint,
@@ -64,7 +64,7 @@ class AgreementPiggyback(Piggyback):
         needed_delay: The delay, in steps, that the slowest link needs. The owner limits it.
         costs: The costs behind the last decision, for each rank that trains. Empty before the first decision.
         balancer, auto_scale, diversity: The piggybacks that have to be updated before this one, if the job has them.
-        accumulation: The number of batches in this worker's step, if the job may divide them, and otherwise 1.
+        units: The number of batches or samples in this worker's step, if the job may divide them, and otherwise 1.
         keeps_steps: Whether the job takes the script's number of steps on any number of machines. It then has no
             missing steps to compensate for.
         split: How this worker would split its arrays into fragments.
@@ -87,7 +87,7 @@ class AgreementPiggyback(Piggyback):
 
         self.auto_scale: MachineCounter | None = None
         self.diversity: Diversity | None = None
-        self.accumulation = 1
+        self.units = 1
         self.keeps_steps = False
         self.split = Split()
 
@@ -199,7 +199,7 @@ class AgreementPiggyback(Piggyback):
 
     @property
     def follows_diversity(self) -> bool:
-        """Whether `auto_scale` is active and adapts its factors and the parts to the measured gradient diversity."""
+        """Whether `auto_scale` is active and adapts its factors to the measured gradient diversity."""
         is_scaled = self.auto_scale is not None and not self.auto_scale.obstacle
         return is_scaled and self.diversity is not None
 
@@ -219,18 +219,17 @@ class AgreementPiggyback(Piggyback):
         if 0 <= beta1 < 1:
             self._beta1 = float(beta1)
 
-    def start_division(self, machines: int, accumulation: int) -> None:
+    def start_division(self, machines: int, units: int) -> None:
         """Fit the parts to the workers that begin or resume the job, before their first step.
 
-        `next_division` chooses them from the number of `machines` and their `accumulation`. A new division applies at
+        `parts_for` chooses them from the number of `machines` and the `units` of their steps. A new division applies at
         once, and not only from the pivot.
         """
-        current = self.agreement.division
-        agreement = self.agreement.with_division(next_division(current, machines, accumulation))
+        parts = quantize(parts_for(machines, units))
 
         # No step has been taken yet, so a new division applies at once, and not only from the pivot.
-        if agreement != self.agreement:
-            self.agreement = replace(agreement, parts_before=agreement.parts_after)
+        if parts != self.agreement.parts_after:
+            self.agreement = replace(self.agreement, parts_before=parts, parts_after=parts)
 
     def keep_parts(self) -> None:
         """Undo the last decision's change of the parts, and convert the length back to match.
@@ -290,8 +289,7 @@ class AgreementPiggyback(Piggyback):
             costs = costs._replace(speed=self.balancer.speed)
 
         report = WorkerReport(
-            accumulation=self.accumulation if self.follows_diversity else 1,
-            has_new_parts=parts != self.agreement.parts_at(grid.last_start(self.job_step) - 1),
+            units=self.units if self.follows_diversity else 1,
             learning_rate=self._learning_rate,
             beta1=self._beta1,
             costs=costs,
@@ -364,7 +362,7 @@ class AgreementPiggyback(Piggyback):
         # passed it yet.
         current = max((agreement for agreement, _ in rows.values()), key=Agreement.to_integers)
         worker_reports = {rank: report for rank, (_, report) in rows.items()}
-        has_reports = any(report.accumulation for report in worker_reports.values())  # The initial table has none.
+        has_reports = any(report.units for report in worker_reports.values())  # The initial table has none.
         if self._has_loaded and not has_reports:
             # A loaded round pulls the initial table again, which would undo `start_division`.
             current = self._loaded_decision or self.agreement

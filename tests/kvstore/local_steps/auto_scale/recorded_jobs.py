@@ -67,7 +67,7 @@ class Job:
         schedule = Schedule(self.settings, rank, SLOTS, self.now)
         diversity = Diversity(rank, SLOTS) if self.measures_diversity else None
         schedule.scale_by(MachineCounter(rank, SLOTS, machines, schedule.time), diversity)
-        schedule.auto.accumulation = self.accumulation
+        schedule.auto.units = self.accumulation
         schedule.auto.keeps_steps = self.keeps_steps
         schedule.auto.split = Split(5, 0.4)
         if schedule.balancer is not None:
@@ -100,7 +100,7 @@ class Job:
         schedule = self.new_schedule(rank, 1, first.steps)
         self.receive(schedule, [piggyback.table for piggyback in first.piggybacks])
         if self.random.random() < 0.3:
-            schedule.auto.accumulation = max(self.accumulation // 2, 1)
+            schedule.auto.units = max(self.accumulation // 2, 1)
         self.schedules[rank] = schedule
 
     def train(self, rank, schedule, end, seconds, common):

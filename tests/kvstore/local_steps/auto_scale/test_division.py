@@ -1,4 +1,4 @@
-"""The rule that divides the accumulation, the gradient diversity that it follows, and both in a simulated job."""
+"""The rule that divides the script's step, the gradient diversity, and both in a simulated job."""
 
 from dataclasses import replace
 from itertools import groupby
@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from kvstore.local_steps.auto_scale.diversity import Diversity
-from kvstore.local_steps.auto_scale.division import Division, batches_per_step, next_division
+from kvstore.local_steps.auto_scale.division import next_parts, parts_for, units_per_step
 from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.auto_scale.rule import scaling_for
 from kvstore.local_steps.settings import Settings
@@ -24,20 +24,16 @@ AUTO = Settings("auto", "auto", fragments=1)
     ("machines", "accumulation", "batches"), [(1, 8, 8), (1.4, 8, 8), (2, 8, 4), (3, 8, 3), (8, 8, 1), (8, 4, 1)]
 )
 def test_a_job_begins_with_at_least_the_scripts_batch(machines, accumulation, batches):
-    assert batches_per_step(accumulation, next_division(Division(), machines, accumulation).parts) == batches
+    assert units_per_step(accumulation, parts_for(machines, accumulation)) == batches
 
 
-@pytest.mark.parametrize(
-    ("parts", "diversity", "following"), [(4, 4.4, 8), (4, 4.6, 4), (4, 7.2, 4), (4, 7.4, 2), (8, 1, 8), (1, 8, 1)]
-)
-def test_the_parts_follow_the_diversity(parts, diversity, following):
-    assert next_division(Division(parts, 8), 8, 8, diversity) == (following, 8)
+def test_the_parts_follow_machines_that_come_or_go():
+    assert [next_parts(4, machines, 8) for machines in (1, 2, 3, 4, 7, 8, 16)] == [1, 2, 8 / 3, 4, 4, 8, 8]
 
 
-def test_the_jobs_batch_stays_when_machines_come_or_go():
-    assert next_division(Division(4, 8), 4, 8, 1.0) == (2, 4)
-    assert next_division(Division(2, 4), 8, 8, 8.0) == (4, 8)
-    assert next_division(Division(4, 8), 1, 8, 1.0) == (1, 1)
+@pytest.mark.parametrize("parts", [1, 2])
+def test_a_straggler_near_the_boundary_does_not_change_the_parts(parts):
+    assert [next_parts(parts, machines, 8) for machines in (1.2, 1.3, 1.5, 1.7, 1.8)] == [1, parts, parts, parts, 2]
 
 
 def test_divided_steps_trade_rate_for_momentum():
@@ -104,7 +100,7 @@ class Job:
         rank = len(self.schedules)
         schedule = Schedule(AUTO, rank, SLOTS, self.now)
         schedule.scale_by(MachineCounter(rank, SLOTS, 1, schedule.time), Diversity(rank, SLOTS))
-        schedule.auto.accumulation = self.accumulation
+        schedule.auto.units = self.accumulation
         if self.schedules and self.schedules[0].steps:
             schedule.move_to(self.schedules[0].steps)
             self.receive(schedule, [piggyback.table for piggyback in self.piggybacks(self.schedules[0])])
@@ -142,15 +138,12 @@ class Job:
 def test_rounds_last_three_exchanges_while_the_parts_change():
     job = Job(8)
     assert job.run(8, agree=True) == [(8, 3), (8, 15)]
-    assert job.run(10, agree=False) == [(8, 15), (4, 9), (2, 6), (2, 3), (1, 3)]
-    assert job.schedules[0].scaling == scaling_for(8, 3)._replace(lr_factor=1.682)
-    assert job.run(10, agree=True)[-1] in [(8, 15), (8, 18)]
+    del job.schedules[4:]
+    assert job.run(10, agree=True) == [(8, 15), (4, 9)]
 
 
-def test_a_round_with_other_parts_does_not_decide():
-    job = Job(8)
-    job.run(8, agree=True)
-    assert [job.round(agree)[0] for agree in (False, False, True, True)] == [8, 8, 4, 4]
+def test_the_parts_do_not_follow_the_diversity():
+    assert Job(8).run(12, agree=False) == [(8, 3), (8, 15)]
 
 
 def test_the_reported_costs_follow_the_parts_before_joiners_have_measured():
@@ -178,4 +171,4 @@ def test_keeping_the_parts_keeps_the_length_that_suits_them():
     auto = Schedule(Settings("auto"), 0, 2, 0.0).auto
     auto.agreement = replace(auto.agreement, pivot=60, length_before=30, length_after=15, parts_before=2, parts_after=1)
     auto.keep_parts()
-    assert (auto.agreement.length_after, auto.agreement.division.parts) == (30, 2)
+    assert (auto.agreement.length_after, auto.agreement.parts_after) == (30, 2)
