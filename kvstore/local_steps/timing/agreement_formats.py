@@ -28,7 +28,7 @@ def encode_row(agreement: Agreement, report: WorkerReport = NO_REPORT) -> list[i
     """Return one worker's row of the table: its agreement, followed by its report, as integers.
 
     Costs are rounded up to thousandths, and the learning rate is stored as its float32 bits. The width of the row must
-    not change, because it is part of the table's key in checkpoints. So the cell after the units is kept, although unused.
+    not change, because it is part of the table's key in checkpoints. That leaves one cell unused.
     """
     costs = [math.ceil(cost * FIXED_POINT) for cost in report.costs]
     optimizer = float32_to_bits(report.learning_rate), int(report.beta1 * FIXED_POINT)
