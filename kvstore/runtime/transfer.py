@@ -77,14 +77,9 @@ class TransferDisplay:
 
 
 def _bar(share: float) -> str:
-    """Return a progress bar of 20 columns, filled to `share`, as a string with terminal escape codes."""
-    from rich.console import Console  # Most jobs never show a bar, and start faster without rich.
-    from rich.progress_bar import ProgressBar
-
-    console = Console(stderr=True, force_terminal=True)
-    with console.capture() as captured:
-        console.print(ProgressBar(1.0, share, width=20), end="")
-    return captured.get()
+    """Return a progress bar of 20 columns, filled to `share`."""
+    # The import of a library such as rich draws random numbers, here while a seeded script is training.
+    return f"[{'#' * int(20 * share):<20}]"
 
 
 def _write(text: str) -> None:

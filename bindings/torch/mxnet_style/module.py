@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager, suppress
@@ -10,8 +11,6 @@ from os import PathLike
 from typing import Any, TypeAlias
 
 import numpy as np
-from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 import torch
 from kvstore.base import keyword_alias
@@ -144,6 +143,13 @@ class Module:
             # If workers are lost, the servers scale this sum up like the gradients.
             self.kvstore.mark_averaged(_SAMPLES)
             self.kvstore.broadcast(_SAMPLES, np.zeros((), np.int64))
+
+        # Importing rich draws a random number, which would change the course of a seeded script.
+        random_state = random.getstate()
+        from rich.console import Console
+        from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+
+        random.setstate(random_state)
 
         # Only rank 0 prints, and the progress bar is shown only on a terminal.
         steps = len(loader) if isinstance(loader, Sized) else None

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import io
 import re
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -142,12 +144,32 @@ def shown(regression: Any, monkeypatch: pytest.MonkeyPatch) -> Callable[..., str
     def fit(terminal: bool) -> str:
         file = io.StringIO()
         console = partial(Console, file=file, force_terminal=terminal, width=100, legacy_windows=False)
-        monkeypatch.setattr("kvstore.bindings.torch.mxnet_style.module.Console", console)
+        monkeypatch.setattr("rich.console.Console", console)
         batches = [(regression.inputs[i], regression.targets[i]) for i in range(3)]
         Module(regression.model(), MSE, "device").fit(batches, 2, validation=batches)
         return file.getvalue()
 
     return fit
+
+
+SEEDED = """
+import random, torch
+torch.optim.SGD(torch.nn.Linear(1, 1).parameters()).step()  # PyTorch imports more of itself here
+random.seed(0)
+from kvstore.bindings.torch import Module
+from kvstore.runtime.transfer import Transfer, TransferDisplay
+assert random.getstate() == random.Random(0).getstate(), "the import"
+TransferDisplay("bar").show(Transfer("the download", 0.0, 0.5), "worker 1", 60.0)
+assert random.getstate() == random.Random(0).getstate(), "a transfer's bar"
+Module(torch.nn.Linear(1, 1), torch.nn.MSELoss(), "device").fit([(torch.ones(1, 1), torch.ones(1, 1))], 1)
+assert random.getstate() == random.Random(0).getstate(), "fit"
+"""
+
+
+@pytest.mark.slow
+def test_the_import_and_the_progress_bars_draw_no_random_numbers() -> None:
+    done = subprocess.run([sys.executable, "-c", SEEDED], capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0 and "50%" in done.stderr, done.stderr
 
 
 def test_plain_lines(shown: Callable[..., str]) -> None:
