@@ -360,6 +360,7 @@ class LocalStepsHandle(FixedSettings):
         scheduler: Any | Iterable[Any] = (),
         seed: int = 0,
         divide_accumulation: bool | None = None,
+        divide_batch: bool = False,
         accumulation_steps: int | None = None,
     ) -> JobLoader | SingleProcessLoader:
         """Divide a loader's data among the processes that are present, and return the loader to train on.
@@ -382,6 +383,8 @@ class LocalStepsHandle(FixedSettings):
             divide_accumulation: True lets the machines divide the batches of a step among them, and sets
                 `accelerator.gradient_accumulation_steps` to the job's number in each step. Default: None, which acts
                 like False, except that the job logs once what True would gain.
+            divide_batch: True states that the loss is a sum or a mean over a batch's samples, so that the machines may
+                also take smaller batches. It implies `divide_accumulation=True`. Default: False.
             accumulation_steps: The number of batches in a step, for a loop that accumulates without telling the
                 accelerator. Default: None, which is `accelerator.gradient_accumulation_steps`.
 
@@ -405,7 +408,7 @@ class LocalStepsHandle(FixedSettings):
         if accumulation_steps is None:
             accumulation_steps = configured_steps
         divides = UNSET if divide_accumulation is None else divide_accumulation
-        settings = DataSettings.checked(epochs, steps, accumulation_steps, seed, divides)
+        settings = DataSettings.checked(epochs, steps, accumulation_steps, seed, divides, divide_batch)
         if settings.accumulation_steps != configured_steps and (configured_steps > 1 or settings.divides):
             reason = "with divide_accumulation" if settings.divides else "unless that is 1"
             allowed = f"the accelerator's gradient_accumulation_steps, {configured_steps}, {reason}"
@@ -436,6 +439,7 @@ class LocalStepsHandle(FixedSettings):
             accumulation_steps=accumulation_steps,
             seed=seed,
             divide_accumulation=divides,
+            divide_batch=divide_batch,
         )
 
         # The script may end its loop at the step count that it derives from its own loader.

@@ -16,15 +16,10 @@ class JobAccumulation:
     """Patches a Trainer to accumulate the job's number of batches in each step, which `batches()` returns.
 
     `gradient_accumulation_steps` is the job's number within a step, and the script's from `on_step_end` on.
-
-    Attributes:
-        steps: The number of steps that this process has taken.
-        total_batches: The number of batches in those steps.
     """
 
     def __init__(self, patches: Patches, trainer: Any, batches: Callable[[], int]) -> None:
         """Wrap the Trainer's fetching of a step's batches, `on_step_end` and `on_epoch_end`, until `patches` closes."""
-        self.steps = self.total_batches = 0
         self._trainer = trainer
         self._batches = batches
         self._within_step = patches.enter_context(Patches())
@@ -49,9 +44,7 @@ class JobAccumulation:
         return method(epoch_iterator, batches, *args, **kwargs)
 
     def _end_step(self, event: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Count the step and its batches, restore the script's accumulation, and run the `on_step_end` event."""
-        self.steps += 1
-        self.total_batches += self._trainer.args.gradient_accumulation_steps
+        """Restore the script's accumulation, and run the `on_step_end` event."""
         self._within_step.close()
         return event(*args, **kwargs)
 

@@ -31,6 +31,7 @@
 | `init_hf_repo`, `push_to_hub`, `_push_from_checkpoint` | replaced, except on worker 0 | each has a process zero |
 | `_initial_num_input_tokens_seen` | set | the throughput counts the tokens since |
 | `get_train_dataloader`, `_created_lr_scheduler` | wrapped and read, with `share_data` | no hook precedes the loader |
+| a model's `_loss_function` | looked for | `loss_function` does not tell whether the script has set it |
 | `get_batch_samples` | wrapped | it counts the tokens of one machine, and draws the script's number of batches |
 | `gradient_accumulation_steps` | set within each step, with `share_data` | the Trainer assumes that it is constant |
 | `ignore_data_skip`, `max_steps`, `average_tokens_across_devices` | set for a run | the script makes the arguments |
@@ -345,6 +346,11 @@ def optimizers_of(trainer: Any) -> list[Any]:
     if layer_wise:
         return list(layer_wise.values())
     return [trainer.optimizer]
+
+
+def has_own_loss_function(model: Any) -> bool:
+    """Return whether the script has assigned the `loss_function` of a model of transformers."""
+    return hasattr(model, "_loss_function")
 
 
 def has_own_scheduler(trainer: Any) -> bool:

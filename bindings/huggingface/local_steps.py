@@ -81,6 +81,9 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         divide_accumulation: True lets the machines divide `gradient_accumulation_steps` among them, and `max_steps`
             then measures one machine's data. It needs `share_data=True`. Default: None, which means True with shared
             data, `sync_every="auto"` and `num_train_epochs`.
+        divide_batch: True states that the loss is a sum or a mean over a batch's samples, so that the machines may also
+            take smaller batches. False keeps whole batches. Default: None, which splits batches for the language
+            modelling and classification losses of transformers and TRL, if the job divides the accumulation.
         gather_within_replica: True limits all of the accelerator's collectives within a training step to the replica.
             That is wrong for code that needs the values of all ranks, for example to index them by its rank. Default:
             False, which limits only the methods of TRL's SFT, DPO, KTO and reward trainers.
@@ -120,6 +123,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         *,
         share_data: bool | None = None,
         divide_accumulation: bool | None = None,
+        divide_batch: bool | None = None,
         gather_within_replica: bool = False,
         **settings: Any,
     ) -> None:

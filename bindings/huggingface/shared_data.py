@@ -20,6 +20,7 @@ from kvstore.bindings.frameworks.patches import Patches, require_version
 from kvstore.bindings.frameworks.step_limit import explain_step_limit
 from kvstore.bindings.huggingface import internals
 from kvstore.bindings.huggingface.accumulation import JobAccumulation, may_divide
+from kvstore.bindings.huggingface.known_losses import may_split
 from kvstore.bindings.huggingface.prompts import prompt_loader
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps.data.batches import InOrder
@@ -57,7 +58,6 @@ class SharedData:
         self._trainer = trainer
         self._of_run = of_run
         self._divides = divides
-        self._accumulation: JobAccumulation | None = None
 
         # The run's length is given either in steps or in epochs. The other one stays None.
         self._steps: int | None = None
@@ -129,6 +129,7 @@ class SharedData:
             steps=self._steps,
             accumulation_steps=self._batches_per_step,
             seed=seed,
+            divide_batch=may_split(self._trainer, self._has_prompts, cycle.settings.divide_batch),
             divide_accumulation=divides,
         )
         explain_step_limit(cycle, args.max_steps, divides is not False and not _is_layer_wise(self._trainer))
@@ -152,7 +153,7 @@ class SharedData:
         trainer = self._trainer
         state = self._trainer.state
         if self.loader.divides_accumulation and not self._has_prompts:
-            self._accumulation = JobAccumulation(self._of_run, trainer, lambda: self.loader.accumulation_steps)
+            JobAccumulation(self._of_run, trainer, lambda: self.loader.accumulation_steps)
 
         # With this length, `warmup_steps` counts one machine's steps in a job that divides them. Otherwise it counts
         # optimizer steps, for as long as the job has the workers that began it.
@@ -200,12 +201,8 @@ class SharedData:
         """
         if self.loader.ends_by_data and "train_steps_per_second" in logs:
             args = self._trainer.args
-
-            # If the job has divided the accumulation, the mean number of batches in a step counts.
-            batches = self._trainer.args.gradient_accumulation_steps
-            if self._accumulation is not None and self._accumulation.steps:
-                batches = self._accumulation.total_batches / self._accumulation.steps
-            samples_per_step = args.train_batch_size * batches * args.world_size
+            script_samples = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
+            samples_per_step = script_samples * self.loader.mean_share_of_step
             logs["train_samples_per_second"] = round(logs["train_steps_per_second"] * samples_per_step, 3)
 
     def close(self) -> None:

@@ -55,6 +55,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         divide_accumulation: True lets the machines divide `accumulate_grad_batches` among them, and `max_steps` then
             measures one machine's data. It needs `share_data=True`. Default: None, which means True with shared
             data, `sync_every="auto"` and `max_epochs`.
+        divide_batch: True states that the loss is a sum or a mean over a batch's samples, so that the machines may also
+            take smaller batches. It implies `divide_accumulation=True`. Default: None, which keeps whole batches.
         replica_size: The number of processes in a replica. Default: None, which makes each machine a replica, or each
             process if the job has a single machine.
         compression_params: The codec for the rounds: its name, or a mapping with its `type` and parameters. None sends
@@ -111,6 +113,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         *,
         share_data: bool | None = None,
         divide_accumulation: bool | None = None,
+        divide_batch: bool | None = None,
         replica_size: int | None = None,
         compression_params: Mapping[str, Any] | str | None = AUTO,
         outer_lr: float | None = None,

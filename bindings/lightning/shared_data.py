@@ -141,6 +141,8 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
     # With a `DistributedSampler`, `estimated_stepping_batches` would depend on the machine.
     if isinstance(loader.sampler, DistributedSampler):
         raise _refused("a DistributedSampler in the train loader", "remove it, since the job divides the data")
+    if cycle.settings.divide_batch and batch_steps > 1:
+        raise _refused("divide_batch=True and several optimizers", "remove divide_batch")
     if internals.steps_take_iterator(trainer):
         raise _refused("training_step(dataloader_iter)", "let it take a batch")
     for config in trainer.lr_scheduler_configs:
@@ -153,7 +155,11 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
         run_length = {"steps": math.ceil(trainer.max_steps / batch_steps)}
     accumulation = trainer.accumulate_grad_batches
     shared = cycle.share_data(
-        loader, accumulation_steps=accumulation, divide_accumulation=cycle.settings.divide_accumulation, **run_length
+        loader,
+        accumulation_steps=accumulation,
+        divide_batch=bool(cycle.settings.divide_batch),
+        divide_accumulation=cycle.settings.divide_accumulation,
+        **run_length,
     )
     explain_step_limit(cycle, trainer.max_steps)
 

@@ -207,6 +207,12 @@ class Settings:
         '`share_data` and `sync_every="auto"` or `auto_scale="diversity"`, in a job that ends by epochs',
         Interface.CALLBACKS | Interface.LAUNCH,
     )
+    divide_batch: bool | None = _setting(
+        None,
+        "also [splits a device's batch](scaling.md#dividing-the-accumulation). `None` means on under the Trainer, for "
+        "losses that are known to be sums over samples",
+        Interface.CALLBACKS | Interface.LAUNCH,
+    )
     gather_within_replica: bool = _setting(
         False, "limits the accelerator's collectives within a training step to the replica", Interface.TRAINER
     )
@@ -251,8 +257,9 @@ class Settings:
         # Check the combinations of settings.
         settings = cls(**values)
         settings.check_fragments()
-        if settings.divide_accumulation and not settings.share_data:
-            raise wrong_parameter(owner, "divide_accumulation", True, "False, unless share_data is True too")
+        for name in ("divide_accumulation", "divide_batch"):
+            if getattr(settings, name) and not settings.share_data:
+                raise wrong_parameter(owner, name, True, "False, unless share_data is True too")
         return settings
 
     def with_setting(self, name: str, value: object) -> Settings:
@@ -450,7 +457,7 @@ class FixedSettings:
                 wraps_method = callable(member) and callable(value)  # A test or a profiler may do this.
                 if not wraps_method and getattr(member, "fset", None) is None:
                     remedy = f"pass {name}={value!r} when you create it"
-                    if name in ("share_data", "divide_accumulation") and hasattr(type(self), "share_data"):
+                    if name.startswith(("share_data", "divide_")) and hasattr(type(self), "share_data"):
                         remedy = "call its method share_data"
                     raise AttributeError(f"{type(self).__name__}.{name} cannot be assigned: {remedy}")
             super().__setattr__(name, value)

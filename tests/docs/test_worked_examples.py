@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from kvstore.local_steps.auto_scale.division import parts_for, units_per_step
+from kvstore.local_steps.auto_scale.division import StepSize, parts_for
 from kvstore.local_steps.auto_scale.gain import next_gain, usual_gain
 from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.auto_scale.rule import count_machines, scaling_for
@@ -33,11 +33,13 @@ def test_scaling_by_the_diversity():
     assert f"| outer momentum | {' | '.join(f'{one.outer_momentum:.2g}' for one in columns)} |" in RULES
     assert f"| β₁ | {' | '.join(f'{0.9**one.beta1_power:.2f}' for one in columns)} |" in RULES
     assert f"6, 6 and 3 steps, N is {count_machines([6, 6, 3])}" in RULES
-    assert MachineCounter(0, 8, 8, TimeSplit(0)).take_report(3, False, (1, 1), may_raise=True) in GUIDE
+    assert (
+        MachineCounter(0, 8, 8, TimeSplit(0)).take_report(3, False, (StepSize(), StepSize()), may_raise=True) in GUIDE
+    )
 
 
 def test_dividing_the_accumulation():
-    parts = parts_for(8, 8)
+    parts = parts_for(8, StepSize(8))
     for diversity in (3.0, 7.5):
         length = LengthRule(parts=parts).length_for(JobLoad(0.6 * parts))
         gain = usual_gain(8, parts)
@@ -58,7 +60,7 @@ def decisions():
     )
     for diversity, cosine in [(3, 0.7), (7.5, 0.1), (7.5, 0), (4, 0.6)]:
         report = WorkerReport(
-            units=8,
+            step=StepSize(8),
             learning_rate=1e-4,
             costs=RoundCosts(flight=0.6),
         )
@@ -85,9 +87,9 @@ def test_four_decisions_in_a_row():
 
 
 def test_the_parts_for_each_number_of_machines():
-    parts = [parts_for(machines, 8) for machines in (1, 2, 3, 4, 7, 8, 16)]
-    assert f"| batches | {' | '.join(str(units_per_step(8, one)) for one in parts)} |" in RULES
-    assert f"four machines start with {units_per_step(8, parts[3])} batches per step" in GUIDE
+    parts = [parts_for(machines, StepSize(8)) for machines in (1, 2, 3, 4, 7, 8, 16)]
+    assert f"| batches | {' | '.join(str(round(8 / one)) for one in parts)} |" in RULES
+    assert f"four machines start with {round(8 / parts[3])} batches per step" in GUIDE
     assert f"| m | {' | '.join(f'{one:.3g}' for one in parts)} |" in RULES
 
 

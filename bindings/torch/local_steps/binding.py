@@ -589,6 +589,7 @@ class LocalSteps(FixedSettings):
         accumulation_steps: int = 1,
         seed: int = 0,
         divide_accumulation: bool | UnsetType | None = UNSET,
+        divide_batch: bool | None = False,
     ) -> SharedLoader:
         """Divide a loader's data among the processes that are present, and end the job when they have seen it.
 
@@ -613,6 +614,11 @@ class LocalSteps(FixedSettings):
                 `steps` then measures data: the job ends after the data of that many steps of the first machine. None
                 means True with `epochs`, if the job's scaling follows the gradient diversity. Default: unset, which
                 acts like False, except that the job logs once what True would gain.
+            divide_batch: True states that the loss is a sum or a mean over a batch's samples, so that the machines may
+                also take smaller batches where dividing the accumulation does not suffice. It implies
+                `divide_accumulation=True`, and is refused for a model with BatchNorm, or a sampler that does more than
+                shuffle. None splits batches where the job divides the accumulation and True would be accepted.
+                Default: False.
 
         Returns:
             The `SharedLoader` to train on.
@@ -646,13 +652,15 @@ class LocalSteps(FixedSettings):
             local.finish()
         """
         # Validate the arguments, and compare them within the replica.
-        settings = DataSettings.checked(epochs, steps, accumulation_steps, seed, divide_accumulation)
+        settings = DataSettings.checked(epochs, steps, accumulation_steps, seed, divide_accumulation, divide_batch)
         if settings.divides and self._layout.job_per_shard:
             raise refused("divide_accumulation", True, f"False {SHARDS_REASON}")
         schedulers = check_schedulers(scheduler)
         batch_size = partial(job_batch_size, self._layout.replica, self._link)
         data, per_batch = check_loader(loader, settings, self._has_deadline, batch_size)
-        self._layout.replica.check_settings("share_data", {"epochs": settings.epochs, "steps": settings.steps})
+        settings = settings.with_split_batches(loader, data, self._parameters.module)
+        compared = {"epochs": settings.epochs, "steps": settings.steps, "divided batch size": settings.batch_units}
+        self._layout.replica.check_settings("share_data", compared)
 
         # A division of the accumulation turns on `auto_scale`, so the optimizers have to be prepared for it first.
         self._steps.scale_optimizers(will_scale=bool(settings.divides))
@@ -667,7 +675,7 @@ class LocalSteps(FixedSettings):
 
         # A script that has not decided on the division is told once what it would gain.
         could_divide = not (self._layout.job_per_shard or isinstance(loader.dataset, IterableDataset))
-        if divide_accumulation is UNSET and could_divide and self._link.worker is not None:
+        if divide_accumulation is UNSET and not settings.divides and could_divide and self._link.worker is not None:
             self._link.worker.engine.suggest_division(settings.accumulation_steps, settings.ends_by_data)
 
         # From now on, the job's progress drives the schedulers, which checkpoints must hold with their optimizers.

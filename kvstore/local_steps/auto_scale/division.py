@@ -10,6 +10,8 @@ This module is pure: it uses no sockets, threads or clocks.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
+from typing import NamedTuple
 
 MACHINES_MARGIN = 0.25
 """The parts stay the same while they suit any number of machines that is this close to the measured one.
@@ -18,26 +20,59 @@ Stragglers make that number vary from round to round, and a compiled model recom
 """
 
 
-def units_per_step(units: int, parts: float) -> int:
-    """Return the units in each of the `parts` of a step that has `units`: their quotient, rounded and at least 1."""
-    return max(round(units / parts), 1)
+class StepSize(NamedTuple):
+    """The size of one process's optimizer step.
+
+    Attributes:
+        batches: The number of batches, each of which takes a forward and a backward pass.
+        batch_units: The number of samples in a batch if it may be split, and otherwise 1.
+    """
+
+    batches: int = 1
+    batch_units: int = 1
+
+    @property
+    def units(self) -> int:
+        """The number of units in the whole step."""
+        return self.batches * self.batch_units
+
+    def resized(self, units: int) -> StepSize:
+        """Return the smallest step of at least `units`, in the fewest batches that are no larger than this step's.
+
+        Its batches are of equal size, because a loop gives the mean loss of each the same weight.
+        """
+        batches = math.ceil(units / self.batch_units)
+        return StepSize(batches, math.ceil(units / batches))
+
+    def divided(self, parts: float) -> StepSize:
+        """Return the size of each of this step's `parts`, to the nearest unit."""
+        return self.resized(max(round(self.units / parts), 1))
 
 
-def parts_for(machines: float, units: int) -> float:
-    """Return the parts that give the smallest steps of which `machines` together cover the script's `units`.
+INDIVISIBLE = StepSize()
+"""A step that the job may not divide."""
+
+
+def parts_for(machines: float, step: StepSize) -> float:
+    """Return the parts that give the smallest steps of which `machines` together cover the script's `step`.
 
     The result need not be whole: three machines take 3 of 8 units each, which makes 8/3 parts.
     """
-    return units / math.ceil(units / round(machines))
+    return step.units / step.resized(math.ceil(step.units / round(machines))).units
 
 
-def next_parts(current: float, machines: float, units: int) -> float:
+def next_parts(current: float, machines: float, step: StepSize) -> float:
     """Return the parts for the next round, which are the `current` ones unless the machines have changed enough.
 
     Args:
         current: The parts so far.
         machines: N, the sum of the machines' speeds. A whole number always gets the result of `parts_for`.
-        units: The smallest number of units in the script's step on any machine.
+        step: The script's step on the machine where it has the fewest units.
     """
-    suitable = parts_for(machines - MACHINES_MARGIN, units), parts_for(machines + MACHINES_MARGIN, units)
+    suitable = parts_for(machines - MACHINES_MARGIN, step), parts_for(machines + MACHINES_MARGIN, step)
     return min(suitable, key=lambda parts: abs(parts - current))
+
+
+def smallest(steps: Iterable[StepSize]) -> StepSize:
+    """Return the step with the fewest units, which limits the division. Without any, return an indivisible step."""
+    return min(steps, key=lambda step: (step.units, step), default=INDIVISIBLE)

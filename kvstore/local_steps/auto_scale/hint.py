@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from kvstore.local_steps.auto_scale.division import parts_for, units_per_step
+from kvstore.local_steps.auto_scale.division import StepSize, parts_for
 from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.settings import Settings
 
@@ -38,7 +38,7 @@ class DivisionHint:
 
         # Find the parts with which a job that divides its accumulation would begin.
         machines = len(accumulations) if auto_scale is None else min(auto_scale.machines, len(accumulations))
-        parts = parts_for(machines, accumulation)
+        parts = parts_for(machines, StepSize(accumulation))
         if parts == 1:
             return None
 
@@ -46,7 +46,7 @@ class DivisionHint:
         text = (
             f"with share_data(..., divide_accumulation=True), these {len(accumulations)} machines would take up to "
             f"{parts:.3g} times as many optimizer steps on the same data, by accumulating "
-            f"{units_per_step(accumulation, parts)} of {accumulation} batches. The loop must then step after "
+            f"{round(accumulation / parts)} of {accumulation} batches. The loop must then step after "
             "loader.accumulation_steps batches, as accelerator.accumulate does, and run until the loader ends. "
         )
         if auto_scale is None:  # Such a job has not looked at its optimizer.

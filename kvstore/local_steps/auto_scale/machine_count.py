@@ -5,6 +5,7 @@ This module is pure: it uses no sockets, threads or clocks.
 
 from __future__ import annotations
 
+from kvstore.local_steps.auto_scale.division import StepSize
 from kvstore.local_steps.auto_scale.gain import full_gain
 from kvstore.local_steps.auto_scale.rule import Scaling, count_machines, scaling_for
 from kvstore.local_steps.time_split import LapTimer, TimeSplit
@@ -69,7 +70,7 @@ class MachineCounter(Piggyback):
         self._laps.take()
 
     def take_report(
-        self, sync_every: int, is_round: bool, accumulation: tuple[int, int] | None = None, may_raise: bool = False
+        self, sync_every: int, is_round: bool, steps: tuple[StepSize, StepSize] | None = None, may_raise: bool = False
     ) -> str | None:
         """Return a message with the job's scaling, the first time and after a large and lasting change. Otherwise None.
 
@@ -78,17 +79,17 @@ class MachineCounter(Piggyback):
         Args:
             sync_every: The current length of a round.
             is_round: Whether a round has begun in this step.
-            accumulation: The batches of one step and of the script's whole accumulation, if the job follows the
-                gradient diversity. The message then gives only the upper bounds of the factors.
+            steps: This worker's current step and the script's whole step, if the job follows the gradient diversity.
+                The message then gives only the upper bounds of the factors.
             may_raise: Whether the job raises a low learning rate, up to `full_gain`.
         """
         # The current state is either the reason why `auto_scale` is off, or the factors to report.
-        current = self.obstacle or scaling_for(self.machines, sync_every if accumulation is None else 1)
+        current = self.obstacle or scaling_for(self.machines, sync_every if steps is None else 1)
         if may_raise and isinstance(current, Scaling):
             current = current._replace(lr_factor=full_gain(self.machines, parts=1, diversity=1))
 
         # The start of a division is always reported. Other changes must be large, and last for some rounds.
-        divides = accumulation is not None and accumulation[0] < accumulation[1] and self.machines > 1
+        divides = steps is not None and steps[0] != steps[1] and self.machines > 1
         if divides and not self.has_reported_division:
             self._reported = None
         if isinstance(current, Scaling) and isinstance(self._reported, Scaling):
@@ -106,7 +107,7 @@ class MachineCounter(Piggyback):
         self._reported = current
         self._changed_rounds = 0
         self.has_reported_division = divides
-        return None if begins_alone else _describe(current, accumulation)
+        return None if begins_alone else _describe(current, steps)
 
 
 def _differ_markedly(first: Scaling, second: Scaling) -> bool:
@@ -121,7 +122,7 @@ def _differ_markedly(first: Scaling, second: Scaling) -> bool:
     return more >= MARKED_RATIO * fewer or abs(first.outer_momentum - second.outer_momentum) >= MARKED_MOMENTUM
 
 
-def _describe(scaling: Scaling | str, accumulation: tuple[int, int] | None) -> str:
+def _describe(scaling: Scaling | str, steps: tuple[StepSize, StepSize] | None) -> str:
     """Return the message that explains a scaling to the user. A string is the reason why `auto_scale` is off."""
     if isinstance(scaling, str):
         return f"auto_scale is off, so added machines gain less: {scaling}"
@@ -133,17 +134,27 @@ def _describe(scaling: Scaling | str, accumulation: tuple[int, int] | None) -> s
     if scaling.machines < 1.5 or round(scaling.machines, 1) % 1:
         heading = f"auto_scale for unequal machines, together {scaling.machines:.3g} times as fast as the fastest"
 
-    if accumulation is not None and accumulation[0] < accumulation[1]:
-        return (
-            f"{heading}: they divide the accumulation of {accumulation[1]} batches, and each takes an optimizer step "
-            f"after {accumulation[0]}. That number, the learning rate and the momentum follow how much their updates "
-            f"differ. Keep the settings that suit one machine, or set {setting('divide_accumulation', False)}"
-        )
+    if steps is not None and steps[0] != steps[1]:
+        return f"{heading}: {_describe_division(*steps)}"
 
-    bound = "" if accumulation is None else "up to "
+    bound = "" if steps is None else "up to "
     return (
         f"{heading}: learning rate {bound}x {scaling.lr_factor:.2f}, Adam's beta1 to the power {bound}"
         f"{scaling.beta1_power}, "
         f"outer momentum {bound}{scaling.outer_momentum:.2f}. Keep the learning rate that suits one machine, or set "
         f"{setting('auto_scale', False)}"
+    )
+
+
+def _describe_division(own: StepSize, script: StepSize) -> str:
+    """Return the sentences that tell the user which part of the `script`'s step is each machine's `own` step."""
+    if own.batch_units == script.batch_units:
+        return (
+            f"they divide the accumulation of {script.batches} batches, and each takes an optimizer step after "
+            f"{own.batches}. Keep the settings that suit one machine, or set {setting('divide_accumulation', False)}"
+        )
+    return (
+        f"they divide the step of {script.batches} x {script.batch_units} samples (accumulation x batch size), and "
+        f"each takes an optimizer step after {own.batches} x {own.batch_units}. Keep the settings that suit one "
+        f"machine. If the samples of a batch must stay together, set {setting('divide_batch', False)}"
     )

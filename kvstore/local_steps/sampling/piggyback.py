@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from fractions import Fraction
-from typing import Literal
+from typing import Any, Literal, TypeVar
 
 import msgspec
 
@@ -13,7 +13,7 @@ from kvstore.config import ALLOW_MISMATCH
 from kvstore.errors import CheckpointError
 from kvstore.group.description import DATASET_LENGTH, STREAM_SHARDS
 from kvstore.group.mismatch import accepts_mismatch
-from kvstore.local_steps.auto_scale.division import units_per_step
+from kvstore.local_steps.auto_scale.division import INDIVISIBLE, StepSize, smallest
 from kvstore.local_steps.sampling import plan
 from kvstore.local_steps.sampling.ledger import MAX_WORKERS, SHARDS, BatchCount, Goal, Ledger
 from kvstore.local_steps.sampling.plan import Planner, ThroughputReport
@@ -31,6 +31,8 @@ from kvstore.values.dtypes import NDArray
 from kvstore.values.tally import Tally
 from kvstore.values.throughput import ThroughputMeter
 from kvstore.wording import remedy
+
+T = TypeVar("T")
 
 
 class _Saved(msgspec.Struct, omit_defaults=True):
@@ -87,7 +89,7 @@ class LedgerPiggyback(Piggyback):
     Attributes:
         reader: Draws this worker's samples, and holds the current ledger.
         step: The step count at the next round, which the caller sets. Only the plan needs it.
-        accumulation: The batches in this worker's step, if the job may divide them, and otherwise 1.
+        script_step: The script's step on this worker, as far as the job may divide it.
         repeats_goal: Whether the job has resumed from a checkpoint that was to end where this run does.
         limits: The step counts at which the script may leave its loop, in the belief that it has seen all data.
     """
@@ -145,8 +147,8 @@ class LedgerPiggyback(Piggyback):
         self._throughput = 0
         self._reported: ThroughputReport | None = None  # This worker's report in the round in flight.
         self._initial_throughputs: Mapping[int, int] = {}
-        self.accumulation = 1
-        self._initial_accumulations: Mapping[int, int] = {}
+        self.script_step = INDIVISIBLE
+        self._initial_script_steps: Mapping[int, StepSize] = {}
         self.repeats_goal = False
         self.limits: set[int] = set()
 
@@ -168,7 +170,7 @@ class LedgerPiggyback(Piggyback):
         return self.reader.ledger.plan
 
     def plan_job(
-        self, epochs: float | None, steps: int | None, per_step: int | Fraction, accumulation: int, by_data: bool
+        self, epochs: float | None, steps: int | None, per_step: int | Fraction, script_step: StepSize, by_data: bool
     ) -> None:
         """Start planning, from the current step, a job that ends after `epochs` or else after `steps`.
 
@@ -179,9 +181,11 @@ class LedgerPiggyback(Piggyback):
         parts = self._size.parts if isinstance(self._size, BatchCount) else 1
         planner = Planner(epochs, steps, self.schedule.period * parts)
         self.step = self.schedule.steps
-        self.start_planning(planner, int(per_step * planner.period), accumulation, by_data)
+        self.start_planning(planner, int(per_step * planner.period), script_step, by_data)
 
-    def start_planning(self, planner: Planner, throughput: int, accumulation: int = 1, by_data: bool = False) -> None:
+    def start_planning(
+        self, planner: Planner, throughput: int, script_step: StepSize = INDIVISIBLE, by_data: bool = False
+    ) -> None:
         """Make the ledger carry a plan from now on, and create the first plan. All ranks call this before training.
 
         The workers compare their targets, and exchange their throughputs. A joiner takes its plan from the job's last
@@ -189,9 +193,9 @@ class LedgerPiggyback(Piggyback):
 
         Args:
             planner: Defines when the job ends.
-            throughput: This worker's samples in the planner's `period`, with its whole accumulation. With `balance`,
+            throughput: This worker's samples in the planner's `period`, with the script's whole step. With `balance`,
                 the worker may take fewer steps.
-            accumulation: The batches in this worker's step, if the job may divide them.
+            script_step: The script's step on this worker, as far as the job may divide it.
             by_data: Whether the planner's `steps` mean the amount of data that the first machine trains on in that many
                 steps.
         """
@@ -208,8 +212,8 @@ class LedgerPiggyback(Piggyback):
 
         # Only a job that measures the gradient diversity can divide its accumulation.
         if self.schedule.diversity is not None:
-            self._initial_accumulations = self._gather_from_initial_workers(accumulation, "accumulations")
-            self.offer_accumulation(accumulation)
+            self._initial_script_steps = self._gather_from_initial_workers(script_step, "step sizes")
+            self.offer_step(script_step)
 
         # A joiner continues from the table of the job's last round.
         if self.result.any():
@@ -223,14 +227,15 @@ class LedgerPiggyback(Piggyback):
             self.repeats_goal = saved_ledger.plan is not None and planner.has_same_goal(saved_ledger.plan, saved_ledger)
         self.plan_start()
 
-    def _gather_from_initial_workers(self, own: int, topic: str) -> dict[int, int]:
+    def _gather_from_initial_workers(self, own: T, topic: str) -> dict[int, T]:
         """Gather `own` from the workers that begin the job, and return their values by rank, also in a joiner.
 
         All ranks must call this. `topic` names the value.
         """
-        gathered = self._kv.group.all_gather(own, f"the workers' {topic}", int)
+        kind: Any = type(own)
+        gathered = self._kv.group.all_gather(own, f"the workers' {topic}", kind)
         # A worker that joins later has missed that call. The scheduler repeats agreed settings to it.
-        agreed = self._kv.group.all_gather(sorted(gathered.items()), SETTINGS_TOPIC + topic, list[tuple[int, int]])
+        agreed = self._kv.group.all_gather(sorted(gathered.items()), SETTINGS_TOPIC + topic, list[tuple[int, kind]])
 
         # A scheduler that was replaced has no record.
         return dict(agreed[agreed.root]) if agreed else {self._kv.rank: own}
@@ -240,37 +245,36 @@ class LedgerPiggyback(Piggyback):
         """The initial throughput of the lowest rank among the workers that began the job."""
         return self._initial_throughputs[min(self._initial_throughputs)]
 
-    def offer_accumulation(self, accumulation: int) -> None:
-        """Allow the job to divide this worker's step of `accumulation` batches. With 1, there is nothing to divide.
+    def offer_step(self, script_step: StepSize) -> None:
+        """Allow the job to divide this worker's step into the units of `script_step`.
 
         The value is stored here and in `schedule.auto`, without communication. That also gets `keeps_steps`, which is
         True if the planner ends the job by steps.
         """
-        self.accumulation = self.schedule.auto.units = accumulation
+        self.script_step = self.schedule.auto.script_step = script_step
         self.schedule.auto.keeps_steps = self._planner is not None and self._planner.epochs is None
 
     @property
     def divides(self) -> bool:
-        """Whether the job divides its gradient accumulation. Its schedule and intervals are then one machine's.
+        """Whether the job divides the script's step. Its schedule and intervals are then one machine's.
 
-        It does if the schedule is adaptive, and every worker that began the job has offered an accumulation above 1.
+        It does if the schedule is adaptive, and every worker that began the job has offered a step of several units.
         """
-        return self.schedule.adaptive is not None and min(self._initial_accumulations.values(), default=1) > 1
+        return self.schedule.adaptive is not None and smallest(self._initial_script_steps.values()).units > 1
 
-    def share_of_accumulation(self, accumulation: int | None = None) -> Fraction:
-        """Return the fraction of a worker's `accumulation`, by default this worker's, that the next step uses."""
-        accumulation = accumulation or self.accumulation
-        return Fraction(units_per_step(accumulation, self.schedule.parts_at(self.schedule.steps)), accumulation)
+    def share_of(self, script_step: StepSize) -> Fraction:
+        """Return the fraction of a worker's `script_step` that its next step has."""
+        return Fraction(script_step.divided(self.schedule.parts_at(self.schedule.steps)).units, script_step.units)
 
     def start_division(self) -> None:
-        """Offer this worker's accumulation again, and call `start_division` on `schedule.auto`.
+        """Offer this worker's step again, and call `start_division` on `schedule.auto`.
 
-        That gets the number of workers that began the job and their smallest accumulation, or 1 unless the job
-        `divides`. Nothing is communicated. Call this for a schedule that is new or was loaded.
+        That gets the number of workers that began the job and their smallest step. Nothing is communicated. Call this
+        for a schedule that is new or was loaded.
         """
-        self.offer_accumulation(self.accumulation)
-        accumulation = min(self._initial_accumulations.values()) if self.divides else 1
-        self.schedule.auto.start_division(max(len(self._initial_throughputs), 1), accumulation)
+        self.offer_step(self.script_step)
+        step = smallest(self._initial_script_steps.values()) if self.divides else INDIVISIBLE
+        self.schedule.auto.start_division(max(len(self._initial_throughputs), 1), step)
 
     def plan_start(self) -> None:
         """Make the initial plan from `step` and the initial workers' throughputs, and deal the shards for it.
@@ -290,13 +294,13 @@ class LedgerPiggyback(Piggyback):
         self._is_alone = len(self._initial_throughputs) == 1
         self.start_division()
 
-        # Report each initial worker's throughput, with the share of its accumulation that the first steps use.
+        # Report each initial worker's throughput, with the share of the script's step that the first steps have.
         planner = self._planner
         reports = {}
         if self.divides:
             planner = planner.with_steps_alone(self.reader.ledger.size, self._first_throughput)
         for rank, throughput in self._initial_throughputs.items():
-            share = self.share_of_accumulation(self._initial_accumulations.get(rank, 1))
+            share = self.share_of(self._initial_script_steps.get(rank, INDIVISIBLE))
             reports[rank] = self._report_at(self.step, int(throughput * share))
 
         # The reader needs new shards only if the plan has changed the owners.
@@ -592,8 +596,8 @@ class LedgerPiggyback(Piggyback):
 
     @property
     def _divided_throughput(self) -> int:
-        """This worker's samples in the planner's period, with the share of its accumulation that the next step uses."""
-        return int(self._throughput * self.share_of_accumulation())
+        """This worker's samples in the planner's period, with the share of the script's step that the next step has."""
+        return int(self._throughput * self.share_of(self.script_step))
 
     def _report(self) -> ThroughputReport:
         """Return this worker's `ThroughputReport` for the round that begins.

@@ -9,7 +9,6 @@ from collections import deque
 from dataclasses import replace
 
 from kvstore.errors import listed_ranks
-from kvstore.local_steps.auto_scale.division import units_per_step
 from kvstore.local_steps.auto_scale.shortfall import Shortfall, reach
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.timing.schedule import Schedule
@@ -90,7 +89,7 @@ class Advisor:
             pins["fragments"] = fragments
         if given.balance:
             pins["balance"] = False
-        if schedule.adaptive is not None and auto.units > 1:
+        if schedule.adaptive is not None and auto.script_step.units > 1:
             pins["divide_accumulation"] = True
         elif schedule.auto_scale is not None and not schedule.auto_scale.obstacle:
             pins["auto_scale"] = "diversity" if schedule.adaptive else True
@@ -110,16 +109,16 @@ class Advisor:
         if schedule.auto_scale is None:
             return None
 
-        accumulation = None
+        steps = None
         if schedule.adaptive is not None:
-            full_accumulation = schedule.adaptive.units
+            script_step = schedule.adaptive.script_step
 
             # A division that ends with this round is not worth reporting.
             parts = schedule.parts_at(schedule.steps) if schedule.auto.agreement.parts_after > 1 else 1
-            accumulation = units_per_step(full_accumulation, parts), full_accumulation
+            steps = script_step.divided(parts), script_step
 
         return schedule.auto_scale.take_report(
-            schedule.length, schedule.is_at_round, accumulation, schedule.auto.may_raise_gain
+            schedule.length, schedule.is_at_round, steps, schedule.auto.may_raise_gain
         )
 
     def standby_warning(self, rank: int) -> str | None:

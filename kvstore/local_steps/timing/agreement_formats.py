@@ -10,6 +10,7 @@ import msgspec
 
 from kvstore.errors import CheckpointError
 from kvstore.local_steps.auto_scale.coordinates import COORDINATES
+from kvstore.local_steps.auto_scale.division import StepSize
 from kvstore.local_steps.timing.agreement import (
     FIXED_POINT,
     STORED_INTEGERS,
@@ -20,7 +21,7 @@ from kvstore.local_steps.timing.agreement import (
 from kvstore.local_steps.timing.auto_length_rule import RoundCosts
 from kvstore.local_steps.timing.decision import WorkerReport
 
-NO_REPORT = WorkerReport(units=0, beta1=0.0)
+NO_REPORT = WorkerReport(step=StepSize(0, 0), beta1=0.0)
 """The report in a row that only carries an agreement, as at the start of a job. All its cells are 0."""
 
 
@@ -28,19 +29,19 @@ def encode_row(agreement: Agreement, report: WorkerReport = NO_REPORT) -> list[i
     """Return one worker's row of the table: its agreement, followed by its report, as integers.
 
     Costs are rounded up to thousandths, and the learning rate is stored as its float32 bits. The width of the row must
-    not change, because it is part of the table's key in checkpoints. That leaves one cell unused.
+    not change, because it is part of the table's key in checkpoints.
     """
     costs = [math.ceil(cost * FIXED_POINT) for cost in report.costs]
     optimizer = float32_to_bits(report.learning_rate), int(report.beta1 * FIXED_POINT)
-    return [*agreement.to_integers(), report.units, 0, *optimizer, *costs]
+    return [*agreement.to_integers(), *report.step, *optimizer, *costs]
 
 
 def decode_row(cells: Sequence[int]) -> tuple[Agreement, WorkerReport]:
     """Return the agreement and the report in a row that `encode_row` wrote."""
-    units, _, learning_rate, beta1, *costs = cells[STORED_INTEGERS:]
+    batches, batch_units, learning_rate, beta1, *costs = cells[STORED_INTEGERS:]
 
     report = WorkerReport(
-        units=units,
+        step=StepSize(batches, max(batch_units, 1)),  # A table from an older checkpoint has 0 in that cell.
         learning_rate=float32_from_bits(learning_rate),
         beta1=beta1 / FIXED_POINT,
         costs=RoundCosts._make(cost / FIXED_POINT for cost in costs),

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from kvstore.local_steps.auto_scale.division import next_parts
+from kvstore.local_steps.auto_scale.division import INDIVISIBLE, StepSize, next_parts, smallest
 from kvstore.local_steps.auto_scale.gain import next_gain, persistence
 from kvstore.local_steps.auto_scale.rule import scaling_for
 from kvstore.local_steps.timing.agreement import Agreement, convert_steps, quantize
@@ -28,8 +28,8 @@ USUAL_BETA1 = 0.9
 class WorkerReport:
     """The settings and costs that one worker sends with a round."""
 
-    units: int = 1
-    """The batches or samples of a step that the job may divide. It is 0 in the row with a checkpoint's agreement."""
+    step: StepSize = INDIVISIBLE
+    """The script's step, as far as the job may divide it. It has no units in the row with a checkpoint's agreement."""
     learning_rate: float = 0.0
     """The script's learning rate in the round's last step, or 0 if it is unknown or must not be raised."""
     beta1: float = USUAL_BETA1
@@ -135,5 +135,5 @@ def _with_next_gain(agreement: Agreement, reports: RoundReports, updates: Update
 
 def _with_next_parts(agreement: Agreement, reports: RoundReports, machines: float) -> Agreement:
     """Return `agreement` with the parts for these `machines`, and for the smallest step that a worker has reported."""
-    units = min(report.units for report in reports.workers.values() if report.units)
-    return replace(agreement, parts_after=quantize(next_parts(agreement.parts_after, machines, units)))
+    step = smallest(report.step for report in reports.workers.values() if report.step.units)
+    return replace(agreement, parts_after=quantize(next_parts(agreement.parts_after, machines, step)))

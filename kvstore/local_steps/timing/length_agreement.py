@@ -18,7 +18,7 @@ from statistics import median_low
 import numpy as np
 
 from kvstore.local_steps.auto_scale.diversity import Diversity
-from kvstore.local_steps.auto_scale.division import parts_for
+from kvstore.local_steps.auto_scale.division import INDIVISIBLE, StepSize, parts_for
 from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.rounds.assignment import Split
 from kvstore.local_steps.time_split import LapTimer, RoundTiming, TimeSplit
@@ -64,7 +64,7 @@ class AgreementPiggyback(Piggyback):
         needed_delay: The delay, in steps, that the slowest link needs. The owner limits it.
         costs: The costs behind the last decision, for each rank that trains. Empty before the first decision.
         balancer, auto_scale, diversity: The piggybacks that have to be updated before this one, if the job has them.
-        units: The number of batches or samples in this worker's step, if the job may divide them, and otherwise 1.
+        script_step: The script's step on this worker, as far as the job may divide it.
         keeps_steps: Whether the job takes the script's number of steps on any number of machines. It then has no
             missing steps to compensate for.
         split: How this worker would split its arrays into fragments.
@@ -87,7 +87,7 @@ class AgreementPiggyback(Piggyback):
 
         self.auto_scale: MachineCounter | None = None
         self.diversity: Diversity | None = None
-        self.units = 1
+        self.script_step = INDIVISIBLE
         self.keeps_steps = False
         self.split = Split()
 
@@ -219,13 +219,13 @@ class AgreementPiggyback(Piggyback):
         if 0 <= beta1 < 1:
             self._beta1 = float(beta1)
 
-    def start_division(self, machines: int, units: int) -> None:
+    def start_division(self, machines: int, step: StepSize) -> None:
         """Fit the parts to the workers that begin or resume the job, before their first step.
 
-        `parts_for` chooses them from the number of `machines` and the `units` of their steps. A new division applies at
+        `parts_for` chooses them from the number of `machines` and their smallest `step`. A new division applies at
         once, and not only from the pivot.
         """
-        parts = quantize(parts_for(machines, units))
+        parts = quantize(parts_for(machines, step))
 
         # No step has been taken yet, so a new division applies at once, and not only from the pivot.
         if parts != self.agreement.parts_after:
@@ -289,7 +289,7 @@ class AgreementPiggyback(Piggyback):
             costs = costs._replace(speed=self.balancer.speed)
 
         report = WorkerReport(
-            units=self.units if self.follows_diversity else 1,
+            step=self.script_step if self.follows_diversity else INDIVISIBLE,
             learning_rate=self._learning_rate,
             beta1=self._beta1,
             costs=costs,
@@ -362,7 +362,7 @@ class AgreementPiggyback(Piggyback):
         # passed it yet.
         current = max((agreement for agreement, _ in rows.values()), key=Agreement.to_integers)
         worker_reports = {rank: report for rank, (_, report) in rows.items()}
-        has_reports = any(report.units for report in worker_reports.values())  # The initial table has none.
+        has_reports = any(report.step.units for report in worker_reports.values())  # The initial table has none.
         if self._has_loaded and not has_reports:
             # A loaded round pulls the initial table again, which would undo `start_division`.
             current = self._loaded_decision or self.agreement

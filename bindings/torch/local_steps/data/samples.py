@@ -16,6 +16,7 @@ import msgspec
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.errors import ConfigError
+from kvstore.local_steps.auto_scale.division import INDIVISIBLE, StepSize
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.sampling.progress import ProgressPlan
 from kvstore.local_steps.sampling.reader import Order, SampleReader
@@ -34,10 +35,12 @@ class Samples:
 
     Attributes:
         per_step: The samples in each step of this process. It is a fraction for `DivisibleBatches`.
-        divides: Whether the job divides its gradient accumulation.
+        divides: Whether the job divides the script's step.
         limits: The step counts at which the script may leave its loop, shared with the ledger.
-        share: The fraction of `per_step` that the next step has.
+        script_step: The batches that make up `per_step`, and how finely they may be split.
+        step: The part of `script_step` that the next step has.
         steps_taken: The steps of this process. Unlike the job's count, it also rises with a joiner's first step.
+        shares_taken: The same steps, each counted by its share of `script_step`.
         has_loaded: Whether the position in the data is that of a checkpoint which the script has loaded.
         before_count: Called in each step, before its samples are counted.
     """
@@ -45,7 +48,12 @@ class Samples:
     _reader_type: type[SampleReader] = SampleReader
 
     def __init__(
-        self, replica: Replica, link: WorkerLink, ledger: LedgerPiggyback | None, per_step: int | Fraction
+        self,
+        replica: Replica,
+        link: WorkerLink,
+        ledger: LedgerPiggyback | None,
+        per_step: int | Fraction,
+        script_step: StepSize,
     ) -> None:
         """Start at the leader's position in the data. All processes of the replica must call this, to copy it."""
         self._replica = replica
@@ -61,9 +69,10 @@ class Samples:
         self._last_lead = self._growing_steps = 0
         self._iterator: object = None  # The token of the only valid iterator.
 
-        self.share = Fraction(1)
+        self.script_step = self.step = script_step
         self.divides = False
         self.steps_taken = 0
+        self.shares_taken = Fraction()
         self.has_loaded = False
         self.before_count: Callable[[], None] = lambda: None
         self.limits: set[int] = set() if ledger is None else ledger.limits
@@ -90,12 +99,12 @@ class Samples:
     def keep_accumulation(self) -> None:
         """Stop dividing the script's gradient accumulation from the current step on. Every process must call this.
 
-        It sets `share` to 1, and the leader offers the job an accumulation of 1 with its next rounds. The call itself
-        does not communicate.
+        Split batches keep their size until the next round, because some are in the current step. From that round on,
+        the leader offers the job nothing to divide. The call itself does not communicate.
         """
-        self.share = Fraction(1)
+        self.step = self.step._replace(batches=self.script_step.batches)
         if self._ledger is not None:
-            self._ledger.offer_accumulation(1)
+            self._ledger.offer_step(INDIVISIBLE)
 
     @property
     def fewest_steps_per_epoch(self) -> int:
@@ -175,7 +184,8 @@ class Samples:
         self.before_count()
 
         # A step may end in the middle of an item, which then counts in a later step. The lead must stay bounded.
-        completed, begun = divmod(self.begun + self.per_step * self.share, 1)
+        share = Fraction(self.step.units, self.script_step.units)
+        completed, begun = divmod(self.begun + self.per_step * share, 1)
         lead = self._lead - completed
         self._growing_steps = self._growing_steps + 1 if lead > self._last_lead else 0
         if lead < 0 or self._growing_steps >= MAX_GROWING_STEPS:
@@ -189,6 +199,7 @@ class Samples:
         self._lead = self._last_lead = lead
         self.begun = begun
         self.steps_taken += 1
+        self.shares_taken += share
 
         # Every process counts the samples of the whole replica, so that all readers stay equal.
         self._draw_until(completed * self._replica.size)
@@ -219,7 +230,7 @@ class Samples:
         self._reader.draw_until(count)
 
     def follow_leader(self, is_new_position: bool = False) -> None:
-        """Copy the leader's reader and its share of the accumulation to all processes, which must all call this.
+        """Copy the leader's reader and the size of its step to all processes, which must all call this.
 
         With `is_new_position`, a checkpoint was loaded. Existing iterators then become invalid, so that their
         prefetched samples do not count, and the job is planned again.
@@ -239,12 +250,13 @@ class Samples:
         if self._ledger is not None:
             self._reader = self._ledger.reader
             self.divides = self._ledger.divides
-            self.share = self._ledger.share_of_accumulation()
+            share = self._ledger.share_of(self._ledger.script_step)
+            self.step = self.script_step.resized(int(self.script_step.units * share))
 
         # Followers have no ledger, and rebuild the reader from the leader's JSON.
         if self._replica.size > 1:
-            leader_state = self._ledger and (msgspec.json.encode(self._reader).decode(), str(self.share), self.divides)
-            reader_json, share, self.divides = self._replica.leader_value(leader_state)
+            leader_state = self._ledger and (msgspec.json.encode(self._reader).decode(), *self.step, self.divides)
+            reader_json, batches, batch_units, self.divides = self._replica.leader_value(leader_state)
             if self._ledger is None:
                 self._reader = msgspec.json.decode(reader_json, type=self._reader_type)
-                self.share = Fraction(share)
+                self.step = StepSize(batches, batch_units)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sized
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fractions import Fraction
 from typing import Annotated, Any
 
@@ -16,9 +16,11 @@ from kvstore.bindings.torch.local_steps.data.passes import PassTracker
 from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.data.stream import Stream, StreamSamples
 from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.local_steps.auto_scale.division import StepSize
 from kvstore.local_steps.sampling.reader import Order
 from kvstore.terminal import inform
 from kvstore.validation import convert_value, wrong_parameter
+from torch import nn
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -31,6 +33,15 @@ from torch.utils.data import (
 _OWNER = "share_data"
 _DEFAULT_PREFETCH = 2
 """The default `prefetch_factor` of a `DataLoader`, in batches per loader worker."""
+_BATCH_NORMS = (
+    nn.BatchNorm1d,
+    nn.BatchNorm2d,
+    nn.BatchNorm3d,
+    nn.LazyBatchNorm1d,
+    nn.LazyBatchNorm2d,
+    nn.LazyBatchNorm3d,
+    nn.SyncBatchNorm,
+)
 _Positive = Annotated[int, Meta(ge=1)]
 Data = int | SharedBatches | Stream
 """The items that the job divides: a number of samples, whole batches, or the shards of a stream."""
@@ -55,7 +66,8 @@ class DataSettings:
     """The arguments of `LocalSteps.share_data` that are numbers or switches.
 
     Exactly one of `epochs` and `steps` is set. `divides` is the argument `divide_accumulation`, where None leaves the
-    choice to the job.
+    choice to the job. `splits` is the same for `divide_batch`. `batch_units` is the batch size once
+    `with_split_batches` has allowed the job to split batches, and otherwise 1.
     """
 
     epochs: float | None
@@ -63,21 +75,54 @@ class DataSettings:
     accumulation_steps: int
     seed: int
     divides: bool | None = False
+    splits: bool | None = False
+    batch_units: int = 1
 
     @classmethod
     def checked(
-        cls, epochs: object, steps: object, accumulation_steps: object, seed: object, divides: object = False
+        cls, epochs: object, steps: object, accumulation_steps: object, seed: object, divides: object, splits: object
     ) -> DataSettings:
         """Validate and convert the user's arguments, and return them as settings. Raises ParameterError."""
         if (epochs is None) == (steps is None):
             raise wrong_parameter(_OWNER, "epochs", epochs, "a number if `steps` is None, and None otherwise")
+
+        # Batches are split only after the accumulation has been divided.
+        may_split = convert_value(splits, bool | None, "divide_batch", _OWNER)
+        if may_split and divides is False:
+            raise wrong_parameter(_OWNER, "divide_batch", True, "False if divide_accumulation is False")
+        if may_split:
+            divides = True
+
         return cls(
             convert_value(epochs, Annotated[float, Meta(gt=0, le=1e6)] | None, "epochs", _OWNER),
             convert_value(steps, _Positive | None, "steps", _OWNER),
             convert_value(accumulation_steps, _Positive, "accumulation_steps", _OWNER),
             convert_value(seed, int, "seed", _OWNER),
             convert_value(False if divides is UNSET else divides, bool | None, "divide_accumulation", _OWNER),
+            may_split,
         )
+
+    def with_split_batches(self, loader: DataLoader[Any], data: Data, model: nn.Module | None) -> DataSettings:
+        """Return the settings with the `batch_units` of `loader`, if its batches may be split for this `model`.
+
+        `data` is the result of `check_loader`. Raises ParameterError if `splits` is True but cannot apply.
+        """
+        obstacle = None
+        if not isinstance(data, int):
+            obstacle = "a loader whose sampler chooses the batches or their order"
+        elif model is not None and any(isinstance(layer, _BATCH_NORMS) for layer in model.modules()):
+            obstacle = "a model with BatchNorm, whose outputs depend on the whole batch"
+
+        if obstacle and self.splits:
+            raise wrong_parameter(_OWNER, "divide_batch", True, f"False for {obstacle}")
+        if obstacle or self.splits is False:
+            return self
+        return replace(self, batch_units=loader.batch_sampler.batch_size)
+
+    @property
+    def script_step(self) -> StepSize:
+        """The batches in the script's step, and how finely they may be split."""
+        return StepSize(self.accumulation_steps, self.batch_units)
 
     @property
     def ends_by_data(self) -> bool:
@@ -140,7 +185,7 @@ class SharedLoader:
         loaded yet.
         """
         self.dataset = loader.dataset
-        self.batch_size = loader.batch_size
+        self._script_batch_size: int | None = loader.batch_size
         self._settings = settings
         self._samples = samples
         self._link = link
@@ -155,8 +200,9 @@ class SharedLoader:
             batches = _Sampler(lambda: data.read(samples.positions(), samples.begun))
             self._loader = loader_like(loader, batch_sampler=batches)
         else:
-            batch_size = loader.batch_sampler.batch_size
-            self._loader = loader_like(loader, batch_size=batch_size, sampler=_Sampler(samples.indices))
+            whole_size = loader.batch_sampler.batch_size
+            batches = _Sampler(lambda: iter(BatchSampler(samples.indices(), self.batch_size or whole_size, False)))
+            self._loader = loader_like(loader, batch_sampler=batches)
 
         if self._loader.num_workers:
             # Limit the prefetch queue, which counts batches per loader worker. A deeper queue would fill with later
@@ -164,7 +210,7 @@ class SharedLoader:
             # until its first round.
             batches_per_step = Fraction(settings.accumulation_steps, loader.num_workers)
             epoch_batches = max(int(samples.fewest_steps_per_epoch * batches_per_step), 1)
-            round_batches = max(int(link.status.sync_every * batches_per_step * samples.share), _DEFAULT_PREFETCH)
+            round_batches = max(link.status.sync_every * samples.step.batches // loader.num_workers, _DEFAULT_PREFETCH)
             self._loader.prefetch_factor = min(loader.prefetch_factor, epoch_batches, round_batches)
 
     @property
@@ -188,11 +234,21 @@ class SharedLoader:
     @property
     def accumulation_steps(self) -> int:
         """The number of batches in the current step. With `divide_accumulation`, `local.step()` may change it."""
-        return int(self._settings.accumulation_steps * self._samples.share)
+        return self._samples.step.batches
+
+    @property
+    def batch_size(self) -> int | None:
+        """The `batch_size` of the script's loader. With `divide_batch`, it is that of the current step instead."""
+        return self._samples.step.batch_units if self._settings.batch_units > 1 else self._script_batch_size
+
+    @property
+    def mean_share_of_step(self) -> float:
+        """The mean size of this process's steps so far, as a fraction of the script's, for the framework bindings."""
+        return float(self._samples.shares_taken / max(self.steps_taken, 1))
 
     @property
     def divides_accumulation(self) -> bool:
-        """Whether `accumulation_steps` follows the job."""
+        """Whether `accumulation_steps` and `batch_size` follow the job."""
         return self._samples.divides
 
     @property
@@ -282,10 +338,14 @@ class SharedLoader:
 
         The end is checked when the first batch of a step is requested, so `local.step()` must have been called by then.
         """
-        batches = None
+        batches = batch_size = None
         while not self.is_done and self.epoch < until_epoch:
             self.before_step()
-            if batches is None:  # An empty pass starts no worker processes.
+
+            # An empty pass starts no worker processes. If the batch size has changed, a new iterator loads the
+            # prefetched samples again, in batches of that size.
+            if batches is None or batch_size != self.batch_size:
+                batch_size = self.batch_size
                 batches = iter(self._loader)
 
             # `count` is less than the script's accumulation while the machines divide it among themselves.

@@ -15,6 +15,7 @@ from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.group.description import DATASET_LENGTH, Part, Subject, compare_in, decode
 from kvstore.group.mismatch import accepts_mismatch
+from kvstore.local_steps.auto_scale.division import INDIVISIBLE
 from kvstore.local_steps.sampling.piggyback import data_settings
 from kvstore.shared_types import SETTINGS_TOPIC
 from kvstore.store import KVStore
@@ -104,6 +105,7 @@ def start_sharing(
         seed = stream.seed
 
     replica.check_settings("ElasticSampler", data_settings(size, seed) | {"samples_per_step": str(per_step)})
+    script_step = INDIVISIBLE if settings is None else settings.script_step
 
     # Only the replica's leader has the ledger, the job's record of who reads which samples.
     ledger = None
@@ -112,12 +114,10 @@ def start_sharing(
             divides = settings is not None and bool(settings.divides)
             ledger = worker.engine.share_samples(size, seed, job_runs_loop, divides)
             if settings is not None:
-                offered_accumulation = settings.accumulation_steps if settings.may_divide else 1
+                offered_step = script_step if settings.may_divide else INDIVISIBLE
                 replica_samples = per_step * replica.size
-                ledger.plan_job(
-                    settings.epochs, settings.steps, replica_samples, offered_accumulation, settings.ends_by_data
-                )
+                ledger.plan_job(settings.epochs, settings.steps, replica_samples, offered_step, settings.ends_by_data)
 
     if stream is not None:
-        return StreamSamples(replica, link, ledger, per_step, stream)
-    return Samples(replica, link, ledger, per_step)
+        return StreamSamples(replica, link, ledger, per_step, script_step, stream)
+    return Samples(replica, link, ledger, per_step, script_step)

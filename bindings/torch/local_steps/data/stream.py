@@ -18,6 +18,7 @@ from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.errors import ConfigError
+from kvstore.local_steps.auto_scale.division import StepSize
 from kvstore.local_steps.sampling.ledger import SHARDS
 from kvstore.local_steps.sampling.order import shuffled
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
@@ -145,10 +146,11 @@ class StreamSamples(Samples):
         link: WorkerLink,
         ledger: LedgerPiggyback | None,
         per_step: int | Fraction,
+        script_step: StepSize,
         stream: Stream,
     ) -> None:
         """Set up `Samples` with a `StreamReader`, and keep `stream` as the source of the items. Nothing is read yet."""
-        super().__init__(replica, link, ledger, per_step)
+        super().__init__(replica, link, ledger, per_step, script_step)
         self._stream = stream
 
     def loader_like(self, loader: DataLoader[Any]) -> DataLoader[Any]:

@@ -15,6 +15,7 @@ from types import SimpleNamespace
 import numpy as np
 
 from kvstore.local_steps.auto_scale.diversity import Diversity
+from kvstore.local_steps.auto_scale.division import StepSize
 from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.outer.optimizer import AUTO_SCALED_DEFAULT
 from kvstore.local_steps.rounds.assignment import Split
@@ -67,7 +68,7 @@ class Job:
         schedule = Schedule(self.settings, rank, SLOTS, self.now)
         diversity = Diversity(rank, SLOTS) if self.measures_diversity else None
         schedule.scale_by(MachineCounter(rank, SLOTS, machines, schedule.time), diversity)
-        schedule.auto.units = self.accumulation
+        schedule.auto.script_step = StepSize(self.accumulation)
         schedule.auto.keeps_steps = self.keeps_steps
         schedule.auto.split = Split(5, 0.4)
         if schedule.balancer is not None:
@@ -84,7 +85,7 @@ class Job:
             auto.table[:] = auto.initial_table(store)
             auto.after_round()
             if schedule.adaptive:
-                auto.start_division(machines, self.accumulation)
+                auto.start_division(machines, StepSize(self.accumulation))
             if own_state is not None:
                 auto.load_state(own_state or None)
                 auto.after_round()
@@ -100,7 +101,7 @@ class Job:
         schedule = self.new_schedule(rank, 1, first.steps)
         self.receive(schedule, [piggyback.table for piggyback in first.piggybacks])
         if self.random.random() < 0.3:
-            schedule.auto.units = max(self.accumulation // 2, 1)
+            schedule.auto.script_step = StepSize(max(self.accumulation // 2, 1))
         self.schedules[rank] = schedule
 
     def train(self, rank, schedule, end, seconds, common):

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from kvstore.local_steps.auto_scale.diversity import Diversity
-from kvstore.local_steps.auto_scale.division import next_parts, parts_for, units_per_step
+from kvstore.local_steps.auto_scale.division import StepSize, next_parts, parts_for
 from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.auto_scale.rule import scaling_for
 from kvstore.local_steps.settings import Settings
@@ -24,16 +24,36 @@ AUTO = Settings("auto", "auto", fragments=1)
     ("machines", "accumulation", "batches"), [(1, 8, 8), (1.4, 8, 8), (2, 8, 4), (3, 8, 3), (8, 8, 1), (8, 4, 1)]
 )
 def test_a_job_begins_with_at_least_the_scripts_batch(machines, accumulation, batches):
-    assert units_per_step(accumulation, parts_for(machines, accumulation)) == batches
+    step = StepSize(accumulation)
+    assert step.divided(parts_for(machines, step)) == (batches, 1)
+
+
+@pytest.mark.parametrize(
+    ("machines", "script", "own"),
+    [
+        (1, (4, 2), (4, 2)),
+        (3, (4, 2), (2, 2)),
+        (4, (4, 2), (1, 2)),
+        (8, (4, 2), (1, 1)),
+        (16, (4, 2), (1, 1)),
+        (3, (1, 16), (1, 6)),
+        (3, (4, 8), (2, 6)),
+        (2, (3, 8), (2, 6)),
+    ],
+)
+def test_batches_are_split_where_whole_ones_would_make_a_larger_step(machines, script, own):
+    step = StepSize(*script)
+    parts = parts_for(machines, step)
+    assert step.divided(round(parts, 3)) == own and parts == step.units / StepSize(*own).units
 
 
 def test_the_parts_follow_machines_that_come_or_go():
-    assert [next_parts(4, machines, 8) for machines in (1, 2, 3, 4, 7, 8, 16)] == [1, 2, 8 / 3, 4, 4, 8, 8]
+    assert [next_parts(4, machines, StepSize(8)) for machines in (1, 2, 3, 4, 7, 8, 16)] == [1, 2, 8 / 3, 4, 4, 8, 8]
 
 
 @pytest.mark.parametrize("parts", [1, 2])
 def test_a_straggler_near_the_boundary_does_not_change_the_parts(parts):
-    assert [next_parts(parts, machines, 8) for machines in (1.2, 1.3, 1.5, 1.7, 1.8)] == [1, parts, parts, parts, 2]
+    assert [next_parts(parts, one, StepSize(8)) for one in (1.2, 1.3, 1.5, 1.7, 1.8)] == [1, parts, parts, parts, 2]
 
 
 def test_divided_steps_trade_rate_for_momentum():
@@ -94,13 +114,13 @@ class Job:
             self.join()
         for schedule in self.schedules:
             schedule.auto_scale.machines = machines
-            schedule.auto.start_division(machines, accumulation)
+            schedule.auto.start_division(machines, StepSize(accumulation))
 
     def join(self):
         rank = len(self.schedules)
         schedule = Schedule(AUTO, rank, SLOTS, self.now)
         schedule.scale_by(MachineCounter(rank, SLOTS, 1, schedule.time), Diversity(rank, SLOTS))
-        schedule.auto.units = self.accumulation
+        schedule.auto.script_step = StepSize(self.accumulation)
         if self.schedules and self.schedules[0].steps:
             schedule.move_to(self.schedules[0].steps)
             self.receive(schedule, [piggyback.table for piggyback in self.piggybacks(self.schedules[0])])

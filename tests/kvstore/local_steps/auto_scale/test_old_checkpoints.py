@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvstore.local_steps.auto_scale.division import StepSize
 from tests.kvstore.local_steps.auto_scale.recorded_jobs import server_step
 from tests.kvstore.local_steps.auto_scale.test_division import Job
 
@@ -31,7 +32,7 @@ def resumed(text, accumulation=1):
         schedule.move_to(STEP)
         schedule.auto.table[:] = table
         schedule.auto.after_round()
-        schedule.auto.start_division(MACHINES, accumulation)
+        schedule.auto.start_division(MACHINES, StepSize(accumulation))
     return job
 
 
