@@ -52,7 +52,8 @@ class TimeSplit:
         least_idle: The smallest `last_idle` of all workers, which the caller sets. The slowest worker waits for no
             other, so this is the time of the network and the servers. The scheduler divides the time in the same way.
         steps, own_steps: The job's steps and this worker's, which differ under `balance`. The caller counts them.
-        undivided_steps: `own_steps` in units of the script's undivided accumulation, whose duration does not change.
+        undivided_steps: `own_steps` in units of the samples in the script's whole step. A rate in this unit predicts
+            the duration of steps with other parts until they are measured. It says nothing about a speed-up.
         is_overlapped: Whether a round is pending. The caller sets it within a block.
         shortest_step: The duration of the shortest step, in seconds. The mean of the first steps would include
             compilation and allocations.
@@ -82,7 +83,7 @@ class TimeSplit:
         self._waited_in_block = 0.0
 
     def count_own_step(self, parts: float = 1.0) -> None:
-        """Count a step that this worker has trained with its accumulation divided into `parts`.
+        """Count a step that this worker has trained with the script's step divided into `parts`.
 
         It adds 1 to `own_steps` and `1 / parts` to `undivided_steps`, and counts the step as overlapped if a round is
         pending. `steps` is not changed.

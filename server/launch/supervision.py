@@ -48,7 +48,7 @@ from kvstore.server.observe.shares import shares_text
 from kvstore.server.process import SIGNAL_EXIT_BASE
 from kvstore.shared_types import Role
 from kvstore.values.participation import UNMERGED
-from kvstore.values.throughput import multiple_of_fastest
+from kvstore.values.throughput import describe_throughput
 
 SCHEDULER = ProcessSlot(Role.SCHEDULER, 0)
 OUTCOME_WAIT_SECONDS = 30.0
@@ -504,10 +504,8 @@ class Supervision:
         if shares := shares_text(roster.slots):
             details.append(f"since the resume, {shares}" if is_resumed else shares)
 
-        if len(roster.throughputs) > 1 and (measured := multiple_of_fastest(roster.throughputs)):
-            multiple, step = measured
-            since = "" if step == roster.first_step else f" from step {step}"
-            details.append(f"the throughput{since} was {multiple:.1f} times that of the fastest machine alone")
+        if len(roster.throughputs) > 1:
+            details += describe_throughput(roster.throughputs, roster.first_step)
         return details
 
     # --- exits -------------------------------------------------------------------------------------------------------

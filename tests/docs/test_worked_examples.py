@@ -62,7 +62,7 @@ def decisions():
         report = WorkerReport(
             step=StepSize(8),
             learning_rate=1e-4,
-            costs=RoundCosts(flight=0.6),
+            costs=RoundCosts(flight=8 * 0.6),
         )
         updates = UpdateStatistics(machines=8, diversity=diversity, cosine=cosine)
         state = replace(state, length_before=state.length_after, parts_before=state.parts_after)

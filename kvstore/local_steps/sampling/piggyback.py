@@ -20,7 +20,6 @@ from kvstore.local_steps.sampling.plan import Planner, ThroughputReport
 from kvstore.local_steps.sampling.progress import ProgressPlan
 from kvstore.local_steps.sampling.reader import SampleReader
 from kvstore.local_steps.sampling.stream import ShardCount, StreamLedger, StreamReader
-from kvstore.local_steps.timing.agreement import convert_steps
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.piggyback import Piggyback
 from kvstore.shared_types import SETTINGS_TOPIC
@@ -29,7 +28,7 @@ from kvstore.terminal import inform
 from kvstore.validation import wrong_parameter
 from kvstore.values.dtypes import NDArray
 from kvstore.values.tally import Tally
-from kvstore.values.throughput import ThroughputMeter
+from kvstore.values.throughput import StepKind, ThroughputMeter
 from kvstore.wording import remedy
 
 T = TypeVar("T")
@@ -356,9 +355,16 @@ class LedgerPiggyback(Piggyback):
         Call this once the script has trained the step, and before the schedule counts it.
         """
         if self._planner is not None:
-            samples = self._divided_throughput / self._planner.period
-            seconds = self.schedule.time.seconds_in_step(now)
-            self._meter.note_step(self.schedule.steps, samples, seconds, self._is_alone, now)
+            whole = self.script_step
+            part = whole.divided(self.schedule.parts_at(self.schedule.steps))
+            kind = StepKind(
+                samples=self._divided_throughput / self._planner.period,
+                is_alone=self._is_alone,
+                parts=whole.units / part.units,
+                batch_share=part.batch_units / whole.batch_units,
+                is_smallest=part.units == 1,
+            )
+            self._meter.note_step(self.schedule.steps, kind, self.schedule.time.seconds_in_step(now), now)
 
     def time_finish(self, now: float) -> None:
         """Record the end of training in the throughput meter, and put its reading into the store's `participation`."""
@@ -496,7 +502,7 @@ class LedgerPiggyback(Piggyback):
         if auto is not None and plan is not None:
             # The division changes at the step `pivot`, so convert the steps after it, unless that makes them more.
             agreement = auto.agreement
-            step_ratio = convert_steps(1, from_parts=agreement.parts_before, to_parts=agreement.parts_after)
+            step_ratio = agreement.parts_after / agreement.parts_before
             steps_left = (plan.end - agreement.pivot) * min(step_ratio, 1)
             if steps_left <= agreement.length_after:
                 auto.keep_parts()

@@ -101,15 +101,6 @@ def quantize(value: float) -> float:
     return _thousandths(value) / FIXED_POINT
 
 
-def convert_steps(steps: int, *, from_parts: float, to_parts: float) -> float:
-    """Return the number of steps with `to_parts` that take as long as `steps` steps with `from_parts`.
-
-    That is `steps * to_parts / from_parts`, with both parts in whole thousandths. The result is not rounded.
-    """
-    # The ratio of integers is exact for equal parts. A result that is a hair too large would be rounded up.
-    return steps * _thousandths(to_parts) / _thousandths(from_parts)
-
-
 def float32_to_bits(value: float) -> int:
     """Return the bits of `value` as a float32. For values that are not negative, these integers keep the order."""
     return int(np.float32(value).view(np.int32))

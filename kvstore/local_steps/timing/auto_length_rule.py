@@ -68,14 +68,6 @@ class RoundCosts(NamedTuple):
     fragment_share: float = 0.0
     """The share of the model that the largest fragment of a split would have, or 0 if that is unknown."""
 
-    def in_steps_of(self, parts: float) -> RoundCosts:
-        """Return these costs counted in steps that are `parts` times shorter.
-
-        The times in steps are multiplied by `parts`. Seconds, the speed, shares and flags stay the same.
-        """
-        times = ("flight", "transfer", "overhead", "longest_flight", "background", "upload")
-        return self._replace(**{name: parts * getattr(self, name) for name in times})
-
 
 class JobLoad(NamedTuple):
     """The times that a round costs the job as a whole, in steps. `RoundCosts` describes the fields."""

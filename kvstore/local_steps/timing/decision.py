@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 from kvstore.local_steps.auto_scale.division import INDIVISIBLE, StepSize, next_parts, smallest
 from kvstore.local_steps.auto_scale.gain import next_gain, persistence
 from kvstore.local_steps.auto_scale.rule import scaling_for
-from kvstore.local_steps.timing.agreement import Agreement, convert_steps, quantize
+from kvstore.local_steps.timing.agreement import Agreement, quantize
 from kvstore.local_steps.timing.auto_length_rule import LengthRule, RoundCosts
 
 USUAL_BETA1 = 0.9
@@ -35,7 +35,7 @@ class WorkerReport:
     beta1: float = USUAL_BETA1
     """The script's beta1 for Adam in that step, before any scaling."""
     costs: RoundCosts = field(default_factory=RoundCosts)
-    """In steps of the script's whole accumulation, so that they stay valid when the parts change."""
+    """In steps of the fastest worker, as long as they were in the recent rounds."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,12 +59,12 @@ class RoundReports:
     updates: UpdateStatistics | None = None
     """None if the job does not measure the gradient diversity."""
 
-    def costs_in_steps(self, parts: float) -> dict[int, RoundCosts] | None:
-        """Return each rank's costs in steps with these `parts`, or None until every worker that trains has measured.
+    def measured_costs(self) -> dict[int, RoundCosts] | None:
+        """Return each rank's costs, or None until every worker that trains has measured.
 
         A decision has to wait for all of them, because a worker that has just joined may be the slowest.
         """
-        costs = {rank: report.costs.in_steps_of(parts) for rank, report in self.workers.items()}
+        costs = {rank: report.costs for rank, report in self.workers.items()}
         training = [cost for cost in costs.values() if not cost.stands_by]
         return costs if training and all(cost.flight for cost in training) else None
 
@@ -84,17 +84,14 @@ def next_agreement(current: Agreement, reports: RoundReports, rule: LengthRule) 
         agreement = _with_next_gain(agreement, reports, reports.updates)
         agreement = _with_next_parts(agreement, reports, reports.updates.machines)
 
-        # 2. More parts make steps shorter. The rounds get more steps, so that they last as long as before.
-        length = convert_steps(current.length_after, from_parts=current.parts_after, to_parts=agreement.parts_after)
-        agreement = replace(agreement, length_after=rule.round_up_length(length))
-
-    # 3. The length and the fragments follow the costs of a round, counted in the new steps.
+    # 2. The length and the fragments follow the measured costs of a round. New parts do not change them in advance,
+    # because a split batch may take as long as a whole one.
     rule = replace(rule, parts=agreement.parts_after)
-    costs = reports.costs_in_steps(agreement.parts_after)
+    costs = reports.measured_costs()
     if costs is not None:
         agreement = rule.decide(agreement, list(costs.values()))
 
-    # 4. The length at most halves. A worker that misses this round's table, after a timeout, then gets the next table
+    # 3. The length at most halves. A worker that misses this round's table, after a timeout, then gets the next table
     # within a third of the length that it knows.
     shortest = rule.round_up_length(current.length_after / 2)
     return replace(agreement, length_after=max(agreement.length_after, shortest))

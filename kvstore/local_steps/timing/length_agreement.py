@@ -22,7 +22,7 @@ from kvstore.local_steps.auto_scale.division import INDIVISIBLE, StepSize, parts
 from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.rounds.assignment import Split
 from kvstore.local_steps.time_split import LapTimer, RoundTiming, TimeSplit
-from kvstore.local_steps.timing.agreement import Agreement, convert_steps, quantize
+from kvstore.local_steps.timing.agreement import Agreement, quantize
 from kvstore.local_steps.timing.agreement_formats import (
     NO_REPORT,
     decode_checkpoint,
@@ -232,17 +232,8 @@ class AgreementPiggyback(Piggyback):
             self.agreement = replace(self.agreement, parts_before=parts, parts_after=parts)
 
     def keep_parts(self) -> None:
-        """Undo the last decision's change of the parts, and convert the length back to match.
-
-        If only the parts were restored, the length would shrink again in every round.
-        """
-        agreement = self.agreement
-        length = convert_steps(
-            agreement.length_after, from_parts=agreement.parts_after, to_parts=agreement.parts_before
-        )
-        self.agreement = replace(
-            agreement, parts_after=agreement.parts_before, length_after=self.rule.round_up_length(length)
-        )
+        """Undo the last decision's change of the parts."""
+        self.agreement = replace(self.agreement, parts_after=self.agreement.parts_before)
 
     def note_round(self, flight: RoundTiming) -> None:
         """Record the times of a completed exchange. Of several fragments' exchanges, the longest counts."""
@@ -301,7 +292,7 @@ class AgreementPiggyback(Piggyback):
     def _measure(self) -> RoundCosts:
         """Measure the round that has just ended, and return this worker's typical costs over the recent rounds.
 
-        The costs are in undivided steps of the fastest worker. They are all 0 until two rounds have been measured, and
+        The costs are in steps of the fastest worker. They are all 0 until two rounds have been measured, and
         on standby.
         """
         lap = self._laps.take()
@@ -320,6 +311,7 @@ class AgreementPiggyback(Piggyback):
             pace = lap.undivided_steps / max(lap.training_seconds - background, 1e-9)
             if self.balancer is not None:
                 pace = self.balancer.fastest_pace(pace)
+            pace *= lap.own_steps / lap.undivided_steps  # The balancer counts whole steps, but a round counts parts.
 
             transfer = flight.seconds - flight.idle_seconds
             overhead = lap.blocked_seconds - lap.waited_seconds
@@ -390,17 +382,13 @@ class AgreementPiggyback(Piggyback):
         """Update the delay, the costs for the advice and the balancer's exchange time, after a new agreement.
 
         The rule takes the new parts, and `needed_delay` becomes `DELAY_MARGIN` times the longest recent exchange. Until
-        all workers have measured, the earlier costs are converted to the new parts, and the delay is the longest
-        allowed.
+        all workers have measured, the earlier costs stay, and the delay is the longest allowed.
         """
-        parts = self.agreement.parts_after
-        parts_ratio = parts / self.rule.parts
-        self.rule = replace(self.rule, parts=parts)
+        self.rule = replace(self.rule, parts=self.agreement.parts_after)
 
         # Until all workers have measured, as after a join, keep the earlier costs and use the longest delay.
-        costs = reports.costs_in_steps(parts)
+        costs = reports.measured_costs()
         if costs is None:
-            self.costs = {rank: cost.in_steps_of(parts_ratio) for rank, cost in self.costs.items()}
             self.needed_delay = self.agreement.length_after
             return
 

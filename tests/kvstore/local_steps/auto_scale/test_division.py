@@ -159,21 +159,21 @@ def test_rounds_last_three_exchanges_while_the_parts_change():
     job = Job(8)
     assert job.run(8, agree=True) == [(8, 3), (8, 15)]
     del job.schedules[4:]
-    assert job.run(10, agree=True) == [(8, 15), (4, 9)]
+    assert job.run(10, agree=True) == [(8, 15), (4, 15), (4, 9)]
 
 
 def test_the_parts_do_not_follow_the_diversity():
     assert Job(8).run(12, agree=False) == [(8, 3), (8, 15)]
 
 
-def test_the_reported_costs_follow_the_parts_before_joiners_have_measured():
+def test_the_reported_costs_stay_until_joiners_have_measured():
     job = Job(2)
     job.run(6, agree=True)
     job.join()
     job.join()
     job.round(agree=True)
     costs = job.schedules[0].auto.costs
-    assert list(costs) == [0, 1] and costs[0].flight == pytest.approx(4 * EXCHANGE_SECONDS / STEP_SECONDS, abs=0.01)
+    assert list(costs) == [0, 1] and costs[0].flight == pytest.approx(2 * EXCHANGE_SECONDS / STEP_SECONDS, abs=0.01)
 
 
 def test_joiners_get_the_parts_and_raise_them():
@@ -183,12 +183,12 @@ def test_joiners_get_the_parts_and_raise_them():
     job.join()
     assert [parts for parts, _ in job.run(3, agree=True)] == [2, 4]
     del job.schedules[1:]
-    assert job.run(6, agree=True)[-1] == (1, 3)
+    assert job.run(9, agree=True)[-1] == (1, 3)
     assert job.schedules[0].scaling == scaling_for(1, 3)
 
 
-def test_keeping_the_parts_keeps_the_length_that_suits_them():
+def test_keeping_the_parts_keeps_the_chosen_length():
     auto = Schedule(Settings("auto"), 0, 2, 0.0).auto
     auto.agreement = replace(auto.agreement, pivot=60, length_before=30, length_after=15, parts_before=2, parts_after=1)
     auto.keep_parts()
-    assert (auto.agreement.length_after, auto.agreement.parts_after) == (30, 2)
+    assert (auto.agreement.length_after, auto.agreement.parts_after) == (15, 2)
