@@ -11,6 +11,12 @@ import msgspec
 from kvstore.validation import wrong_parameter
 
 VARIABLE = "KVSTORE_TIMINGS"
+PASS_FLOOR_SECONDS = 0.15
+"""The least time of a forward and backward pass on a GPU, however small its batch.
+
+Published times of short passes are 0.10 s for T5-base on an RTX 3090, and 0.13 s and 0.15 s for LoRA on models of 1.8
+and 7 billion parameters on an A100.
+"""
 _Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=1e6)]
 _Positive: TypeAlias = Annotated[float, msgspec.Meta(ge=1e-6, le=1e6)]
 _AtLeastOne = msgspec.Meta(min_length=1)
@@ -34,6 +40,7 @@ class Timings(Durations, frozen=True):
     If `step` is set, nothing is measured. docs/project/rules.md describes the entries.
     """
 
+    floor: _Seconds = PASS_FLOOR_SECONDS
     jitter: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.0
     changes: dict[int, Durations] = msgspec.field(default_factory=dict)
     parameters: Annotated[int, msgspec.Meta(ge=1)] | None = None

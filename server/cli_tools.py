@@ -19,6 +19,7 @@ from kvstore.gossip.settings import read_gossip_settings
 from kvstore.server.imports import import_modules
 from kvstore.server.tables import remark
 from kvstore.terminal import FORMAT, always_show_messages
+from kvstore.timings import PASS_FLOOR_SECONDS
 from kvstore.units import ELEMENTS, MILLISECONDS, SECONDS, Unit, read_count, read_number
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -433,6 +434,20 @@ def _packet_loss(text: str) -> float:
     "among themselves, and so synchronize more often.",
 )
 @click.option(
+    "--batch-size",
+    type=click.IntRange(1, 2**20),
+    default=1,
+    metavar="N",
+    help="Number of samples in a batch on one worker, if local steps may split it, as with the Trainer's own losses. "
+    "Leave it out for batches that must stay whole.",
+)
+@click.option(
+    "--floor",
+    type=Amount(SECONDS, "duration", positive=True, limits=(1e-6, 86_400)),
+    default=f"{PASS_FLOOR_SECONDS}s",
+    help="Time of a forward and backward pass on one short sample. Splitting a batch cannot make a pass faster.",
+)
+@click.option(
     "--codec",
     "chosen",
     metavar="TYPE[,NAME=VALUE...]",
@@ -466,6 +481,8 @@ def plan(
     chosen: tuple[str, ...],
     gpus_per_machine: int,
     accumulation: int,
+    batch_size: int,
+    floor: float,
     device: str,
     gpu_codec: str | None,
     imports: tuple[str, ...],
@@ -509,6 +526,8 @@ def plan(
         per_machine=gpus_per_machine,
         first_bandwidth=given_rates.get("first_bandwidth"),
         accumulation=accumulation,
+        batch_size=batch_size,
+        floor=floor,
         trains_on_cpu=device == "cpu",
         copy_seconds=measure_copy() if device == "cpu" else 0.0,
     )

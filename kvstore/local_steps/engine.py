@@ -330,7 +330,7 @@ class Engine:
 
         Call this before any preparation for `step`, which counts as the overhead of a round.
         """
-        self._times.note_step(self.steps, self.schedule.parts_at(self.steps))
+        self._times.note_step(self.steps, self.schedule.auto.script_step, self.schedule.parts_at(self.steps))
 
     def step(self, arrays: Arrays) -> Arrays:
         """Count one step, start and end the rounds that are due, and return the arrays to continue from.

@@ -5,7 +5,9 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from kvstore.local_steps.auto_scale.division import parts_for
+from kvstore.local_steps.auto_scale.division import StepSize, parts_for
+from kvstore.local_steps.timing.source import share_of_time
+from kvstore.timings import PASS_FLOOR_SECONDS
 
 PACKET = 1448
 """Bytes of payload in a TCP packet."""
@@ -40,6 +42,8 @@ class PlannedJob:
         accumulation: The number of batches in a step, which local steps may divide.
         trains_on_cpu: Whether the training step runs on the CPU, which the exchange needs too, and not on a GPU.
         copy_seconds: That CPU's time to copy a byte in memory.
+        batch_size: The number of samples in a batch if local steps may split it, and otherwise 1.
+        floor: The seconds below which splitting a batch does not shorten its pass.
     """
 
     workers: int
@@ -54,11 +58,22 @@ class PlannedJob:
     accumulation: int = 1
     trains_on_cpu: bool = False
     copy_seconds: float = 0.0
+    batch_size: int = 1
+    floor: float = PASS_FLOOR_SECONDS
+
+    @property
+    def script_step(self) -> StepSize:
+        """The size of the script's whole step, which takes `step` seconds."""
+        return StepSize(self.accumulation, self.batch_size)
 
     @property
     def parts(self) -> float:
-        """The number of optimizer steps into which local steps divide a step."""
-        return parts_for(self.machines, self.accumulation)
+        """The number of optimizer steps into which local steps divide the script's step."""
+        return parts_for(self.machines, self.script_step)
+
+    def part_seconds(self, parts: float) -> float:
+        """Return the seconds that a machine computes for one of the `parts` of the script's step."""
+        return self.step * share_of_time(self.step, self.script_step, self.script_step.divided(parts), self.floor)
 
     @property
     def machines(self) -> int:

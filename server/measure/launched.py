@@ -5,6 +5,7 @@ The job has `sync_every="auto"`, so its own rule chooses the rounds' length and 
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -21,6 +22,7 @@ from kvstore.server.measure.cpu_times import measure_merge
 from kvstore.server.measure.every_step import EveryStepMethod
 from kvstore.server.measure.job import PlannedJob, gigabytes_per_hour
 from kvstore.server.measure.speedup import describe_speedup, speedup_range
+from kvstore.values.throughput import SIMILAR_RATIO
 from kvstore.wording import describe_size
 
 DEFAULT_CODEC = "auto"
@@ -85,7 +87,7 @@ class LocalStepsMethod:
     def period(self, job: PlannedJob) -> float:
         """Predict the seconds from one round to the next: steps, copies, and the exchange that no delay hides."""
         exchange_seconds = self.round_seconds(job)
-        step_seconds = job.step / job.parts
+        step_seconds = job.part_seconds(job.parts)
         agreement = _agreement(job, exchange_seconds)
 
         # The delay hides a part of the exchange behind training, and more of it if the model is split into fragments.
@@ -107,7 +109,7 @@ class LocalStepsMethod:
 
     def speedup(self, job: PlannedJob) -> float:
         """Estimate how many times sooner than one machine the job reaches a loss: the middle of `speedup_range`."""
-        return sum(speedup_range(job.machines, self.length(job), job.parts)) / 2
+        return sum(speedup_range(job.machines, self.length(job), job.parts, _efficiency(job))) / 2
 
     def traffic(self, job: PlannedJob) -> str:
         """Return the predicted data that the first machine sends, as text in gigabytes per hour.
@@ -170,15 +172,24 @@ def launch_verdict(job: PlannedJob, name: str, push: CodecCost, pull: CodecCost)
         text += f" That link is the limit: with {enough * 8 / 1e6:g} Mbit/s there, an exchange takes {faster:.1f} s."
 
     # Multiplying by a condition leaves the clause out if it is false.
-    divided = f", each with {round(job.accumulation / job.parts)} of the {job.accumulation} batches" * (job.parts > 1)
+    whole = job.script_step
+    unit = "samples" if job.batch_size > 1 else "batches"
+    divided = f", each with {whole.divided(job.parts).units} of the {whole.units} {unit}" * (job.parts > 1)
     text += (
         f" sync_every='auto' chooses rounds of about {length} steps{divided}. Each joined machine then sends "
         f"{gigabytes_per_hour(4 * job.elements * push.share, way.period(job))}, and the first one {way.traffic(job)}."
     )
 
+    # Compare the steps with the shortest ones that any number of machines could have.
+    shortest = job.part_seconds(whole.units)
+    if shortest > SIMILAR_RATIO * job.part_seconds(job.parts):
+        is_at_floor = not math.isclose(shortest, job.step / whole.units)
+        reason = f"a pass takes at least {job.floor:g} s (--floor)" if is_at_floor else "they cannot be divided further"
+        text += f" More machines would not shorten the steps, because {reason}."
+
     if name != DEFAULT_CODEC:  # No other codec was timed, and error feedback turns the scaling off.
         return f"{text} The speed-up is estimated only for the default codec, {DEFAULT_CODEC}."
-    return f"{text}\n\n{describe_speedup(job.machines, length, job.parts)}"
+    return f"{text}\n\n{describe_speedup(job.machines, length, job.parts, _efficiency(job))}"
 
 
 def describe_needs(job: PlannedJob) -> str:
@@ -207,15 +218,21 @@ def launched_length(job: PlannedJob, exchange_seconds: float) -> int:
 def _agreement(job: PlannedJob, exchange_seconds: float) -> Agreement:
     """Apply the rule of `sync_every="auto"` to the job's predicted costs, and return its decision on the rounds."""
     rule = LengthRule(may_split=True, parts=job.parts)
+    step_seconds = job.part_seconds(job.parts)
     costs = RoundCosts(
-        flight=exchange_seconds / job.step,
-        overhead=BLOCKED_PER_PARAMETER * job.elements / job.step,
+        flight=exchange_seconds / step_seconds,
+        overhead=BLOCKED_PER_PARAMETER * job.elements / step_seconds,
         flight_seconds=exchange_seconds,
     )
 
     # The first agreement's pivot is 0, and a split at step 0 would read as no split, so move the pivot.
     first = rule.first()
-    return rule.decide(replace(first, pivot=first.length_after), [costs.in_steps_of(job.parts)])
+    return rule.decide(replace(first, pivot=first.length_after), [costs])
+
+
+def _efficiency(job: PlannedJob) -> float:
+    """Return a machine's samples per second in divided steps, as a share of those in the script's whole steps."""
+    return job.step / job.parts / job.part_seconds(job.parts)
 
 
 def percent(share: float) -> str:

@@ -138,6 +138,7 @@ def made_up(run):
     if run.method == "ddp":
         return {"loss": 3.1 if run.options["scale_beta1"] else math.nan, "steps": 9, "unrelated_loss": 6}
     job = {"steps": 9, "rounds": 3, "samples_per_second": 20, "own_steps": [9, 1], "overruns": 0}
+    job |= {"efficiency": 3 / run.options["floor"]} if "floor" in run.options else {}
     return job | {"loss": {"tuned": [3.2, 3.0, 3.6], "lora": [3.8] * 3}[run.task][run.seed]}
 
 
@@ -169,6 +170,11 @@ def test_seeds_have_a_median_and_tasks_a_geometric_mean(report):
 def test_unequal_workers_count_as_the_sum_of_their_speeds(report):
     (line,) = report("--speeds 10,1 --step-time 0.5")
     assert line.endswith("worth 0.55 of 1.1, loss 3.2000, 9 steps, 3 rounds, 20.0 samples/s, own steps [9, 1]")
+
+
+def test_batches_at_the_floor_are_worth_less(report):
+    (line,) = report("--workers 8 --method local --floor 12")
+    assert "worth 1.00 of 8, loss 3.2000" in line
 
 
 def test_options_reach_the_run_and_losses_need_no_baseline(report):

@@ -6,6 +6,7 @@ import random
 import time
 from collections.abc import Callable
 
+from kvstore.local_steps.auto_scale.division import StepSize
 from kvstore.local_steps.time_split import RoundTiming
 from kvstore.piggyback import Piggyback
 from kvstore.runtime.handle import Handle
@@ -17,6 +18,15 @@ _TICKS = 2.0**20
 
 Sums of such binary fractions are exact, so an exchange of 2 steps is not rounded up to more.
 """
+
+
+def share_of_time(seconds: float, whole: StepSize, part: StepSize, floor: float) -> float:
+    """Return the modelled time of a `part` of a step, as a share of the `seconds` that the `whole` step takes.
+
+    Fewer passes save time in proportion. So do smaller batches, but only until a pass takes `floor` seconds.
+    """
+    floor_share = min(floor * whole.batches / seconds, 1.0)  # A pass that is below the floor keeps its time.
+    return part.batches / whole.batches * max(part.batch_units / whole.batch_units, floor_share)
 
 
 class Stopwatch:
@@ -65,8 +75,8 @@ class MeasuredTimes:
         """Return the monotonic clock's seconds, multiplied by `timings.scale`."""
         return self._timings.scale * time.monotonic()
 
-    def note_step(self, step: int, parts: float) -> None:
-        """Do nothing. A modelled clock advances here, by a training step on one of `parts` parts."""
+    def note_step(self, step: int, whole: StepSize, parts: float) -> None:
+        """Do nothing. A modelled clock advances here, by one of the `parts` of the script's `whole` step."""
 
     def stopwatch(self, step: int, share: float) -> Stopwatch:
         """Return a new stopwatch that scales real times. Only a modelled clock uses `step` and the model's `share`."""
@@ -96,10 +106,12 @@ class ModelledTimes(MeasuredTimes, Piggyback):
         """Return `share` of the modelled time `name` for this rank at this step, rounded to whole ticks."""
         return round(share * self._timings.seconds(name, self._rank, step) * _TICKS) / _TICKS
 
-    def note_step(self, step: int, parts: float) -> None:
-        """Advance the clock by the modelled time of one step on one of `parts` parts, with seeded jitter."""
+    def note_step(self, step: int, whole: StepSize, parts: float) -> None:
+        """Advance the clock by one of the `parts` of the script's `whole` step, with seeded jitter."""
+        seconds = self._timings.seconds("step", self._rank, step)
+        share = share_of_time(seconds, whole, whole.divided(parts), self._timings.floor)
         jitter = self._random.uniform(-self._timings.jitter, self._timings.jitter)
-        self._now += self._seconds("step", step, (1 + jitter) / parts)
+        self._now += self._seconds("step", step, (1 + jitter) * share)
 
     def stopwatch(self, step: int, share: float) -> Stopwatch:
         """Advance the clock by a round's overhead, and return a stopwatch that models the exchange from there."""

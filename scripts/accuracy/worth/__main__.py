@@ -10,6 +10,8 @@
 
 N workers share one epoch. If one machine without gradkv needs the share S of that data for the same held-out loss, they
 are worth N * S machines. With --speeds, N is their sum, with the fastest as 1. Worths above N are extrapolated.
+If split batches reach the --floor, the worth falls with their samples per second. With --floor 12, splitting saves no
+time, as on a GPU with a small model and short samples.
 
 `local` is a real job on loopback, by default with sync_every="auto". `ddp` has N times the batch, the learning rate
 times the square root of N, a warm-up, and the better of Adam's beta1 and beta1 ** N. `alone` prints one machine's runs.
@@ -99,6 +101,7 @@ def train(run: Run) -> dict[str, Any]:
 @click.option("--speeds", "jobs", multiple=True, callback=parse_speeds, help="Such as 1,0.1. Replaces --workers.")
 @click.option("--step-time", type=click.FloatRange(0), default=0.0, help="Pad the fastest worker's steps (seconds).")
 @click.option("--exchange", type=POSITIVE, help="Model an exchange of so many of the fastest worker's steps.")
+@click.option("--floor", type=POSITIVE, help="Least seconds of a pass in a step of 12 s.  [default: as in the product]")
 @click.option("--join-at", type=click.IntRange(1), help="Half of a job's workers join only after this step.")
 @click.option("--resume-at", type=click.IntRange(1), help="A job fails after this step, and resumes.")
 @click.option("--part", "parts", type=click.IntRange(1), multiple=True, default=[1, 2], help="Divides `alone`'s data.")
@@ -117,6 +120,7 @@ def main(
     jobs: list[list[float]],
     step_time: float,
     exchange: float | None,
+    floor: float | None,
     join_at: int | None,
     resume_at: int | None,
     parts: tuple[int, ...],
@@ -150,7 +154,7 @@ def main(
             if method == "ddp":
                 by_seed = [report.ddp(run, len(speeds)) for run in runs]
             else:
-                options = {"settings": DEFAULTS | settings, **events}
+                options = {"settings": DEFAULTS | settings, **events} | ({"floor": floor} if floor else {})
                 by_seed = [report.local(run, speeds, step_time, exchange, options) for run in runs]
             medians.append(median_worth(by_seed))
             worths.setdefault((task, method), {})[sum(speeds)] = medians[-1]

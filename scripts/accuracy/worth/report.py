@@ -12,12 +12,13 @@ import click
 from scripts.accuracy.worth.arithmetic import Curve, at_same_loss, share_of_data
 from scripts.accuracy.worth.cache import Cache
 from scripts.accuracy.worth.run import Run
+from scripts.accuracy.worth.typical import (
+    TYPICAL_LATENCY_SECONDS,
+    TYPICAL_OVERHEAD_SECONDS,
+    TYPICAL_PARAMETERS,
+    TYPICAL_STEP_SECONDS,
+)
 
-TYPICAL_PARAMETERS = 40_000_000
-TYPICAL_STEP_SECONDS = 12.0
-TYPICAL_OVERHEAD_SECONDS = 0.3
-TYPICAL_LATENCY_SECONDS = 0.8
-"""What an exchange across an ocean takes whatever its size: round trips, TCP's slow start and retransmissions."""
 METRICS = ("accuracy", "margin", "reward", "distance")
 """A task's own metrics, and how far the weights end from their start."""
 
@@ -52,8 +53,8 @@ class Report:
             }
         result = self.cache.result(replace(run, method="local", options=options))
         notes = [f"{result['rounds']} rounds"]
-        if "accumulation" in result:
-            notes.append("batches (steps) " + " ".join(f"{size} ({steps})" for size, steps in result["accumulation"]))
+        if "batches" in result:
+            notes.append("batches (steps) " + " ".join(f"{size} ({steps})" for size, steps in result["batches"]))
         if step_time:
             notes.append(f"{result['samples_per_second']:.1f} samples/s")
         if step_time or min(speeds) < 1:
@@ -82,7 +83,7 @@ class Report:
 
         cells, worth = _cells(result), math.nan
         if not self.losses_only:
-            worth = machines * share_of_data(result["loss"], alone("loss"))
+            worth = machines * result.get("efficiency", 1) * share_of_data(result["loss"], alone("loss"))
             cells.insert(0, f"worth {worth:.2f} of {machines:.3g}")
             if "unrelated_loss" in result:
                 cells[-1] += f" (alone {at_same_loss(result['loss'], alone('loss'), alone('unrelated_loss')):.4f})"

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from kvstore.local_steps.auto_scale.coordinates import COORDINATES
-from scripts.accuracy.worth.report import TYPICAL_PARAMETERS, TYPICAL_STEP_SECONDS
+from scripts.accuracy.worth.typical import TYPICAL_PARAMETERS, TYPICAL_STEP_SECONDS
 from scripts.bench.network import PROFILES, Link, Network, execute, made
 
 HEADLINE_TASK = "lora_2048"

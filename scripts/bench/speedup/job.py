@@ -16,7 +16,7 @@ from typing import Any
 
 import click
 
-from scripts.accuracy.worth.report import TYPICAL_PARAMETERS, TYPICAL_STEP_SECONDS
+from scripts.accuracy.worth.typical import TYPICAL_PARAMETERS, TYPICAL_STEP_SECONDS
 from scripts.bench.network import FIRST, Hosts, hosts, traffic
 from scripts.bench.speedup.case import Case
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from scripts.accuracy.worth.curve import Curve
 from scripts.accuracy.worth.execute import load_task
-from scripts.accuracy.worth.pace import Pace
+from scripts.accuracy.worth.pace import Pace, describe
 from scripts.accuracy.worth.run import Run
 from scripts.accuracy.worth.train import evaluate, trained_weights, trainer_of
 from scripts.bench.speedup.case import CURVE_POINTS, TRAINABLE_PARAMETERS
@@ -36,8 +36,8 @@ class RecordedPace(Pace):
         super().on_step_begin()
 
     def on_pre_optimizer_step(self, args: Any, *_: Any, **others: Any) -> None:
-        super().on_pre_optimizer_step(args)
-        self.timeline[-1] |= {"ended": time.monotonic(), "batches": self.batches[-1]}
+        super().on_pre_optimizer_step(args, **others)
+        self.timeline[-1] |= {"ended": time.monotonic(), "batches": describe(self.sizes[-1])}
 
     def _round_length(self) -> int | None:
         attached = (getattr(callback, "local", None) for callback in self._trainer.callback_handler.callbacks)

@@ -11,7 +11,7 @@ RATES = ["--bandwidth", "--upload", "--download", "--first-bandwidth"]
 
 
 @pytest.mark.parametrize("value", ["inf", "nan", "1e999", "1e300", "-1"])
-@pytest.mark.parametrize("option", ["--step-time", "--latency", "--loss", "--params", "--workers", *RATES])
+@pytest.mark.parametrize("option", ["--step-time", "--latency", "--loss", "--params", "--workers", "--floor", *RATES])
 def test_impossible_numbers_are_refused_by_name(option, value):
     result = CliRunner().invoke(cli, ["plan", f"{option}={value}{'MB/s' * (option in RATES)}"])
     assert result.exit_code == 2 and option in result.stderr

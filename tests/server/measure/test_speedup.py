@@ -87,6 +87,29 @@ def test_the_quick_start_has_the_thresholds_that_plan_prints(run_plan):
     assert plan.THRESHOLDS in page and plan.THRESHOLDS in run_plan("")
 
 
+def test_a_batch_that_splits_far_above_the_floor_counts_like_an_accumulation(run_plan):
+    job = f"--params 40M --step-time 12s --workers 8 {LINKS['`ocean`']}"
+    split = run_plan(f"{job} --batch-size 16")
+    assert estimate(split) == estimate(run_plan(f"{job} --accumulation 16"))
+    assert "each with 2 of the 16 samples" in split and "would not shorten" not in split
+
+
+@pytest.mark.parametrize(
+    ("options", "highest", "reason"),
+    [
+        ("--step-time 0.15s --batch-size 8", 1.0, "a pass takes at least 0.15 s"),
+        ("--step-time 0.3s --batch-size 8", 2.0, "a pass takes at least 0.15 s"),
+        ("--step-time 0.3s --batch-size 4 --accumulation 2", 2.0, "a pass takes at least 0.15 s"),
+        ("--step-time 0.3s --batch-size 8 --floor 20ms", 4.0, None),
+        ("--step-time 0.3s --accumulation 4", 4.0, "they cannot be divided further"),
+    ],
+)
+def test_the_estimate_is_counted_against_the_whole_step(run_plan, options, highest, reason):
+    output = run_plan(f"--workers 4 --params 100k --bandwidth 10Gbit/s --latency 0.1ms {options}")
+    assert estimate(output)[1] == highest
+    assert f"would not shorten the steps, because {reason}" in output if reason else "would not shorten" not in output
+
+
 def test_the_gpus_of_a_machine_count_as_one(run_plan):
     assert "1.4 to 2.0 on 2 equally fast machines" in run_plan(f"{EMULATED_JOB} --workers 8 --gpus-per-machine 4")
 

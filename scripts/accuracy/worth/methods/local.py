@@ -16,8 +16,9 @@ from transformers import TrainerCallback
 
 from kvstore.bindings.huggingface import LocalStepsCallback
 from kvstore.config import environment_of
+from kvstore.timings import PASS_FLOOR_SECONDS
 from scripts.accuracy.worth.forked import in_processes
-from scripts.accuracy.worth.pace import Pace
+from scripts.accuracy.worth.pace import Pace, describe
 from scripts.accuracy.worth.servers import TIMEOUT, servers
 from scripts.accuracy.worth.task import Task
 from scripts.accuracy.worth.train import evaluate, trained_weights, trainer_of
@@ -50,11 +51,13 @@ def train(
     timings: dict[str, Any] | None = None,
     join_at: int = 0,
     resume_at: int = 0,
+    floor: float = PASS_FLOOR_SECONDS,
 ) -> dict[str, Any]:
     """`settings` are the callback's. `step_seconds` has each worker's shortest time for one of the script's steps.
 
     With `timings`, the job chooses its rounds by that model, whatever its steps take. Half of the workers join after
     the step `join_at`. After the step `resume_at` the job fails, and new processes resume it from its checkpoint.
+    `floor` is the least time of a pass in the typical job, for both the timings and the padding.
     """
     start, count = trained_weights(task), len(step_seconds)
     initial_workers = count - count // 2 if join_at else count
@@ -63,21 +66,22 @@ def train(
     def worker(job: dict[str, Any], rank: int, event: FromStep) -> dict[str, Any]:
         os.environ.update(environment_of(worker_id=rank, **job))
         if timings is not None:
-            os.environ.update(environment_of(timings=timings))
+            os.environ.update(environment_of(timings=timings | {"floor": floor}))
         with trainer_of(task, arguments) as trainer, suppress(Interrupted):
-            pace, callback = Pace(step_seconds[rank]), LocalStepsCallback(share_data=True, **settings)
+            pace, callback = Pace(step_seconds[rank], floor), LocalStepsCallback(share_data=True, **settings)
             trainer.add_callback(pace)
             trainer.add_callback(event)
             if rank >= initial_workers and not may_join.wait(TIMEOUT):
                 raise TimeoutError(f"worker {rank} cannot join: the job has not reached step {join_at} in {TIMEOUT} s")
             callback.attach(trainer)
             trainer.train()
-            result = {"began": pace.began, "ended": time.monotonic(), "steps": pace.steps, "overruns": pace.overruns}
+            result = {"began": pace.began, "ended": time.monotonic(), "overruns": pace.overruns}
+            result["steps"] = len(pace.sizes)
             assert callback.local is not None
             progress = {"rounds": callback.local.stats()["rounds"], "epochs": trainer.state.epoch}
             progress["shortfall"] = callback.local.kvstore.participation.shortfall
-            if trainer.args.gradient_accumulation_steps > 1:
-                progress["accumulation"] = [(size, len(list(steps))) for size, steps in groupby(pace.batches)]
+            progress["batches"] = [(describe(size), len(list(steps))) for size, steps in groupby(pace.sizes)]
+            progress["efficiency"] = pace.efficiency
             callback.local.kvstore.close()
             if rank > 0:  # it has the same parameters
                 return result
