@@ -1,4 +1,4 @@
-"""A job says at its end that its checkpoints have been failing, or that its model may be worse."""
+"""A job says at its end what it has gained, that its checkpoints have been failing, or that its model may be worse."""
 
 import re
 import sys
@@ -73,3 +73,27 @@ def test_a_job_that_could_not_make_up_for_its_steps_says_so():
         command = [sys.executable, "-c", OVERSHOOTS]
         output = commands.start_launcher(["-n", 3], command, KVSTORE_TIMINGS='{"step": 12}').finish()
     assert re.search(r"has succeeded.*But the model may be worse .* more gradient accumulation", output), output
+
+
+SPLITS_BATCHES = """
+import torch
+from kvstore.bindings.torch import LocalSteps
+net = torch.nn.Linear(1, 1)
+optimizer = torch.optim.Adam(net.parameters())
+local = LocalSteps(net, optimizer=optimizer, sync_every="auto")
+for batch in local.share_data(torch.utils.data.DataLoader(torch.ones(160, 1), 4), epochs=1, divide_batch=True):
+    net(batch).mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    local.step()
+local.finish()
+"""
+
+
+@pytest.mark.slow
+def test_a_job_whose_split_steps_are_no_shorter_claims_no_certain_gain():
+    pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
+    with Commands() as commands:
+        command = [sys.executable, "-c", SPLITS_BATCHES]
+        output = commands.start_launcher(["-n", 2], command, KVSTORE_TIMINGS='{"step": 1, "floor": 1}').finish()
+    assert "the throughput was 1.0 to 2.0 times that of the fastest machine alone" in output, output

@@ -217,3 +217,8 @@ def test_a_real_job_uses_the_product_in_its_own_tree(tree):
     assert (local["own_steps"], local["epochs"]) == ([12, 12], 1)
     assert local["samples_per_second"] < 2 * 4 / 0.05
     assert ddp[0]["loss"] != ddp[1]["loss"]
+
+    options = "--task tiny --workers 2 --method local --losses-only --set divide_batch=True --exchange 0.6 --floor 9"
+    subprocess.run([sys.executable, tree / WORTH, *options.split()], cwd=elsewhere, check=True, timeout=500)
+    split = json.loads((elsewhere / "worth.jsonl").read_text().splitlines()[-1])["result"]
+    assert split["batches"] == [["1x2", 24]] and split["efficiency"] == pytest.approx(6 / 9)

@@ -24,11 +24,12 @@ class Pace(TrainerCallback):  # type: ignore[misc]  # transformers is not read b
 
     may_skip_steps = True
 
-    def __init__(self, seconds: float, floor: float = PASS_FLOOR_SECONDS) -> None:
+    def __init__(self, seconds: float, trainer: Any, floor: float = PASS_FLOOR_SECONDS) -> None:
         self.sizes: list[StepSize] = []
         self.overruns = 0
         self.began = math.inf
         self._seconds = seconds
+        self._trainer = trainer
         self._floor = floor
         self._whole = StepSize()
         self._step_began = 0.0
@@ -45,16 +46,22 @@ class Pace(TrainerCallback):  # type: ignore[misc]  # transformers is not read b
         self._step_began = time.monotonic()
         self.began = min(self.began, self._step_began)
 
-    def on_pre_optimizer_step(self, args: Any, *_: Any, train_dataloader: Any, **others: Any) -> None:
-        # gradkv's loader has the size of the current batches. accelerate's has none, and GRPO's spans several steps.
-        batch_size = min(train_dataloader.batch_size or math.inf, self._whole.batch_units)
-        self.sizes.append(StepSize(args.gradient_accumulation_steps, int(batch_size)))
+    def on_pre_optimizer_step(self, args: Any, *_: Any, **others: Any) -> None:
+        # gradkv's loader has the size of the current batches, except that GRPO's batches span several steps.
+        whole_size = self._whole.batch_units
+        batch_size = getattr(self._of_job("loader"), "batch_size", None) or whole_size
+        self.sizes.append(StepSize(args.gradient_accumulation_steps, min(batch_size, whole_size)))
 
         remaining = self._step_began + self._seconds * self._share_of_time(self.sizes[-1]) - time.monotonic()
         if remaining > 0:
             time.sleep(remaining)
         elif self._seconds:
             self.overruns += 1
+
+    def _of_job(self, name: str) -> Any:
+        """Return this attribute of gradkv's callback, or None if the Trainer runs without one."""
+        attached = (one for one in self._trainer.callback_handler.callbacks if getattr(one, "local", None) is not None)
+        return getattr(next(attached, None), name, None)
 
     def _share_of_time(self, size: StepSize) -> float:
         return share_of_time(TYPICAL_STEP_SECONDS, self._whole, size, self._floor)

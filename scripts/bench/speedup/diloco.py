@@ -62,7 +62,6 @@ def train(case: Case, seed: int, settings: Settings, is_timed: bool) -> dict[str
     def machine(rank: int) -> dict[str, Any]:
         os.environ["GLOO_SOCKET_IFNAME"] = "uplink"
         gc.freeze()  # or each collection would copy the parent's memory
-        pace = Pace(case.step_time / settings.parts if is_timed else 0)
         curve = Curve(task, settings.rounds if is_timed else 0)  # the weights just after each round
         with inside(network.host(rank)), ExitStack() as stack:
             if rank == 0:
@@ -74,6 +73,7 @@ def train(case: Case, seed: int, settings: Settings, is_timed: bool) -> dict[str
             began = time.monotonic()
             shard = replace(task, samples=task.samples[rank :: case.machines])
             trainer = stack.enter_context(trainer_of(shard, arguments))
+            pace = Pace(case.step_time / settings.parts if is_timed else 0, trainer)
             trainer.add_callback(pace)
             trainer.add_callback(curve)
             with _diloco(trainer, settings, network, rank):

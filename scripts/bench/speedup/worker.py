@@ -27,21 +27,19 @@ class RecordedPace(Pace):
     """Records when each padded step began and ended, its batches, and the length of its round."""
 
     def __init__(self, seconds: float, trainer: Any) -> None:
-        super().__init__(seconds)
+        super().__init__(seconds, trainer)
         self.timeline: list[dict[str, Any]] = []
-        self._trainer = trainer
 
     def on_step_begin(self, *args: Any, **others: Any) -> None:
         self.timeline.append({"began": time.monotonic(), "cpu": time.process_time(), "round": self._round_length()})
         super().on_step_begin()
 
     def on_pre_optimizer_step(self, args: Any, *_: Any, **others: Any) -> None:
-        super().on_pre_optimizer_step(args, **others)
+        super().on_pre_optimizer_step(args)
         self.timeline[-1] |= {"ended": time.monotonic(), "batches": describe(self.sizes[-1])}
 
     def _round_length(self) -> int | None:
-        attached = (getattr(callback, "local", None) for callback in self._trainer.callback_handler.callbacks)
-        return next((local.sync_every for local in attached if local is not None), None)
+        return getattr(self._of_job("local"), "sync_every", None)
 
 
 def barrier(path: Path, machine: int) -> None:

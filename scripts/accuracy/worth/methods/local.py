@@ -68,7 +68,7 @@ def train(
         if timings is not None:
             os.environ.update(environment_of(timings=timings | {"floor": floor}))
         with trainer_of(task, arguments) as trainer, suppress(Interrupted):
-            pace, callback = Pace(step_seconds[rank], floor), LocalStepsCallback(share_data=True, **settings)
+            pace, callback = Pace(step_seconds[rank], trainer, floor), LocalStepsCallback(share_data=True, **settings)
             trainer.add_callback(pace)
             trainer.add_callback(event)
             if rank >= initial_workers and not may_join.wait(TIMEOUT):
