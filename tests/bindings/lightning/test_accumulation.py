@@ -2,7 +2,6 @@
 
 import dataclasses
 from importlib.util import find_spec
-from itertools import groupby
 
 import numpy as np
 import pytest
@@ -80,12 +79,12 @@ def test_everything_happens_at_the_same_share_of_the_data(pl, make_job, tmp_path
     stores = make_job(3, timings={"step": 1, "exchange": 0.6}).stores
     monkeypatch.setenv(ENVIRONMENT["root_uri"], "127.0.0.1")
     (steps, events), *_ = in_threads(machine, stores)
-    assert [size for size, _ in groupby(steps)] == [2, 4, 6]
-    assert 0 <= 3 * sum(steps) - sum(steps_alone) < 3 * 6
+    assert set(steps) == {2}
+    assert 0 <= 3 * sum(steps) - sum(steps_alone) < 3 * 2
     if "max_epochs" in end:  # the job also validates at the end of an epoch
         assert events["validate"].pop() == 2 * sum(steps)
-    for event, samples in alone.items():  # a step has up to 36 samples, and the plan learns of new parts a step late
-        assert [3 * own for own in events[event]] == pytest.approx(samples, abs=2 * 36), event
+    for event, samples in alone.items():  # a step has 12 samples
+        assert [3 * own for own in events[event]] == pytest.approx(samples, abs=12), event
 
 
 def test_a_job_with_max_steps_says_once_that_it_ends_no_sooner(pl, make_job, tmp_path, monkeypatch, caplog):  # noqa: F811

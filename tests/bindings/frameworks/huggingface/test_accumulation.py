@@ -1,7 +1,5 @@
 """A Trainer whose job divides its accumulation, against a plain Trainer."""
 
-from itertools import groupby
-
 import numpy as np
 import pytest
 
@@ -89,8 +87,8 @@ def run_job(make_job, folder, *args, **settings):
 def test_everything_happens_at_the_same_share_of_the_data(make_job, tmp_path, settings):
     (trainer := trainer_of(tmp_path, None, **settings)).train()
     alone, job = trainer.steps, run_job(make_job, tmp_path, **settings)
-    assert [size for size, _ in groupby(job.batches)] == [2, 4, 6] and job.begun == len(job.batches)
-    longest_step = 3 * 12 / len(DATA)
+    assert set(job.batches) == {2} and job.begun == len(job.batches)
+    longest_step = 3 * 4 / len(DATA)
     for event, epochs in alone.epochs.items():
         assert job.epochs[event] == pytest.approx(epochs, abs=longest_step), event
     expected = np.interp(list(job.rates), list(alone.rates), list(alone.rates.values()))

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import ConfigError, MismatchError, ParameterError
-from kvstore.values.throughput import multiple_of_fastest
+from kvstore.values.throughput import describe_throughput
 from tests.bindings.torch.local_steps.data.test_share_stream import Numbers
 from tests.bindings.torch.local_steps.test_trajectories import LocalSteps, torch
 from tests.kvstore.conftest import Job, wait_for_snapshot
@@ -72,18 +72,19 @@ def assert_one_epoch(loops):
 
 
 @each_length
-@pytest.mark.parametrize(("noise", "batches"), [(0, [1]), (100, [1, 2, 4])])
-def test_the_accumulation_follows_the_machines_agreement(make_job, caplog, noise, batches, rounds):
+@pytest.mark.parametrize("noise", [0, 100])
+def test_the_accumulation_is_divided_whatever_the_machines_agreement(make_job, caplog, noise, rounds):
     loops = make_job(4, 1, timings=TIMINGS).parallel(lambda store: Loop(store, noise, rounds=rounds).train())
     # Neither overshoots, so both get the full gain. With noise, that rests on an estimate of the diversity.
-    factor = pytest.approx(4**0.35, rel=0.04) if noise else pytest.approx(2 * 4**-0.6)
+    factor = pytest.approx(4**0.1 * 4**-0.6, rel=0.04) if noise else pytest.approx(2 * 4**-0.6)
     assert loops[0].local.scaling.lr_factor == factor
     assert ("divide_accumulation=True" in caplog.text) == (rounds is ADAPTIVE), "the settings that pin the choice"
-    assert [loop.batches for loop in loops] == [batches] * 4
+    assert [loop.batches for loop in loops] == [[1]] * 4
     assert loops[0].loader.initial_steps == SIZE / 8
     seconds_alone = sum(len(step) for loop in loops for step in loop.steps) / 8
     measured = [loop.local.kvstore.participation.throughput for loop in loops]
-    assert multiple_of_fastest(measured) == (pytest.approx(seconds_alone / loops[0].local.stats()["seconds"]), 0)
+    speedup = seconds_alone / loops[0].local.stats()["seconds"]
+    assert f" {speedup:.1f} times that of the fastest machine alone" in describe_throughput(measured, 0)[0]
     assert_one_epoch(loops)
     assert caplog.text.count("they divide the accumulation of 4 batches, and each takes an optimizer step after 1") == 1
 
@@ -132,7 +133,7 @@ def test_one_machine_trains_as_it_does_alone(make_job):
 def test_steps_stand_for_one_machines_data(make_job):
     loops = make_job(4, 1).parallel(lambda store: Loop(store, noise=100, steps=120).train())
     assert 0 <= sum(len(step) for loop in loops for step in loop.steps) - 120 * 8 < 4 * 8
-    assert loops[0].loader.initial_steps == 120 > loops[0].local.steps
+    assert loops[0].loader.initial_steps == 120 == loops[0].local.steps
 
 
 def test_a_loop_that_counts_its_own_batches_keeps_them(make_job, caplog):
@@ -143,7 +144,7 @@ def test_a_loop_that_counts_its_own_batches_keeps_them(make_job, caplog):
 
 @pytest.fixture(scope="module")
 def divided_checkpoint(tmp_path_factory):
-    """The folder of a checkpoint of four machines that have halved their accumulation. Each test loads its own copy."""
+    """The folder of a checkpoint of four machines that divide their accumulation. Each test loads its own copy."""
     folder = tmp_path_factory.mktemp("divided")
 
     def save(store):
@@ -153,14 +154,14 @@ def divided_checkpoint(tmp_path_factory):
 
     with closing(Job()) as job:
         job.start(4, 1, "dist_sync", {"timeout": 30.0, "transport": "tcp"}, average=False)
-        assert job.parallel(save) == [2] * 4
+        assert job.parallel(save) == [1] * 4
     return folder
 
 
 @each_length
-@pytest.mark.parametrize(("machines", "batches"), [(4, 2), (2, 4), (1, 4)])
+@pytest.mark.parametrize(("machines", "batches"), [(4, 1), (2, 2), (1, 4)])
 @pytest.mark.costly
-def test_a_resumed_job_keeps_its_batch(make_job, divided_checkpoint, tmp_path, machines, batches, rounds):
+def test_a_resumed_job_keeps_the_scripts_batch(make_job, divided_checkpoint, tmp_path, machines, batches, rounds):
     def load(store):
         loop = Loop(store, rounds=rounds)
         loop.local.load_checkpoint(tmp_path)
@@ -238,8 +239,8 @@ def test_a_pinned_job_continues_a_periodic_checkpoint(make_job, tmp_path, rounds
     def resume(store):
         loop = Loop(store, 100, rounds={"sync_every": 7, "delay": 2})
         began, batches = loop.local.steps, loop.loader.accumulation_steps
-        assert began > 30 and batches == 4 and loop.local.next_round % 7 == 0
-        assert loop.local.scaling.lr_factor == earlier[store.rank].factors[: began + 2][-1] > 1, "that round's result"
+        assert began > 30 and batches == 1 and loop.local.next_round % 7 == 0
+        assert loop.local.scaling.lr_factor == earlier[store.rank].factors[: began + 2][-1] != 1, "that round's result"
         loop.steps += earlier[store.rank].steps[:began]
         return loop.train()
 

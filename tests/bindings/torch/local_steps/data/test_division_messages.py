@@ -43,7 +43,7 @@ def test_the_smallest_accumulation_limits_the_parts(make_job):
 
 
 def test_a_machine_that_is_too_slow_ends_the_division(make_job):
-    first, _ = train(make_job, (4, 4), {"step": [1, 3]}, rounds=PINNED | {"balance": True})
+    first, _ = train(make_job, (4, 4), {"step": [1, 6]}, rounds=PINNED | {"balance": True})
     assert first.batches == [2, 4]
 
 
