@@ -12,11 +12,9 @@ from types import MappingProxyType
 from typing import Any
 
 import numpy as np
-from msgspec import structs
 
 from kvstore.compression.buckets import check_pulls, is_encoded_whole
 from kvstore.compression.codec import Codec, Context, Params, chunk_length, parameter_error
-from kvstore.compression.codecs.balanced import BalancedParams
 from kvstore.compression.codecs.none import NoneParams
 from kvstore.compression.codecs.twobit import TwoBitParams, threshold_for
 from kvstore.compression.concatenated import BucketEncoder, sum_payloads
@@ -187,14 +185,6 @@ class CompressionPolicy:
 
         # A small key keeps the momentum correction, since the servers' optimizer then has no momentum of its own.
         return RAW if not params.momentum else NoneParams(momentum=params.momentum, on_nonfinite=params.on_nonfinite)
-
-
-def with_bits(params: Params, bits: int | None) -> Params:
-    """Return a copy of `auto`'s parameters with `bits` bits per element.
-
-    The parameters are returned unchanged for other codecs, or if `bits` is None.
-    """
-    return structs.replace(params, bits=bits) if bits and isinstance(params, BalancedParams) else params
 
 
 def warm_up(policy: CompressionPolicy | None, announce: bool = False) -> None:

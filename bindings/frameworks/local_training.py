@@ -43,7 +43,6 @@ from kvstore.bindings.torch.model.parameters import Exclusion
 from kvstore.bindings.torch.model.sharding import independent_replicas
 from kvstore.errors import ConfigError, ParameterError
 from kvstore.factory import store_name
-from kvstore.local_steps.rounds.bits import DefaultCodec, is_default_codec
 from kvstore.local_steps.settings import Interface, Settings, names_of
 from kvstore.terminal import inform
 from kvstore.wording import is_configured_by_launcher, setting
@@ -97,12 +96,7 @@ class LocalTraining(LifeCycle):
                 raise ParameterError(text, parameter=name)
 
         # Copy mappings, and materialize an iterator such as `head.parameters()`, which is read more than once.
-        arguments = {
-            name: (DefaultCodec(value) if is_default_codec(value) else dict(value))
-            if isinstance(value, Mapping)
-            else value
-            for name, value in arguments.items()
-        }
+        arguments = {name: dict(value) if isinstance(value, Mapping) else value for name, value in arguments.items()}
         if isinstance(arguments.get("exclude"), Iterator):
             arguments["exclude"] = list(arguments["exclude"])
 

@@ -130,7 +130,6 @@ class Aggregate(Attendance):
         norms: By rank, the norm of the pseudo-gradient in this chunk, before compression.
         work: By rank, the local steps that the pseudo-gradient contains.
         terms: By rank, the `UpdateTerms` that came with the push.
-        pull_bits: The largest `pull_bits` that a push has requested, or 0.
         total: The result of the complete round: its sum, or the error that aborts it.
         kept: The round's payloads, if workers want lossless pulls.
         recipe: The data from which lossless pulls are answered, once the round is complete.
@@ -147,7 +146,6 @@ class Aggregate(Attendance):
         self.norms: dict[int, float] = {}
         self.work: dict[int, Work] = {}
         self.terms: dict[int, UpdateTerms] = {}
-        self.pull_bits = 0
 
         # `_span` is this chunk's slice of `whole_key`.
         self._span = slice(0, 0)

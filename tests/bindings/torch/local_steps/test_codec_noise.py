@@ -6,11 +6,7 @@ import pytest
 import torch
 from torch.nn.functional import mse_loss
 
-from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.torch import LocalSteps
-from kvstore.compression.policy import AUTO
-from kvstore.local_steps.rounds.bits import bits_for, is_default_codec
-from kvstore.local_steps.settings import Interface
 
 pytestmark = pytest.mark.slow
 DATA = 3 * torch.randn(4096, 64, generator=torch.Generator().manual_seed(0))
@@ -49,24 +45,3 @@ def final_loss(make_job):
 @pytest.mark.costly
 def test_little_noise_stays_in_the_result(final_loss, settings):
     assert final_loss(**settings) <= 1.5 * final_loss(**settings, compression_params=None)
-
-
-@pytest.mark.parametrize(("settings", "bits"), [({"sync_every": 24}, 4), ({"sync_every": 2}, 2)], ids=str)
-@pytest.mark.costly
-def test_few_rounds_get_four_bits_both_ways_and_a_chosen_codec_keeps_its_own(final_loss, settings, bits):
-    chosen = {2: {"type": "auto"}, 4: {"type": "auto", "bits": 4}}
-    losses = {final_loss(**settings, compression_params=params): number for number, params in chosen.items()}
-    assert len(losses) == 2 and losses[final_loss(**settings)] == bits
-
-
-def test_more_bits_need_a_known_end_and_little_time():
-    assert bits_for(100, 500, 40_000_000, workers=2) == 4
-    assert bits_for(100, None, 40_000_000, workers=2) is None
-    assert bits_for(100, 500, 40_000_000, workers=8) is None
-    assert bits_for(20, 500, 40_000_000, workers=2) is None
-
-
-@pytest.mark.parametrize(("params", "is_default"), [(AUTO, True), ({"type": "auto"}, False)])
-def test_a_copied_callback_knows_whether_its_codec_was_chosen(params, is_default):
-    settings = copy.deepcopy(LocalTraining({"compression_params": params}, Interface.LIGHTNING).settings)
-    assert is_default_codec(settings.compression_params) == is_default
