@@ -5,6 +5,7 @@ import json
 import os
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -12,7 +13,7 @@ from exported_models import CASES, chat_tokenizer
 from peft import LoraConfig, PeftModel, get_peft_model
 from probes import run_checks
 from torch.distributed.fsdp import fully_shard
-from transformers import TrainerCallback
+from transformers import Trainer, TrainerCallback
 
 from kvstore.bindings.huggingface import LocalStepsCallback
 from kvstore.bindings.torch import LocalSteps
@@ -56,6 +57,20 @@ def check_trainer_divides_the_accumulation():
     final = fsdp.trained(callback, Count(), max_steps=-1, num_train_epochs=1, name=f"divided {machine.number}")
     machine.assert_same_on_all(final, "divided")
     assert batches[0] == 1 and callback.local.kvstore.round > 0
+
+
+def check_trainer_splits_the_batch():
+    sizes = []
+    model = fsdp.language_model()
+    model.get_input_embeddings().register_forward_pre_hook(lambda _, inputs: sizes.append(len(inputs[0])))
+
+    callback = LocalStepsCallback(sync_every="auto", share_data=True)
+    trainer = fsdp.trainer_for(callback, model=model, max_steps=-1, num_train_epochs=1, name=f"split {machine.number}")
+    trainer.args.gradient_accumulation_steps = 1
+    with mock.patch.object(fsdp.InOrder, "_get_train_sampler", Trainer._get_train_sampler):
+        trainer.train()
+    machine.assert_same_on_all(fsdp.flat(fsdp.whole(trainer.model)), "split")
+    assert set(sizes) == {1}
 
 
 def check_accelerate_ends_with_one_model_and_resumes():

@@ -102,3 +102,9 @@ def test_a_loop_may_accumulate_without_the_accelerator(start):
 def test_only_the_accumulation_of_the_accelerator_can_be_divided(start):
     with pytest.raises(ParameterError, match="accumulation_steps: got 2, expected the accelerator's"):
         start(epochs=1, accumulation_steps=2, divide_accumulation=True)
+
+
+def test_a_loop_that_asks_for_split_batches_needs_a_loader_that_only_shuffles(in_job):  # noqa: F811
+    loader = torch.utils.data.DataLoader(range(4), 2, sampler=[3, 2, 1, 0])
+    with pytest.raises(ParameterError, match=r"divide_batch.*sampler chooses the batches"):
+        in_job().local.share_data(loader, epochs=1, divide_batch=True)

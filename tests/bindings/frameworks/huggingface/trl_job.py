@@ -30,6 +30,7 @@ from trl import (
 
 from kvstore.bindings.frameworks.local_training import _using_job
 from kvstore.bindings.huggingface import CompressionCallback, LocalStepsCallback
+from kvstore.bindings.huggingface.known_losses import may_split
 from kvstore.bindings.huggingface.known_trainers import KNOWN_TRAINERS, is_known
 from kvstore.bindings.torch import LocalSteps
 from kvstore.errors import ConfigError
@@ -145,6 +146,17 @@ def check_grpo_divides_its_prompts_if_each_process_has_whole_groups():
     train(trainer(2))
     dist.all_gather_object(by_rank, read)
     assert sorted(group for groups in by_rank for group in groups) == [[number] * 2 for number in range(12)]
+
+
+def check_only_losses_per_sample_or_pair_are_split():
+    for name, splits in {"sft": None, "dpo": None, "reward": None, "kto": False}.items():
+        assert may_split(trl_trainer(name), False, None) is splits, name
+    assert may_split(trl_trainer("dpo", loss_type=["aot"]), False, None) is False
+
+    callback = LocalStepsCallback(sync_every="auto", share_data=True)
+    trainer = trl_trainer("sft", callback, max_steps=-1, num_train_epochs=0.25)
+    train(trainer)
+    assert callback.loader.batch_size == 1
 
 
 def check_only_subclasses_that_leave_the_step_alone_are_known():
