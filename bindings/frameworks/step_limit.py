@@ -1,43 +1,68 @@
-"""Tells the user of a framework that more machines do not shorten a job with `max_steps`, and how to shorten it."""
+"""Decides what a framework's `max_steps` means in a job with shared data, and tells the user.
+
+It stands for the samples that the first machine alone would read in that many steps, so more machines end sooner.
+Where that cannot work, it counts optimizer steps, all of which every machine takes.
+"""
 
 from __future__ import annotations
 
-from dataclasses import replace
+from pathlib import Path
+from typing import Any
 
 from torch.utils.data import IterableDataset
 
+from kvstore.bindings.frameworks.data_default import first_workers_answer, resumed_state
 from kvstore.bindings.frameworks.local_training import LocalTraining
+from kvstore.local_steps.sampling.piggyback import ends_by_data
+from kvstore.store import KVStore
 from kvstore.terminal import inform
 from kvstore.wording import setting
 
 
-def explain_step_limit(cycle: LocalTraining, max_steps: int, may_divide: bool = True) -> None:
-    """Print that more machines do not shorten a job that ends at `max_steps`, and suggest a remedy.
+def interpret_max_steps(
+    cycle: LocalTraining, max_steps: int, loader: Any, checkpoint: Path | None, obstacle: str | None = None
+) -> None:
+    """Have the next `share_data` take its `steps` for an amount of data if it can, and print which meaning holds.
 
-    Nothing is printed if the job ends by data, or the user has passed `divide_accumulation=False`. The remedy is to
-    divide the accumulation where that is possible, and otherwise to lower `max_steps`.
+    Every process calls it. It changes and prints nothing if the user has set `divide_accumulation`.
 
-    Only the first process of a job with several replicas and shared data prints it. Call it after `share_data`.
-    `may_divide` says whether the framework would accept `divide_accumulation=True`.
+    Args:
+        cycle: The started life cycle.
+        max_steps: The framework's setting, which is not positive in a run of epochs.
+        loader: The loader whose data will be shared.
+        checkpoint: The directory of the framework's checkpoint that this worker resumes from, if any.
+        obstacle: The framework's own reason why `max_steps` has to count optimizer steps, if any.
     """
-    local = cycle.local
-    loader = cycle.loader
 
-    # A user who has passed `divide_accumulation=False` has already chosen.
-    if loader is None or loader.ends_by_data or cycle.settings.divide_accumulation is False:
+    def has_counted_steps(store: KVStore) -> bool:
+        """Return whether the job resumes a training whose schedule has followed its steps, and not its data."""
+        state = resumed_state(store, checkpoint)
+        has_counted = state is not None and not ends_by_data(state.ledger)
+        return first_workers_answer(store, has_counted, "whether the job's checkpoint counts steps")
+
+    # This is a collective, so it comes before any test of settings in which the workers might differ.
+    if cycle.handle.in_leader(has_counted_steps):
+        obstacle = "the job's checkpoint was trained in that way"
+    if isinstance(getattr(loader, "dataset", None), IterableDataset):
+        obstacle = "the data is a stream"
+    if cycle.settings.balance and cycle.local.group_spans_replicas:
+        obstacle = "balance needs a fixed last step if one process group spans the machines"
+
+    if max_steps <= 0 or cycle.settings.divide_accumulation is not None:
         return
+    cycle.handle.steps_measure_data = obstacle is None
+
+    local = cycle.local
     speaks_for_job = local.replica == 0 and cycle.handle.replica_group.position == 0 and not local.kvstore.replaces
     if local.num_slots == 1 or not speaks_for_job:
         return
 
-    # Suggest dividing the accumulation only if the settings, the model's sharding and the dataset allow it.
-    remedy = "lower max_steps"
-    if (
-        may_divide
-        and replace(cycle.settings, divide_accumulation=True).follows_diversity
-        and not (cycle.handle.job_per_shard or isinstance(loader.dataset, IterableDataset))
-    ):
-        remedy = f"pass {setting('divide_accumulation', True)}"
-
-    text = "with max_steps=%d, more machines train on more data and end no sooner. To end sooner, %s"
-    inform(text, max_steps, remedy)
+    if obstacle is None:
+        inform(
+            "max_steps=%d stands for the samples that one machine reads in that many steps. The machines share them, "
+            "and so end sooner. To have every machine take all steps on whole batches, set %s",
+            max_steps,
+            setting("divide_accumulation", False),
+        )
+    else:
+        inform("with max_steps=%d, more machines train on more data and end no sooner, because %s", max_steps, obstacle)

@@ -35,6 +35,7 @@
 | `get_batch_samples` | wrapped | it counts the tokens of one machine, and draws the script's number of batches |
 | `gradient_accumulation_steps` | set within each step, with `share_data` | the Trainer assumes that it is constant |
 | `ignore_data_skip`, `max_steps`, `average_tokens_across_devices` | set for a run | the script makes the arguments |
+| the scheduler's `step` | overridden, if `max_steps` stands for data | a lambda may read `max_steps` |
 | the fields of `state`, and of stateful callbacks | set | the Trainer restores them only from its own checkpoints |
 
 `kvstore.bindings.accelerate.internals` lists the same for the Trainer's accelerator. `known_trainers` names the
@@ -423,6 +424,25 @@ def override_arguments(patches: Patches, trainer: Any, **arguments: Any) -> None
     """Set these attributes of the Trainer's `args`, until `patches` is closed."""
     for name, value in arguments.items():
         patches.set(trainer.args, name, value)
+
+
+def keep_max_steps_for(patches: Patches, trainer: Any, scheduler: Any) -> None:
+    """Let the job change `args.max_steps` until `patches` is closed, while `scheduler.step` sees the user's value.
+
+    The scheduler counts one machine's steps, and a lambda may read `args.max_steps` whenever it is called.
+    """
+    max_steps = trainer.args.max_steps
+    method = type(scheduler).step
+
+    @functools.wraps(method)
+    def step(*args: Any, **kwargs: Any) -> Any:
+        """Run the scheduler's `step` with the user's `max_steps`."""
+        with Patches() as during:
+            override_arguments(during, trainer, max_steps=max_steps)
+            return method(*args, **kwargs)
+
+    override_arguments(patches, trainer, max_steps=max_steps)
+    patches.override(scheduler, step=step)  # An instance attribute would become a part of its `state_dict`.
 
 
 def with_collectives(trainer: Any, collectives: Mapping[str, Callable[..., Any]]) -> Any:

@@ -9,15 +9,17 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sized
 from functools import lru_cache, partial
+from pathlib import Path
 from typing import Any
 
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 
 from kvstore.bindings.accelerate.internals import unprepared_loader
 from kvstore.bindings.accelerate.shared_data import check_shared_data
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.patches import Patches, require_version
-from kvstore.bindings.frameworks.step_limit import explain_step_limit
+from kvstore.bindings.frameworks.step_limit import interpret_max_steps
 from kvstore.bindings.huggingface import internals
 from kvstore.bindings.huggingface.accumulation import JobAccumulation, may_divide
 from kvstore.bindings.huggingface.known_losses import may_split
@@ -111,11 +113,11 @@ class SharedData:
             state.num_train_epochs = math.ceil(self._epochs)
             state.compute_steps(args, state.max_steps)
 
-    def start(self, cycle: LocalTraining) -> None:
+    def start(self, cycle: LocalTraining, checkpoint: Path | None) -> None:
         """Create `loader`, which divides the Trainer's dataset among the job's workers.
 
-        Where the Trainer would shuffle with a seed, the job uses the same order. Raises the errors of
-        `LocalSteps.share_data`.
+        Where the Trainer would shuffle with a seed, the job uses the same order. `checkpoint` is the directory that
+        the Trainer resumes from, if any. Raises the errors of `LocalSteps.share_data`.
         """
         args = self._trainer.args
         seed = args.seed
@@ -123,6 +125,7 @@ class SharedData:
             seed = args.data_seed
 
         divides = self._divides if self._has_prompts else may_divide(self._trainer, self._original, self._divides)
+        interpret_max_steps(cycle, args.max_steps, self._original, checkpoint, _schedule_obstacle(self._trainer))
         self.loader = cycle.share_data(
             self._original,
             epochs=self._epochs,
@@ -132,7 +135,6 @@ class SharedData:
             divide_batch=may_split(self._trainer, self._has_prompts, cycle.settings.divide_batch),
             divide_accumulation=divides,
         )
-        explain_step_limit(cycle, args.max_steps, divides is not False and not _is_layer_wise(self._trainer))
         self.dataset = self.loader.dataset
 
         # If the Trainer would use a plain seeded shuffle, give the job that order for each epoch.
@@ -161,6 +163,8 @@ class SharedData:
 
         if self._epochs is not None:
             internals.replace_scheduler(trainer, steps)
+        elif self.loader.ends_by_data:
+            internals.keep_max_steps_for(self._of_run, trainer, trainer.lr_scheduler)
         cycle.register([trainer.lr_scheduler])
         if is_schedule(trainer.lr_scheduler):
             cycle.handle.schedules.drive(trainer.lr_scheduler, self.loader.position_in(steps))
@@ -187,6 +191,8 @@ class SharedData:
         state = self._trainer.state
         state.epoch = self.loader.epoch
         state.max_steps = self.loader.total_steps
+        if self._steps is not None:  # Scripts compare `global_step` with either value.
+            self._trainer.args.max_steps = state.max_steps
         state.num_train_epochs = max(math.ceil(self._epochs or state.epoch), 1)
         internals.set_progress_bar_total(self._trainer, state.max_steps)
 
@@ -279,6 +285,16 @@ def _is_layer_wise(trainer: Any) -> bool:
     That is so if `args.optim` ends in "layerwise", or if the Trainer's optimizer wraps other ones.
     """
     return bool(internals.optimizers_of(trainer) != [trainer.optimizer] or trainer.args.optim.endswith("layerwise"))
+
+
+def _schedule_obstacle(trainer: Any) -> str | None:
+    """Return the reason why the Trainer's learning rate cannot follow the job's progress in the data, or None."""
+    scheduler = trainer.lr_scheduler
+    if _is_layer_wise(trainer):
+        return "a layer-wise optimizer counts its own steps"
+    if not (is_schedule(scheduler) or isinstance(scheduler, ReduceLROnPlateau)):
+        return f"the job cannot set a {type(scheduler).__name__} to its progress"
+    return None
 
 
 def _check_single_scheduler(trainer: Any) -> None:

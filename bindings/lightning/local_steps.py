@@ -52,9 +52,10 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             then ends the whole job, and the schedulers follow its progress. Pass False if the script gives each machine
             its own data. Default: None, which means True if the job has several workers with a Trainer each, as under
             `gradkv launch`.
-        divide_accumulation: True lets the machines divide `accumulate_grad_batches` among them, and `max_steps` then
-            measures one machine's data. It needs `share_data=True`. Default: None, which means True with shared
-            data, `sync_every="auto"` and `max_epochs`.
+        divide_accumulation: True lets the machines divide `accumulate_grad_batches` among them. It needs
+            `share_data=True`. With False, every machine takes whole steps, and all `max_steps` of them. Otherwise
+            `max_steps` stands for the samples that the first machine alone would read in that many steps. Default:
+            None, which means True with shared data and `sync_every="auto"`.
         divide_batch: True states that the loss is a sum or a mean over a batch's samples, so that the machines may also
             take smaller batches. It implies `divide_accumulation=True`. Default: None, which keeps whole batches.
         replica_size: The number of processes in a replica. Default: None, which makes each machine a replica, or each
@@ -283,7 +284,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         cycle.register(stateful_objects(trainer))
         if self._shares_data:
             with explain_default(cycle.settings.share_data is None):
-                shared_data.share(cycle, trainer, self._patches, batch_steps(trainer))
+                shared_data.share(cycle, trainer, self._patches, batch_steps(trainer), loaded and loaded["state"])
 
         # A periodic checkpoint has this callback's state already.
         saved_state = cycle.include_framework_state(partial(internals.without_callback, self, save_state, trainer))

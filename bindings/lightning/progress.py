@@ -221,7 +221,9 @@ class JobProgress:
 
         if config.interval == "step":
             if loader is not None and stretches:
-                stretched = loader.position_in(trainer.estimated_stepping_batches)
+                # `max_steps`, and so Lightning's estimate, counts each optimizer of a batch.
+                steps = loader.initial_steps if self._moves_max_steps else trainer.estimated_stepping_batches
+                stretched = loader.position_in(steps)
                 return lambda: stretched() // config.frequency
             return lambda: self._step // config.frequency
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import fnmatch
 import math
 import tempfile
@@ -15,7 +16,7 @@ from kvstore.bindings.frameworks.data_default import shares_by_default
 from kvstore.bindings.frameworks.intervals import counted_from
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.patches import Patches
-from kvstore.bindings.frameworks.step_limit import explain_step_limit
+from kvstore.bindings.frameworks.step_limit import interpret_max_steps
 from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
@@ -81,16 +82,25 @@ def is_default(cycle: LocalTraining, trainer: Any, loader: Any, saved: Mapping[s
 
     shares = False
     if trainer.is_global_zero:
-        with tempfile.TemporaryDirectory(prefix="framework_checkpoint.") as folder:
-            # One process's file tells how the checkpoint's job has read its data.
-            files = {} if saved is None else saved.get("files", {})
-            for name in fnmatch.filter(sorted(files), file_of(Path(), "[0-9]*", 0).name)[:1]:
-                files[name].cpu().numpy().tofile(Path(folder, Path(name).name))
-            shares = shares_by_default(open_store(cycle.settings.kvstore), Path(folder))
+        with _folder_with_first_file(saved) as folder:
+            shares = shares_by_default(open_store(cycle.settings.kvstore), folder)
 
     sampler = getattr(loader, "sampler", None)
     has_own_shards = isinstance(sampler, DistributedSampler) and sampler.num_replicas > trainer.world_size
     return bool(strategy.broadcast(shares and not has_own_shards))
+
+
+@contextlib.contextmanager
+def _folder_with_first_file(saved: Mapping[str, Any] | None) -> Iterator[Path]:
+    """Yield a temporary folder with one process's file of `saved`, which tells how its job has read the data.
+
+    `saved` is the state of local steps in Lightning's checkpoint. Without one, the folder is empty.
+    """
+    with tempfile.TemporaryDirectory(prefix="framework_checkpoint.") as folder:
+        files = {} if saved is None else saved.get("files", {})
+        for name in fnmatch.filter(sorted(files), file_of(Path(), "[0-9]*", 0).name)[:1]:
+            files[name].cpu().numpy().tofile(Path(folder, Path(name).name))
+        yield Path(folder)
 
 
 def check(trainer: Any) -> None:
@@ -121,7 +131,9 @@ def check(trainer: Any) -> None:
             raise _refused(type(callback).__name__, "it replaces the scheduler and adds an epoch; use WeightAveraging")
 
 
-def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int) -> None:
+def share(
+    cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int, saved: Mapping[str, Any] | None
+) -> None:
     """Hand the Trainer's loader to the job, and make Lightning train on the job's batches.
 
     Args:
@@ -129,6 +141,7 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
         trainer: The Trainer, whose `max_epochs` or `max_steps` ends the job.
         patches: Undoes the changes to the Trainer when it is closed.
         batch_steps: How far `global_step` advances in one step of the job.
+        saved: The state of local steps in the checkpoint that Lightning has read, if any.
 
     Raises:
         ConfigError: The loader, the `training_step` or a scheduler does not work with shared data.
@@ -150,6 +163,9 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
             remedy = "use a scheduler of torch.optim.lr_scheduler, which the job can set to its progress"
             raise _refused(type(config.scheduler).__name__, remedy)
 
+    with _folder_with_first_file(saved if trainer.local_rank == 0 else None) as folder:
+        interpret_max_steps(cycle, trainer.max_steps, loader, folder)
+
     run_length: dict[str, int] = {"epochs": trainer.max_epochs}
     if trainer.max_steps >= 0:
         run_length = {"steps": math.ceil(trainer.max_steps / batch_steps)}
@@ -161,7 +177,6 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
         divide_accumulation=cycle.settings.divide_accumulation,
         **run_length,
     )
-    explain_step_limit(cycle, trainer.max_steps)
 
     patches.callback(internals.set_accumulation, trainer, accumulation)  # The fetcher may change it.
     internals.replace_fetcher(patches, trainer, Fetcher(shared, trainer))

@@ -352,6 +352,8 @@ def under_lightning(run, callback):
     return trainer.global_step
 
 
+ALL_STEPS = {"share_data": True, "divide_accumulation": False}
+"""With these settings, a framework ends at `max_steps`, as the other loops do."""
 LOOPS = {
     "hook": hook,
     "compressed Trainer": lambda run: under_trainer(run, huggingface.CompressionCallback(share_data=True)),
@@ -359,9 +361,9 @@ LOOPS = {
     "compressed Lightning": lambda run: under_lightning(run, lightning.CompressionCallback(share_data=True)),
     "optimizer": distributed_optimizer,
     "own loop": own_loop,
-    "Trainer": lambda run: under_trainer(run, huggingface.LocalStepsCallback(share_data=True, **run.settings)),
+    "Trainer": lambda run: under_trainer(run, huggingface.LocalStepsCallback(**ALL_STEPS, **run.settings)),
     "accelerate": lambda run: under_accelerate(run, compresses=False),
-    "Lightning": lambda run: under_lightning(run, lightning.LocalStepsCallback(share_data=True, **run.settings)),
+    "Lightning": lambda run: under_lightning(run, lightning.LocalStepsCallback(**ALL_STEPS, **run.settings)),
 }
 
 

@@ -62,7 +62,7 @@ def with_trainer(run):
     )  # fmt: skip
     trainer = Trainer(model, args, train_dataset=data)
     if run.is_local:
-        LocalStepsCallback(sync_every=SYNC_EVERY, share_data=True).attach(trainer)
+        LocalStepsCallback(sync_every=SYNC_EVERY, share_data=True, divide_accumulation=False).attach(trainer)
     else:
         CompressionCallback(share_data=True).attach(trainer)
     trainer.train(str(run.folder / f"checkpoint-{SAVED_AT}") if run.resumes else None)

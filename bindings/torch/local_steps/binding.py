@@ -653,6 +653,7 @@ class LocalSteps(FixedSettings):
         """
         # Validate the arguments, and compare them within the replica.
         settings = DataSettings.checked(epochs, steps, accumulation_steps, seed, divide_accumulation, divide_batch)
+        settings = replace(settings, steps_measure_data=self._handle.steps_measure_data)
         if settings.divides and self._layout.job_per_shard:
             raise refused("divide_accumulation", True, f"False {SHARDS_REASON}")
         schedulers = check_schedulers(scheduler)

@@ -35,6 +35,8 @@ class FrameworkHandle:
         schedules: Keeps the learning-rate schedulers at the job's step.
         final_model: Uploads the model to the first machine in `finish`.
         closing: Closes the `LocalSteps` later, without keeping its model alive until then.
+        steps_measure_data: Whether the `steps` of `LocalSteps.share_data` stand for the data that the first machine
+            alone would read in them, even without `divide_accumulation=True`. A binding sets it before that call.
     """
 
     def __init__(
@@ -53,6 +55,7 @@ class FrameworkHandle:
         self.schedules = steps.schedules
         self.final_model = final_model
         self.closing = closing
+        self.steps_measure_data = False
 
         self._link = link
         self._steps = steps

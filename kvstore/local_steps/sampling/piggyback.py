@@ -222,6 +222,7 @@ class LedgerPiggyback(Piggyback):
 
         if kv.checkpoints.resuming:
             saved_ledger = self.reader.ledger
+            planner = planner.with_target_of(saved_ledger.plan, saved_ledger.size)
             planner.check_not_passed(saved_ledger, self.step)
             self.repeats_goal = saved_ledger.plan is not None and planner.has_same_goal(saved_ledger.plan, saved_ledger)
         self.plan_start()
@@ -294,7 +295,7 @@ class LedgerPiggyback(Piggyback):
         self.start_division()
 
         # Report each initial worker's throughput, with the share of the script's step that the first steps have.
-        planner = self._planner
+        planner = self._planner = self._planner.with_target_of(self.plan, self.reader.ledger.size)
         reports = {}
         if self.divides:
             planner = planner.with_steps_alone(self.reader.ledger.size, self._first_throughput)
@@ -596,9 +597,13 @@ class LedgerPiggyback(Piggyback):
 
     def _reports_in(self, table: NDArray) -> list[ThroughputReport]:
         """Return the `ThroughputReport` of each row of `table` that has arrived completely."""
+        return [plan.report_in(row) for row in self._complete_rows(table)]
+
+    def _complete_rows(self, table: NDArray) -> list[list[int]]:
+        """Return the rows of `table` that have arrived completely."""
         # No cell of the ledger that was sent is 0.
         is_complete = table[:, : self._ledger_columns].all(axis=1)
-        return [plan.report_in(row) for row in table[is_complete].tolist()]
+        return list(table[is_complete].tolist())
 
     @property
     def _divided_throughput(self) -> int:
@@ -710,12 +715,23 @@ class LedgerPiggyback(Piggyback):
         if any(report.keeps_order for report in self._reports_in(table)):
             ledger = msgspec.structs.replace(ledger, keeps_order=True)
 
+        # It also learns the job's target from the plan of the worker that has come furthest.
+        if self._planner is not None and (rows := self._complete_rows(table)):
+            furthest = max(rows, key=lambda row: plan.report_in(row).step)
+            self._planner = self._planner.with_target_of(plan.plan_in(furthest[self._ledger_columns :]), ledger.size)
+
         merged = self._with_goal(ledger).merged(table[:, : self._ledger_columns])
         if merged is None:
             return ledger
         if self._planner is None:
             return merged.ledger.dealt_by(merged.speeds, merged.free)
         return self._planner.after_round(merged, table[:, self._ledger_columns :].tolist())
+
+
+def ends_by_data(saved_text: str) -> bool:
+    """Return whether a checkpoint's ledger, given as its text, is that of a job that ends after an amount of data."""
+    saved = _decode(saved_text)
+    return saved is not None and saved.ledger.goal is not None
 
 
 def _data_of(ledger: Ledger) -> tuple[type, int, int]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fractions import Fraction
 from typing import NamedTuple
 
@@ -77,6 +77,11 @@ def row(plan: ProgressPlan, report: ThroughputReport) -> list[int]:
     return [*(getattr(plan, name) for name in _PLAN_COLUMNS), *report]
 
 
+def plan_in(cells: Sequence[int]) -> ProgressPlan:
+    """Return the plan at the start of a worker's planning cells."""
+    return msgspec.convert(dict(zip(_PLAN_COLUMNS, cells, strict=False)), ProgressPlan)
+
+
 def report_in(cells: Sequence[int]) -> ThroughputReport:
     """Return the `ThroughputReport` in the last cells of a row."""
     return ThroughputReport(*cells[-len(ThroughputReport._fields) :])
@@ -99,22 +104,35 @@ class Planner:
     def for_data_of_steps(self, size: int, throughput: int) -> Planner:
         """Return a planner that ends by epochs, after the data that one machine would train on in `steps`.
 
-        The dataset has `size` samples, and the machine has this `throughput`.
+        The dataset has `size` samples, and the machine has this `throughput`. `steps` becomes `steps_alone`.
         """
         assert self.steps is not None
         epochs, extra_steps = divmod(self.steps, self._steps_for(size, throughput))
 
         # Subtract half a sample, so that no rounding error adds a step.
         partial_epoch = extra_steps and (extra_steps * throughput / self.period - 0.5) / size
-        return Planner(epochs + partial_epoch, None, self.period)
+        return Planner(epochs + partial_epoch, None, self.period, steps_alone=self.steps)
+
+    def with_target_of(self, plan: ProgressPlan | None, size: int) -> Planner:
+        """Return a planner that ends after the samples of `plan`, if that was made for the same `steps_alone`.
+
+        The data of a number of steps depends on the first machine's batch. So the schedule would jump if the job were
+        to compute it again when it resumes on another machine. The dataset has `size` samples.
+        """
+        if plan is None or plan.initial_steps != self.steps_alone:
+            return self
+
+        # Subtract half a sample, so that no rounding error adds one.
+        epochs, extra_samples = divmod(plan.end_samples, size)
+        return replace(self, epochs=epochs + (extra_samples and (extra_samples - 0.5) / size))
 
     def with_steps_alone(self, size: int, throughput: int) -> Planner:
         """Return a copy whose `steps_alone` is the steps that one machine of this throughput needs for `epochs`.
 
-        That is the whole steps of one epoch of `size` samples times `epochs`, rounded up. The copy has no `steps`.
+        That is the whole steps of one epoch of `size` samples times `epochs`, rounded up, unless it is set already.
         """
         assert self.epochs is not None
-        return Planner(self.epochs, None, self.period, math.ceil(self.epochs * self._steps_for(size, throughput)))
+        return replace(self, steps_alone=self.steps_alone or math.ceil(self.epochs * self._steps_for(size, throughput)))
 
     def check_not_passed(self, ledger: Ledger, step: int) -> None:
         """Raise `ConfigError` if a checkpoint at `step` has trained more steps or epochs than this job asks for.
@@ -133,6 +151,10 @@ class Planner:
             unit = "epochs"
             trained = f"{ledger.epochs_at(step):.5g}"
             asked = f"{self.epochs:g}"
+            if self.steps_alone is not None:
+                unit = "steps"
+                trained = f"{self.steps_alone * ledger.epochs_at(step) / self.epochs:.0f}"
+                asked = str(self.steps_alone)
         else:
             return
 
@@ -155,6 +177,9 @@ class Planner:
             # With that machine's number of steps, a warm-up and intervals in steps keep their place in the schedule.
             end_samples = math.ceil(self.epochs * ledger.size)
             steps = math.ceil(self.epochs * round(step / epoch))
+            if self.steps_alone is not None:  # That machine's batch may differ from that of the job's first machine.
+                steps = self.steps_alone
+                end_samples = max(samples * steps // step, 1)
             end = step if samples >= end_samples else max(steps, step + 1)
             plan = ProgressPlan(step, min(samples, end_samples), end, end_samples, steps, throughput=0)
         return msgspec.structs.replace(ledger, plan=plan)
@@ -209,7 +234,7 @@ class Planner:
         # The fastest worker's row has the plan so far, and determines the step at which this result is applied.
         reports = {rank: report_in(rows[rank]) for rank in merged.speeds}
         fastest = max(reports, key=lambda rank: reports[rank].step)
-        earlier = msgspec.convert(dict(zip(_PLAN_COLUMNS, rows[fastest], strict=False)), ProgressPlan)
+        earlier = plan_in(rows[fastest])
         applied_at = reports[fastest].step + reports[fastest].delay
 
         # Workers on standby report a throughput of 0, and are left out of the new plan.

@@ -123,7 +123,7 @@ def _train(tool: Tool, first: Machine, other: Machine) -> None:
         (first.folder / "gate").replace(first.folder.with_name("gate"))
 
     options = f"-n 1 --max-workers 8 --host 127.0.0.1:{free_port()} --checkpoint-dir saved"
-    launch = f"gradkv launch --local-steps {options} {tool.launch_options} -- {tool.train}"
+    launch = f"gradkv launch --local-steps {options} -- {tool.train}"
     hold_at(JOIN_AT)
     first.start(launch)
     token = wait(lambda: re.search(r"gradkv join (\S+) --", first.output), first)[1]

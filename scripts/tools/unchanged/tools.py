@@ -24,7 +24,6 @@ class Tool:
     weights: str = "adapter_model.safetensors"
     python: str = "3.11"
     variables: Mapping[str, str] = field(default_factory=dict)
-    launch_options: str = ""
     is_quantized: bool = False
     """Whether it must train a 4-bit model with an 8-bit optimizer. On a CPU, tools may fall back to full precision."""
 
@@ -72,7 +71,6 @@ _UNSLOTH = Tool(
     train="python notebook.py",
     load="""python -c 'import unsloth; unsloth.FastLanguageModel.from_pretrained("out", load_in_4bit=True)'""",
     variables=_QLORA_ON_CPU | _EQUAL_SPEEDS,
-    launch_options="--local-steps-option divide_accumulation=true",  # its `max_steps` are two epochs of one machine
     is_quantized=True,
 )
 _UNSLOTH_PINNED = replace(_UNSLOTH, packages=(*_UNSLOTH_ITSELF, "transformers==4.56.2", "trl==0.22.2"))

@@ -87,7 +87,7 @@ def test_everything_happens_at_the_same_share_of_the_data(pl, make_job, tmp_path
         assert [3 * own for own in events[event]] == pytest.approx(samples, abs=12), event
 
 
-def test_a_job_with_max_steps_says_once_that_it_ends_no_sooner(pl, make_job, tmp_path, monkeypatch, caplog):  # noqa: F811
+def test_max_steps_stands_for_the_samples_of_one_machine(pl, make_job, tmp_path, monkeypatch, caplog):  # noqa: F811
     from kvstore.bindings.lightning import LocalStepsCallback
 
     def machine(store):
@@ -97,5 +97,5 @@ def test_a_job_with_max_steps_says_once_that_it_ends_no_sooner(pl, make_job, tmp
 
     stores = make_job(2, timings={"step": 1}).stores
     monkeypatch.setenv(ENVIRONMENT["root_uri"], "127.0.0.1")
-    assert list(in_threads(machine, stores)) == [[6] * 4] * 2
-    assert caplog.text.count("end no sooner. To end sooner, pass divide_accumulation=True") == 1
+    assert list(in_threads(machine, stores)) == [[3] * 4] * 2
+    assert caplog.text.count("max_steps=4 stands for the samples that one machine reads") == 1

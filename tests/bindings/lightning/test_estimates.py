@@ -83,16 +83,18 @@ def assert_ends_with_the_job(rows):
 def test_the_estimates_follow_a_leave_and_a_resume(fit, tmp_path, divides):
     whole, after_leave = fit(2, divides), fit(2, divides, leaves_at=22)
     resumed = fit(1, divides, ckpt_path=tmp_path / "0" / "epoch=0.ckpt")
-    assert whole[-1].total < after_leave[-1].total < STEPS_ALONE and resumed[0].step > 0
+    assert whole[-1].total < after_leave[-1].total and resumed[0].step > 0
+    assert whole[-1].total == (STEPS_ALONE if divides else STEPS_ALONE // 2)
     for rows in (whole, after_leave, resumed):
         assert_ends_with_the_job(rows)
         assert all(0 <= row.by_batches - row.total < EPOCHS for row in rows)
 
 
+@pytest.mark.parametrize(("divides", "steps"), [(None, STEPS_ALONE // 2), (True, STEPS_ALONE)])
 @pytest.mark.costly
-def test_max_steps_that_stand_for_one_machines_data(fit):
-    rows = fit(2, True, max_steps=STEPS_ALONE)
-    assert rows[-1].total < STEPS_ALONE
+def test_max_steps_that_stand_for_one_machines_data(fit, divides, steps):
+    rows = fit(2, divides, max_steps=STEPS_ALONE)
+    assert rows[-1].total == steps
     assert_ends_with_the_job(rows)
 
 

@@ -171,6 +171,25 @@ def test_a_script_may_step_its_scheduler_only_by_epochs(fit, make_callback, net_
         assert net.sgd.param_groups[0]["lr"] == 0.25
 
 
+def test_a_schedule_counts_batches_although_max_steps_counts_each_optimizer(fit, make_callback, net_class):
+    class TwoOptimizers(net_class):
+        def configure_optimizers(self):
+            optimizers = [torch.optim.SGD([parameter], 1.0) for parameter in (self.weight, self.other)]
+            scheduler = torch.optim.lr_scheduler.LambdaLR(optimizers[0], lambda step: 1 - step / 4)
+            return optimizers, [{"scheduler": scheduler, "interval": "step"}]
+
+        def training_step(self, batch, batch_idx):
+            for optimizer in self.optimizers():
+                optimizer.step()
+            rates.append(self.optimizers()[0].param_groups[0]["lr"])
+            self.lr_schedulers().step()
+
+    net, rates = TwoOptimizers(), []
+    net.other, net.automatic_optimization = torch.nn.Parameter(torch.zeros(1)), False
+    fit(net, make_callback(share_data=True), max_steps=8)
+    assert rates == [1, 0.75, 0.5, 0.25]
+
+
 def test_an_elastic_job_refuses_a_sampler_for_all_its_slots(fit, make_callback, net_class):
     net, loader = net_class(), DataLoader(DATA, 2, sampler=DistributedSampler(DATA, 2, 0))
     with pytest.raises(ConfigError, match="one of 2 fixed shards"):

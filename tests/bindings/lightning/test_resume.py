@@ -24,13 +24,13 @@ def fit(pl, net_class, tmp_path, monkeypatch):  # noqa: F811
     """Runs one machine's script, which calls `action` before each step. Returns those steps and the final weight."""
     from kvstore.bindings.lightning import LocalStepsCallback
 
-    def run(store, ckpt_path="last", action=lambda step: None, share_data=True):
+    def run(store, ckpt_path="last", action=lambda step: None, share_data=True, divides=False):
         def before_step(trainer, *_):
             steps.append(trainer.global_step)
             action(trainer.global_step)
 
         steps, net = [], net_class()
-        callback = LocalStepsCallback(2, share_data=share_data, compression_params=None)
+        callback = LocalStepsCallback(2, share_data=share_data, divide_accumulation=divides, compression_params=None)
         callback._cycle.settings = dataclasses.replace(callback._cycle.settings, kvstore=store)
         saver = pl.callbacks.ModelCheckpoint(
             tmp_path / str(store.rank), "{step}", save_last=True, save_top_k=-1, every_n_train_steps=2
@@ -136,8 +136,15 @@ def test_a_machine_returns_to_the_running_job(fit, make_job, tmp_path, rank):
 
 @pytest.mark.parametrize("share_data", [True, False])
 def test_by_default_a_resumed_job_reads_its_data_as_it_did(fit, make_job, share_data):
+    """Its `max_steps` also continues to count the steps of every machine."""
     in_threads(lambda store: fit(store, action=fail_at(5), share_data=share_data), make_job(2).stores)
     stores = make_job(2).stores
-    first, second = in_threads(lambda store: fit(store, share_data=None), stores)
+    first, second = in_threads(lambda store: fit(store, share_data=None, divides=None), stores)
     assert first == second and first[0] == list(range(4, STEPS))
     assert bool(stores[0].checkpoints.library_state.ledger) == share_data
+
+
+def test_max_steps_that_stand_for_data_still_do_after_a_resume(fit, make_job):
+    in_threads(lambda store: fit(store, action=fail_at(3), divides=None), make_job(2).stores)
+    first, second = in_threads(lambda store: fit(store, divides=None), make_job(2).stores)
+    assert first == second and first[0] == list(range(2, STEPS // 2))

@@ -77,6 +77,8 @@ class DataSettings:
     divides: bool | None = False
     splits: bool | None = False
     batch_units: int = 1
+    steps_measure_data: bool = False
+    """Whether a framework has asked that `steps` stand for an amount of data, as they do if `divides` is True."""
 
     @classmethod
     def checked(
@@ -126,12 +128,12 @@ class DataSettings:
 
     @property
     def ends_by_data(self) -> bool:
-        """Whether the job ends after a fixed amount of data: `epochs` is set, or `divides` is True."""
-        return self.epochs is not None or self.divides is True
+        """Whether the job ends after a fixed amount of data: `epochs` is set, or `steps` stand for data."""
+        return self.epochs is not None or self.divides is True or self.steps_measure_data
 
     @property
     def may_divide(self) -> bool:
-        """Whether the machines may divide the gradient accumulation: `divides` is True, or None with `epochs`."""
+        """Whether the machines may divide the gradient accumulation: the job ends by data, and allows it."""
         return self.ends_by_data and self.divides is not False
 
     def steps_of(self, loader: Sized) -> int:

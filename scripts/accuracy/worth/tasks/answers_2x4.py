@@ -1,4 +1,4 @@
-"""`answers` with the batches and `max_steps` of many notebooks. Run it with --set divide_accumulation=True."""
+"""`answers` with the batches and `max_steps` of many notebooks."""
 
 from __future__ import annotations
 

@@ -87,7 +87,7 @@ def check_accelerate_ends_with_one_model_and_resumes():
 
 def train_with_periodic_checkpoints():
     """The test launches it twice. Each process records the job's step and its optimizer's when training begins."""
-    callback, began = LocalStepsCallback(sync_every=2, share_data=True), []
+    callback, began = LocalStepsCallback(sync_every=2, share_data=True, divide_accumulation=False), []
 
     class Start(TrainerCallback):
         def on_step_begin(self, args, state, control, optimizer, **others):
@@ -111,7 +111,9 @@ def fail_between_delayed_rounds():
                 raise InterruptedError
 
     os.chdir(machine.folder)
-    callback = LocalStepsCallback(3, share_data=True, delay=1, outer_merge="mean", compression_params=None)
+    callback = LocalStepsCallback(
+        3, share_data=True, divide_accumulation=False, delay=1, outer_merge="mean", compression_params=None
+    )
     fsdp.trained(Record(), callback, max_steps=12, name=f"disk {machine.number}")
 
 

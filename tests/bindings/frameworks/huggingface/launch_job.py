@@ -50,7 +50,8 @@ def check_a_machine_without_the_checkpoint_resumes_with_the_first():
 def check_a_checkpoint_that_the_first_machine_lacks_is_not_used():
     trained(save_steps=4)
     events = Events()
-    trainer = trainer_for(local_steps(share_data=True, compression_params=None), events, name=f"out{kv.rank}")
+    callback = local_steps(share_data=True, divide_accumulation=False, compression_params=None)
+    trainer = trainer_for(callback, events, name=f"out{kv.rank}")
     with warnings_logged() as warnings:
         trainer.train("out1/checkpoint-4" if kv.rank == 1 else None)
     assert any("out1/checkpoint-4 is not used" in text for text in warnings) == (kv.rank == 1)

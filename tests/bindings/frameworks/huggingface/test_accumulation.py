@@ -82,7 +82,7 @@ def run_job(make_job, folder, *args, **settings):
     return trainers[0].steps
 
 
-@pytest.mark.parametrize("settings", [{}, {"arguments": {"max_steps": 64}, "divide_accumulation": True}])
+@pytest.mark.parametrize("settings", [{}, {"arguments": {"max_steps": 64}}])
 @pytest.mark.costly
 def test_everything_happens_at_the_same_share_of_the_data(make_job, tmp_path, settings):
     (trainer := trainer_of(tmp_path, None, **settings)).train()
@@ -95,10 +95,9 @@ def test_everything_happens_at_the_same_share_of_the_data(make_job, tmp_path, se
     np.testing.assert_allclose(list(job.rates.values()), expected, rtol=0, atol=5e-5 / 20)
 
 
-@pytest.mark.parametrize("settings", [{"divide_accumulation": False}, {"arguments": {"max_steps": 9}}])
 @pytest.mark.costly
-def test_the_setting_and_max_steps_keep_the_accumulation(make_job, tmp_path, settings):
-    assert set(run_job(make_job, tmp_path, **settings).batches) == {6}
+def test_the_setting_keeps_the_accumulation(make_job, tmp_path):
+    assert set(run_job(make_job, tmp_path, divide_accumulation=False).batches) == {6}
 
 
 class Generating(transformers.Trainer):

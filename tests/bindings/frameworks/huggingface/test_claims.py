@@ -110,7 +110,7 @@ def test_callbacks_get_every_step_on_a_slow_machine(make_job, tmp_path, seconds)
         watchers += (earlier := Events()), (later := Events())
         trainers.append(transformers.Trainer(Model(1, 1), args, train_dataset=DATA, callbacks=[count, earlier]))
         settings = {"sync_every": 6, "delay": 1, "balance": True, "auto_scale": True}
-        LocalStepsCallback(kvstore=store, share_data=True, **settings).attach(trainers[-1])
+        LocalStepsCallback(kvstore=store, share_data=True, divide_accumulation=False, **settings).attach(trainers[-1])
         trainers[-1].add_callback(later)
     assert train_together(trainers) == [None, None]
     assert counts[0].steps == 60 and counts[1].steps < (30 if seconds == 3 else 15)

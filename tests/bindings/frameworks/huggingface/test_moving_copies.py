@@ -47,7 +47,7 @@ def trainer_of(tmp_path):
             per_device_train_batch_size=2, max_steps=STEPS, learning_rate=0.1, save_strategy="no",
         )  # fmt: skip
         arguments.ref_model_sync_steps, arguments.ref_model_mixup_alpha = 1, 0.5
-        own = LocalStepsCallback(2, kvstore=store, share_data=True, compression_params=None)
+        own = LocalStepsCallback(2, kvstore=store, share_data=True, divide_accumulation=False, compression_params=None)
         return transformers.Trainer(model, arguments, train_dataset=ROWS, callbacks=[*callbacks, own])
 
     return make

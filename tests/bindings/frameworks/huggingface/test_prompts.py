@@ -67,7 +67,14 @@ def train(job, trainers):
 
 @pytest.mark.parametrize(
     "options",
-    [{}, {"kind": "RLOO"}, {"shuffle_dataset": False}, {"max_steps": 6}, {"max_steps": 12, "divides": True}],
+    [
+        {},
+        {"kind": "RLOO"},
+        {"shuffle_dataset": False},
+        {"max_steps": 6, "divides": False},
+        {"max_steps": 12},
+        {"max_steps": 12, "divides": True},
+    ],
     ids=str,
 )
 def test_two_machines_use_each_prompt_once_in_half_of_the_steps(options, machine, make_job):

@@ -48,7 +48,8 @@ def trainer_of(folder, store, *callbacks, max_steps=8, kind=transformers.Trainer
     )
     trainer = kind(Model(1, 1), args, train_dataset=DATA, callbacks=[*callbacks])
     if store is not None:
-        LocalStepsCallback(sync_every=2, kvstore=store, share_data=True, compression_params=None).attach(trainer)
+        settings = {"share_data": True, "divide_accumulation": False, "compression_params": None}
+        LocalStepsCallback(sync_every=2, kvstore=store, **settings).attach(trainer)
     return trainer
 
 

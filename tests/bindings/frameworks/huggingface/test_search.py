@@ -50,7 +50,9 @@ class Searcher(transformers.TrainerCallback):
         # The workers evaluate on different data, so each has an objective of its own.
         held_out = DATA[60 * store.rank :][:2]
         self.trainer = transformers.Trainer(None, args, None, DATA, held_out, model_init=self.model, callbacks=[self])
-        LocalStepsCallback(sync_every, kvstore=store, share_data=share_data).attach(self.trainer)
+        LocalStepsCallback(sync_every, kvstore=store, share_data=share_data, divide_accumulation=False).attach(
+            self.trainer
+        )
 
     def model(self, trial):
         model = Model(1, 1)

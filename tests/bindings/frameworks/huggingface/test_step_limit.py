@@ -1,20 +1,55 @@
-"""A job with `max_steps` says that it ends no sooner, and its advice works."""
+"""With shared data, `max_steps` stands for the samples that one machine reads in that many steps."""
 
 import pytest
 
-pytest.importorskip("transformers", reason="pip install '.[huggingface]' in a clone")
+transformers = pytest.importorskip("transformers", reason="pip install '.[huggingface]' in a clone")
 
-from tests.bindings.frameworks.huggingface.test_accumulation import (
+import torch  # noqa: E402
+
+from kvstore.errors import ConfigError  # noqa: E402
+from tests.bindings.frameworks.huggingface.test_accumulation import (  # noqa: E402
     Generating,
-    run_job,
     threads_always_step,  # noqa: F401
     trainer_of,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.costly]
 
-LINE = "with max_steps=12, more machines train on more data and end no sooner. To end sooner, "
-LIMITED = {"max_steps": 12, "gradient_accumulation_steps": 2}
+SHARED = "max_steps=12 stands for the samples that one machine reads in that many steps"
+NO_SOONER = "with max_steps=12, more machines train on more data and end no sooner, because "
+LIMITED = {"max_steps": 12, "gradient_accumulation_steps": 3, "warmup_steps": 0, "learning_rate": 1.0, "save_steps": 2}
+RATES = [1 - step / 12 for step in range(12)]
+
+
+class Watch(transformers.TrainerCallback):
+    """Records each step's learning rate, and the steps at which `args.max_steps` says that training ends."""
+
+    def __init__(self):
+        self.rates, self.last_steps = [], []
+
+    def on_optimizer_step(self, args, state, control, optimizer, **others):
+        self.rates.append(optimizer.param_groups[0]["lr"])
+
+    def on_step_end(self, args, state, control, **others):
+        if state.global_step == args.max_steps:
+            self.last_steps.append(state.global_step)
+
+
+class OwnSchedule(transformers.Trainer):
+    def create_scheduler(self, *args, **kwargs):
+        self.lr_scheduler = torch.optim.lr_scheduler.LambdaLR(self.optimizer, lambda at: 1 - at / self.args.max_steps)
+        return self.lr_scheduler
+
+
+class HandWrittenSchedule(transformers.Trainer):
+    class Scheduler:
+        step = load_state_dict = staticmethod(lambda *_: None)
+        state_dict = dict
+        get_last_lr = staticmethod(lambda: [1.0])
+
+    def create_scheduler(self, *args, **kwargs):
+        self.lr_scheduler = self.Scheduler()
+        return self.lr_scheduler
 
 
 @pytest.fixture
@@ -22,27 +57,99 @@ def told(caplog):
     return lambda: [text for text in caplog.messages if "max_steps" in text]
 
 
-@pytest.mark.parametrize("accumulation", [1, 2])
-@pytest.mark.parametrize("optim", ["adamw_torch", "sgd"])
-@pytest.mark.costly
-def test_the_named_setting_leaves_each_of_three_machines_a_third(make_job, tmp_path, told, accumulation, optim):
-    arguments = LIMITED | {"gradient_accumulation_steps": accumulation, "optim": optim}
-    assert sum(run_job(make_job, tmp_path, arguments=arguments).batches) == 12 * accumulation
-    divided = run_job(make_job, tmp_path, arguments=arguments, divide_accumulation=True)
-    assert 4 * accumulation <= sum(divided.batches) < 5 * accumulation  # the last step is a whole one
-    assert told() == [LINE + "pass divide_accumulation=True"]
+@pytest.fixture
+def train(make_job, tmp_path):
+    """Trains on that many machines, or without gradkv for 0, and returns the first machine's `Watch`."""
+
+    def run(machines=3, resume_at=None, arguments=None, **settings):
+        def machine(store):
+            rank = store and store.rank
+            trainers[rank].train(
+                resume_at and str(tmp_path / str(rank if resume_in_job else None) / f"checkpoint-{resume_at}")
+            )
+
+        resume_in_job = not (tmp_path / "None").exists()
+        for file in tmp_path.rglob("rng_state.pth"):
+            file.unlink()  # to load it, the Trainer edits a list of the whole process, which these threads share
+
+        job = make_job(machines, timings={"step": 1, "exchange": 0.6}) if machines else None
+        trainers, watches = {}, []
+        for store in job.stores if job else [None]:
+            trainer = trainer_of(tmp_path, store, arguments=LIMITED | (arguments or {}), **settings)
+            trainer.add_callback(watch := Watch())
+            watch.batches = trainer.steps.batches
+            trainers[store and store.rank] = trainer
+            watches.append(watch)
+        job.parallel(machine) if job else machine(None)
+        assert {trainer.args.max_steps for trainer in trainers.values()} == {(LIMITED | (arguments or {}))["max_steps"]}
+        return watches[0]
+
+    return run
 
 
-@pytest.mark.parametrize("settings", [{"auto_scale": False}, {"outer_lr": 0.5}, {"kind": Generating}])
-@pytest.mark.costly
-def test_a_job_that_would_refuse_the_setting_does_not_name_it(make_job, tmp_path, told, settings):
-    run_job(make_job, tmp_path, arguments=LIMITED, **settings)
-    assert told() == [LINE + "lower max_steps"]
+def test_machines_that_divide_the_step_take_the_scripts_steps_on_its_schedule(train, told):
+    watch = train()
+    assert (watch.batches, watch.rates, watch.last_steps) == ([1] * 12, pytest.approx(RATES), [12])
+    assert [text.partition(".")[0] for text in told()] == [SHARED]
 
 
-@pytest.mark.costly
-def test_epochs_a_single_machine_and_an_explicit_choice_get_no_line(make_job, tmp_path, told):
-    run_job(make_job, tmp_path, arguments={"num_train_epochs": 0.1})
-    run_job(make_job, tmp_path, arguments=LIMITED, divide_accumulation=False)
-    trainer_of(tmp_path, make_job(1).stores[0], arguments=LIMITED).train()
+@pytest.mark.parametrize(
+    "settings",
+    [{"arguments": {"optim": "sgd"}}, {"auto_scale": False, "kind": OwnSchedule}, {"outer_lr": 0.5}],
+    ids=["sgd", "own schedule", "outer_lr"],
+)
+def test_machines_that_keep_whole_steps_train_on_the_scripts_samples_in_fewer_steps(train, told, settings):
+    watch = train(**settings)
+    assert (watch.batches, watch.rates, watch.last_steps) == ([3] * 4, pytest.approx(RATES[::3]), [4])
+    assert [text.partition(".")[0] for text in told()] == [SHARED]
+
+
+def test_so_does_a_trainer_that_cuts_up_its_own_batches(train):
+    assert train(kind=Generating).batches == [3] * 4
+
+
+def test_without_the_division_every_machine_takes_all_steps(train, told):
+    watch = train(divide_accumulation=False)
+    assert (watch.batches, watch.rates, told()) == ([3] * 12, pytest.approx(RATES), [])
+
+
+def test_a_scheduler_that_the_job_cannot_set_gets_all_steps(train, told):
+    assert train(kind=HandWrittenSchedule).batches == [3] * 12
+    assert told() == [NO_SOONER + "the job cannot set a Scheduler to its progress"]
+
+
+def test_epochs_and_a_single_machine_get_no_line(train, told):
+    train(arguments={"max_steps": -1, "num_train_epochs": 0.1})
+    assert train(machines=1).rates == pytest.approx(RATES)
     assert told() == []
+
+
+def test_a_job_that_has_counted_steps_resumes_in_that_way(train, told):
+    """Its checkpoint has trained on twice the samples of one machine's 12 steps."""
+    train(divide_accumulation=False)
+    watch = train(resume_at=8)
+    assert (watch.batches, watch.rates) == ([3] * 4, pytest.approx(RATES[8:]))
+    assert told() == [NO_SOONER + "the job's checkpoint was trained in that way"]
+
+
+@pytest.mark.parametrize("machines", [0, 3], ids=["without gradkv", "in a job"])
+def test_the_samples_stay_those_of_the_checkpoint_if_the_first_machine_has_a_smaller_batch(train, machines):
+    train(machines)
+    watch = train(resume_at=8, arguments={"per_device_train_batch_size": 1})
+    assert watch.batches == [1] * 8
+    assert watch.rates == pytest.approx([1 - (8 + step / 2) / 12 for step in range(8)], abs=0.51 / 12)
+
+
+def test_a_periodic_checkpoint_beyond_max_steps_is_refused_in_steps():
+    from kvstore.local_steps.sampling.ledger import Ledger
+    from kvstore.local_steps.sampling.plan import Planner, ThroughputReport
+
+    def planner(steps):
+        return Planner(None, steps, period=1).for_data_of_steps(size=100, throughput=4)
+
+    ledger = planner(20).at_start(Ledger.new(100, 0, 2), dict.fromkeys((0, 1), ThroughputReport(0, 4, 0, 3)))
+    planner(13).check_not_passed(ledger, step=6)
+    with pytest.raises(
+        ConfigError, match="trained for 12 steps, but this run asks for only 11: raise the number of steps"
+    ):
+        planner(11).check_not_passed(ledger, step=6)
