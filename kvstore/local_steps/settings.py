@@ -204,7 +204,7 @@ class Settings:
     divide_accumulation: bool | None = _setting(
         None,
         "[divides the gradient accumulation](scaling.md#dividing-the-accumulation). `None` means on with "
-        '`share_data` and `sync_every="auto"` or `auto_scale="diversity"`, in a job that ends by epochs',
+        '`share_data` and `sync_every="auto"` or `auto_scale="diversity"`. `False` gives each machine all `max_steps`',
         Interface.CALLBACKS | Interface.LAUNCH,
     )
     divide_batch: bool | None = _setting(
