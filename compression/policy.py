@@ -12,9 +12,11 @@ from types import MappingProxyType
 from typing import Any
 
 import numpy as np
+from msgspec import structs
 
 from kvstore.compression.buckets import check_pulls, is_encoded_whole
 from kvstore.compression.codec import Codec, Context, Params, chunk_length, parameter_error
+from kvstore.compression.codecs.balanced import BalancedParams, DecorrelatedParams
 from kvstore.compression.codecs.none import NoneParams
 from kvstore.compression.codecs.twobit import TwoBitParams, threshold_for
 from kvstore.compression.concatenated import BucketEncoder, sum_payloads
@@ -27,6 +29,7 @@ from kvstore.compression.registry import (
     Setting,
     codec_class,
     codec_fields,
+    feedback_enabled,
     make_codec,
     params_to_strings,
     parse_params,
@@ -185,6 +188,14 @@ class CompressionPolicy:
 
         # A small key keeps the momentum correction, since the servers' optimizer then has no momentum of its own.
         return RAW if not params.momentum else NoneParams(momentum=params.momentum, on_nonfinite=params.on_nonfinite)
+
+
+@cache
+def for_pseudo_gradients(params: Params) -> Params:
+    """Return the parameters with which a pseudo-gradient is pushed: `balanced` without error feedback decorrelates."""
+    if type(params) is BalancedParams and not feedback_enabled(make_codec(params)):
+        return DecorrelatedParams(**structs.asdict(params))
+    return params
 
 
 def warm_up(policy: CompressionPolicy | None, announce: bool = False) -> None:

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from kvstore.compression.batched.decorrelation import decorrelated
 from kvstore.compression.batched.slots import THRESHOLD_BYTES, rotation_key
 from kvstore.compression.codec import Context, Params
 from kvstore.compression.codecs.balanced import Balanced, columns_of
@@ -241,7 +242,15 @@ class BalancedCoder(Coder):
         """Scale the rows and columns of the chunks, and quantise the rows that are not all zeros with EDEN.
 
         Each slot has the row codes, the column codes if any, padding to a multiple of four bytes, and EDEN's payload.
+        Pseudo-gradients are decorrelated first. Their slots end with the factors, and only the host can decode them.
         """
+        if not self._codec.decorrelates:
+            return self._quantise(chunks, contexts)
+        chunks, endings = decorrelated(self._codec, chunks, contexts)
+        return [slot + ending for slot, ending in zip(self._quantise(chunks, contexts), endings, strict=True)]
+
+    def _quantise(self, chunks: Sequence[Tensor], contexts: Sequence[Context]) -> Fragments:
+        """Return the slots of `encode` for chunks that need no further decorrelation, without any factors."""
         # Scale the rows, and drop those that are all zeros.
         y, bases, codes = self._rows.divide(chunks)
         slots = self._rows.fragments(bases, codes)

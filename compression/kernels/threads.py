@@ -16,12 +16,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import Annotated, Any, TypeAlias, TypeVar
 
 from msgspec import Meta
+from threadpoolctl import ThreadpoolController
 
 from kvstore.errors import ConfigError, ParameterError
 from kvstore.validation import convert_value
@@ -121,6 +123,37 @@ def yielding(kernels: Any) -> Any:
     """
     turn = _TURN.get()
     return kernels if turn is None else _Yielding(kernels, turn)
+
+
+class _BlasLimit:
+    """A context in which BLAS uses one thread. The limit is the process's, so it lasts until the last thread leaves."""
+
+    def __init__(self) -> None:
+        """Start without a limit. The BLAS libraries are looked up on first use."""
+        self._lock = threading.Lock()
+        self._users = 0
+        self._limit = ExitStack()
+
+    @cached_property
+    def _pools(self) -> ThreadpoolController:
+        """The controller of the BLAS libraries that the process has loaded."""
+        return ThreadpoolController().select(user_api="blas")
+
+    def __enter__(self) -> None:
+        with self._lock:
+            if not self._users:
+                self._limit.enter_context(self._pools.limit(limits=1))
+            self._users += 1
+
+    def __exit__(self, *exception: object) -> None:
+        with self._lock:
+            self._users -= 1
+            if not self._users:
+                self._limit.close()
+
+
+one_blas_thread = _BlasLimit()
+"""The context for matrix products. More threads would compete with training, and their number could change the bits."""
 
 
 def thread_count() -> int:

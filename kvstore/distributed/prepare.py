@@ -16,7 +16,7 @@ from kvstore.compression.codecs.sparse import DgcParams
 from kvstore.compression.codecs.twobit import TwoBitParams
 from kvstore.compression.encoder import KeyEncoder, PreparedGradient
 from kvstore.compression.kernels.choose import encodes_on_device
-from kvstore.compression.policy import RAW, CompressionPolicy
+from kvstore.compression.policy import RAW, CompressionPolicy, for_pseudo_gradients
 from kvstore.compression.registry import make_codec
 from kvstore.distributed.gpu_encoding import GpuEncoding
 from kvstore.distributed.key import DistKey
@@ -189,13 +189,15 @@ def _classified(
 ) -> tuple[list[_Gradient], dict[DistKey, KeyPush]]:
     """Split dense values into the gradients to encode, and an `EmptyPush` for each `MachineSum` without workers.
 
-    The codec parameters are adjusted to the number of workers in a `MachineSum`.
+    The codec parameters are adjusted to pseudo-gradients, and to the number of workers in a `MachineSum`.
     """
     empty: dict[DistKey, KeyPush] = {}
     gradients: list[_Gradient] = []
     for key, arrays in dense.items():
         params = key.params(policy)
         value = arrays[0]
+        if isinstance(value, PseudoGradient | DevicePseudoGradient):
+            params = for_pseudo_gradients(params)
         if isinstance(value, DevicePseudoGradient):
             gradients.append(_Gradient(key, [value.array], params))
         elif not isinstance(value, MachineSum):

@@ -18,7 +18,7 @@ from kvstore.checkpoint.state import filled_encoder
 from kvstore.compression.codec import Context, Params
 from kvstore.compression.conversions import moved_to, on_host
 from kvstore.compression.encoder import EncodedChunk, KeyEncoder, PreparedGradient
-from kvstore.compression.policy import RAW, CompressionPolicy
+from kvstore.compression.policy import RAW, CompressionPolicy, for_pseudo_gradients
 from kvstore.compression.sent_share import SentShare
 from kvstore.errors import CheckpointError
 from kvstore.optimizer.spec import Optimizer
@@ -32,6 +32,7 @@ from kvstore.values.arrays import (
     steps_on,
     sum_in_order,
 )
+from kvstore.values.contribution import PseudoGradient
 from kvstore.values.counters import Counters
 from kvstore.values.cupy_batches import WriteBatch
 from kvstore.values.dtypes import NDArray, accumulator, is_float
@@ -132,6 +133,8 @@ class LocalKey:
         flats = [flattened(array, self.key, dtype, on_device) for array in arrays]
         if (params := self.params(policy)) is None:
             return flats, ()
+        if isinstance(arrays[0], PseudoGradient):
+            params = for_pseudo_gradients(params)
 
         push_number = self.counters.pushes + 1
         prepared = []

@@ -15,19 +15,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from functools import cache
 
 import numpy as np
-from threadpoolctl import ThreadpoolController
 
+from kvstore.compression.kernels.threads import one_blas_thread
+from kvstore.compression.matrices import blocks_in
 from kvstore.local_steps.outer.matrices import whole_rows
 from kvstore.optimizer.spec import Array
 
-BLOCK = 128
-"""The maximum number of rows in a block.
-
-Larger matrices are cut, since the work per element grows with the shorter side.
-"""
 NOISE_FLOOR = 1e-5
 """Directions with a smaller share of the squared norm all get the same gain, so that rounding errors stay small."""
 MAX_GAIN_FOR_TWO = 1.2
@@ -59,8 +54,7 @@ def scaled_merge(mean: Array, shape: tuple[int, ...], offset: int, workers: floa
     """
     if workers <= 1:
         return
-    # BLAS threads would compete with training, and their number could change the bits.
-    with _thread_pools().limit(limits=1, user_api="blas"):
+    with one_blas_thread:
         norm = math.sqrt(mean @ mean)
         if not 0 < norm < math.inf:
             return
@@ -97,12 +91,10 @@ def _largest_gain(workers: float) -> float:
 def take_roots(matrix: Array, degree: float) -> None:
     """Replace the singular values of `matrix` with their `degree`-th roots in place, and keep its Frobenius norm.
 
-    The norm must be at most 1. The shorter side is cut into blocks of up to `BLOCK`, which are transformed separately
-    and rescaled together.
+    The norm must be at most 1. The shorter side is cut into blocks (`blocks_in`), which are transformed separately and
+    rescaled together.
     """
-    if matrix.shape[0] > matrix.shape[1]:
-        matrix = matrix.T
-    blocks = np.array_split(matrix, math.ceil(len(matrix) / BLOCK))
+    blocks = blocks_in(matrix)
 
     # Find each block's transform from the eigenvalues of its Gram matrix, and sum the squared norms before and after.
     transforms = []
@@ -126,9 +118,3 @@ def take_roots(matrix: Array, degree: float) -> None:
         return
     for block, transform in zip(blocks, transforms, strict=True):
         np.matmul(transform * math.sqrt(norm2_before / norm2_after), block.copy(order="K"), out=block)
-
-
-@cache
-def _thread_pools() -> ThreadpoolController:
-    """Return the process's cached controller of the BLAS thread pools."""
-    return ThreadpoolController()

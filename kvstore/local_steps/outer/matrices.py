@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from kvstore.compression.codecs.balanced import columns_of
+from kvstore.compression.codecs.balanced import columns_of, is_matrix
+from kvstore.compression.matrices import matrix_in
 from kvstore.optimizer.spec import Array
 
 
@@ -12,14 +13,7 @@ def whole_rows(chunk: Array, shape: tuple[int, ...], offset: int) -> Array | Non
     The key has this `shape`, and the chunk begins at its element `offset`. The result is None if the key is a vector,
     or if the view would have fewer than two rows or columns.
     """
-    if sum(size > 1 for size in shape) < 2:
+    if not is_matrix(shape):
         return None
-
-    # Skip the rest of a row that began in the previous chunk.
-    columns = columns_of(shape)
-    first_row_start = -offset % columns
-    chunk = chunk[first_row_start:]
-    rows = chunk.size // columns
-    if rows < 2 or columns < 2:
-        return None
-    return chunk[: rows * columns].reshape(rows, columns)
+    matrix = matrix_in(chunk, columns_of(shape), offset)
+    return matrix if min(matrix.shape) >= 2 else None

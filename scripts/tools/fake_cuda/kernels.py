@@ -35,8 +35,23 @@ WITHOUT_KERNELS = frozenset(
     ]
 )
 """Their host code does all the work."""
-CUBLAS = frozenset(["mm", "addmm", "_addmm_activation", "bmm", "baddbmm", "addbmm", "mv", "addmv", "dot", "vdot"])
-"""That library has its own copy of the runtime, so their host code cannot run."""
+CUBLAS = frozenset(
+    [
+        "mm",
+        "addmm",
+        "_addmm_activation",
+        "bmm",
+        "baddbmm",
+        "addbmm",
+        "mv",
+        "addmv",
+        "dot",
+        "vdot",
+        "linalg_cholesky_ex",
+        "linalg_inv_ex",
+    ]
+)
+"""That library, like cuSOLVER, has its own copy of the runtime, so their host code cannot run."""
 READ_RESULTS = frozenset(
     [
         "nonzero",

@@ -8,8 +8,11 @@ torch = pytest.importorskip("torch")
 
 from kvstore.compression.batched import pushes  # noqa: E402
 from kvstore.compression.batched.pushes import TensorGradient, prepare_on_device  # noqa: E402
+from kvstore.compression.codec import CHUNK_ELEMENTS  # noqa: E402
 from kvstore.compression.kernels.torch.tensors import has_float64  # noqa: E402
+from kvstore.compression.policy import for_pseudo_gradients  # noqa: E402
 from kvstore.compression.registry import parse_params  # noqa: E402
+from tests.compression.batched import buckets  # noqa: E402
 from tests.compression.batched.buckets import SETTINGS, Sender, bits, gradients, tensor  # noqa: E402
 
 pytestmark = pytest.mark.slow
@@ -59,6 +62,30 @@ def test_chunks_states_and_statistics_are_the_hosts(name, dtype, exact, rng, mon
             assert one.residual is None or not one.n or abs(one.residual).max() <= one.bound
             if round == 2:  # as when a checkpoint is loaded
                 one.load_state(one.state())
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.float16, ml_dtypes.bfloat16])
+def test_decorrelated_chunks_are_the_hosts(dtype, exact, rng):
+    low_rank = [rng.standard_normal((rows, 3)) @ rng.standard_normal((3, 8192 // rows)) for rows in (16, 16, 512)]
+    arrays = gradients(rng, dtype) + [array.astype(dtype) for array in low_rank]
+    ours, theirs = Sender("auto", arrays), Sender("auto", arrays)
+    ours.params = theirs.params = for_pseudo_gradients(ours.params)
+    chunks, on_device = push(ours, arrays, exact)
+    assert on_device == {e.key for e in ours.encoders if e.n}
+    assert described(chunks) == described(theirs.encode(arrays))
+
+
+def test_chunks_of_several_blocks_are_decorrelated_as_on_the_host(exact, rng, monkeypatch):
+    monkeypatch.setattr(buckets, "CHUNK", CHUNK_ELEMENTS)
+    arrays = [rng.standard_normal(shape, np.float32) for shape in [(259, 300), (700, 400), (300, 259)]]
+    ours, theirs = Sender("auto", arrays), Sender("auto", arrays)
+    ours.params = theirs.params = for_pseudo_gradients(ours.params)
+    chunks, on_device = push(ours, arrays, exact)
+    assert len(on_device) == 3
+    assert described(chunks) == described(theirs.encode(arrays))
+
+    arrays[0][5, 5] = np.nan
+    assert not prepare(ours, arrays, exact, round=2)
 
 
 def test_preparing_changes_nothing_and_non_finite_values_are_left_to_the_host(exact, rng):

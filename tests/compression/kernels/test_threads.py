@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from threadpoolctl import ThreadpoolController
 
 from kvstore.compression.kernels import threads
 from kvstore.compression.kernels.threads import HostLoad, in_parallel, thread_count, threads_for, yielding
@@ -112,3 +113,18 @@ def test_a_system_without_proc_uses_its_load_average(monkeypatch, tmp_path):
     monkeypatch.setattr(threads, "_LOAD_FILE", tmp_path / "absent")
     monkeypatch.setattr(os, "getloadavg", lambda: (2.5, 9.0, 9.0))
     assert threads._runnable() == 2.5
+
+
+def test_blas_has_one_thread_until_the_last_user_leaves():
+    pools = ThreadpoolController().select(user_api="blas")
+    if not pools.lib_controllers:
+        pytest.skip("the threads of this BLAS cannot be set")
+
+    limit = threads._BlasLimit()
+    with pools.limit(limits=2):
+        before = pools.info()
+        with limit:
+            with limit:
+                pass
+            assert {pool["num_threads"] for pool in pools.info()} == {1}
+        assert pools.info() == before

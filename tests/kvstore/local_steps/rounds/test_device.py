@@ -114,7 +114,7 @@ def test_rounds_give_the_bits_of_the_host(dtype, settings):
 @pytest.mark.parametrize("settings", [{}, {"delay": 2}], ids=str)
 def test_a_round_copies_only_encoded_bytes(settings):
     to_host, to_device = models_copied_in_a_round(**settings)
-    assert to_host < 0.08
+    assert to_host < 0.10  # two bits, and factors of nearly the largest share
     assert to_device < 0.14  # two bits, and the rotations' signs: a bit to encode, and one to decode
 
 
