@@ -510,6 +510,16 @@ class Codec(ABC):
         count = payload.meta.get("count")
         return min(max(count, 0), ctx.n) / ctx.n if isinstance(count, int) else 1.0
 
+    def relative_error(self, payload: Payload) -> float:
+        """Return the expected squared error of an unbiased payload, divided by its input's squared norm.
+
+        The scaled merge of local steps lengthens its step to make up for that noise. The default is 0, for unknown.
+
+        Args:
+            payload: A payload that `open` has accepted.
+        """
+        return 0.0
+
     def check(self, payload: Payload, ctx: Context) -> None:
         """Validate a payload by opening it.
 

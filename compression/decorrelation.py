@@ -8,7 +8,8 @@ proportional to the signal in it.
 L is the Cholesky factor of the lines' correlation matrix, rounded to one byte per entry, times each line's root mean
 square. Y is computed from the rounded L, so the rounding adds no bias. If the whole triangle would cost too many bytes,
 only its first columns are sent, and the others are those of the identity. The later lines are then decorrelated from
-the first ones, but not from each other.
+the first ones, but not from each other. L and Y have the lines in `line_order`, so that the first are spread over the
+block: neighbours, such as the rows of one attention head, say little about the others.
 
 Bytes of a factor: for each line, the logarithm of its scale as a little-endian int16; then, row by row, the int8
 entries of the sent columns on and below the diagonal. Every bit pattern is valid.
@@ -44,6 +45,8 @@ _STEPS_PER_OCTAVE = 128
 """The number of scale codes for each power of two."""
 _LEAST_MEAN_SQUARE = 2.0**-512
 """The mean square that an all-zero line is given. Its scale has the lowest code, and is zero in float32."""
+_GOLDEN_STEP = 40503
+"""2**16 divided by the golden ratio, whose multiples fill a range most evenly."""
 _SCALE_CODE = np.dtype("<i2")
 
 
@@ -65,20 +68,29 @@ def affordable_columns(lines: int, budget: float) -> int:
     return bisect_right(range(1, min(lines, MAX_LINES) + 1), budget, key=partial(factor_bytes, lines))
 
 
-def factorize(library: ModuleType, blocks: Array, identity: Array, sent: int) -> tuple[Array, Array, Array]:
+@lru_cache(maxsize=MAX_LINES)
+def line_order(lines: int) -> Array:
+    """Return the indices of a block's lines in an order of which every prefix is spread evenly. Do not modify it."""
+    return np.argsort(np.arange(lines) * _GOLDEN_STEP % 2**16)
+
+
+def factorize(
+    library: ModuleType, blocks: Array, identity: Array, order: Array, sent: int
+) -> tuple[Array, Array, Array]:
     """Compute the factors of one block, or of a stack of blocks, and their inverses.
 
     Args:
         library: `numpy` or `torch`, whichever the arrays belong to.
         blocks: Finite float64 numbers, with lines as rows. They are not modified.
         identity: The float64 identity matrix with a row for each line.
+        order: The `line_order`.
         sent: The number of each factor's columns that are sent.
 
     Returns:
         The codes of the lines' scales, the square matrices of the factors' codes, and the inverses of the factors
-        that these codes stand for. All are float64.
+        that these codes stand for, which apply to `blocks` as they are. All are float64.
     """
-    gram = blocks @ blocks.swapaxes(-1, -2) / blocks.shape[-1]
+    gram = (blocks @ blocks.swapaxes(-1, -2))[..., order, :][..., order] / blocks.shape[-1]
     mean_squares = gram.diagonal(0, -2, -1).clip(_LEAST_MEAN_SQUARE, None)
     scale_codes = (library.log2(mean_squares) * (_STEPS_PER_OCTAVE / 2)).round()
     scales = library.exp2(scale_codes / _STEPS_PER_OCTAVE)[..., None, :]
@@ -87,7 +99,8 @@ def factorize(library: ModuleType, blocks: Array, identity: Array, sent: int) ->
     correlations = gram / scales / scales.swapaxes(-1, -2)
     codes = (library.linalg.cholesky(correlations + RIDGE * identity) * _ONE).round()
     codes[..., sent:] = _ONE * identity[:, sent:]
-    return scale_codes, codes, library.linalg.inv(codes + _DIAGONAL_OFFSET * identity) * (_ONE / scales)
+    inverses = library.linalg.inv(codes + _DIAGONAL_OFFSET * identity) * (_ONE / scales)
+    return scale_codes, codes, inverses[..., order.argsort()]
 
 
 def decorrelate(matrix: Array, sent: int) -> list[Array]:
@@ -97,7 +110,7 @@ def decorrelate(matrix: Array, sent: int) -> list[Array]:
         for block in blocks_in(matrix):
             lines = len(block)
             values = block.astype(np.float64)
-            scale_codes, codes, inverse = factorize(np, values, np.eye(lines), sent)
+            scale_codes, codes, inverse = factorize(np, values, np.eye(lines), line_order(lines), sent)
 
             # `empty_like` keeps the layout of a transposed block, so that no copy has to transpose.
             block[...] = np.matmul(inverse, values, out=np.empty_like(values))
@@ -120,7 +133,7 @@ def correlate(matrix: Array, factors: Array, sent: int) -> None:
             codes[_sent_entries(lines, sent)] = factors[scales_end:end].view(np.int8)
             codes += _DIAGONAL_OFFSET * np.eye(lines)
             factor = (codes * (scales[:, None] / _ONE)).astype(np.float32)
-            np.matmul(factor, block.copy(order="K"), out=block)
+            np.matmul(factor[line_order(lines).argsort()], block.copy(order="K"), out=block)
             factors = factors[end:]
 
     # Only a corrupt payload, or elements beyond the codec's `largest`, can overflow.

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from kvstore.compression.codec import Context
 from kvstore.compression.codecs.balanced import Balanced, columns_of
-from kvstore.compression.decorrelation import factorize
+from kvstore.compression.decorrelation import factorize, line_order
 from kvstore.compression.kernels.torch.tensors import Fragments, upload
 from kvstore.compression.matrices import blocks_in, matrix_in
 from kvstore.torch_internals import for_each
@@ -53,7 +53,7 @@ def _decorrelate(blocks: list[Tensor], sent: int) -> Tensor:
     stack = torch.stack(blocks).double()
     lines = stack.shape[1]
     identity = torch.eye(lines, dtype=stack.dtype, device=stack.device)
-    scale_codes, codes, inverses = factorize(torch, stack, identity, sent)
+    scale_codes, codes, inverses = factorize(torch, stack, identity, upload(line_order(lines), stack.device), sent)
     for_each("copy_", blocks, list((inverses @ stack).float()))
 
     rows, columns = torch.tril_indices(lines, min(sent, lines), device=stack.device)

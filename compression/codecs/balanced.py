@@ -41,6 +41,8 @@ FLAT_COLUMNS = 256
 """The row length into which longer vectors are cut."""
 FACTOR_SHARE = 0.45
 """The most that factors may add to a payload. Pulls have none, so a round's traffic grows by less than a quarter."""
+_RELATIVE_ERRORS = {1: 0.571, 2: 0.133, 3: 0.036, 4: 0.010}
+"""By bits, the squared error of unbiased EDEN, divided by the input's squared norm."""
 _SHORT_ROW = 64
 """The minimum number of elements for which a key's trailing dimensions count as a row of their own."""
 _MAX_COLUMNS = 2**61
@@ -182,6 +184,10 @@ class Balanced(Eden):
         """Return the entries that a payload's meta adds to EDEN's: `columns`, `whole`, and possibly `factors`."""
         meta = {"columns": columns, "whole": int(self.whole_levels)}
         return meta | {"factors": 1} if self.decorrelates else meta
+
+    def relative_error(self, payload: Payload) -> float:
+        """Return EDEN's relative squared error for the payload's bits."""
+        return _RELATIVE_ERRORS[int(payload.meta["bits"])]
 
     def open(self, payload: Payload, ctx: Context) -> Opened:
         """Validate a payload, and split it into the factors, the row codes, the column codes and EDEN's parts.

@@ -38,9 +38,11 @@ class ChunkPushes(NamedTuple):
         workers: The number of workers that have pushed.
         norms: The norms of the pushes before compression. Only pseudo-gradients have them.
         work: The `Work` of each pseudo-gradient. It is sent only under `balance` or `auto_scale`.
+        codec_error: The relative squared error that their codec has added to the pseudo-gradients, or 0 if unknown.
     """
 
     span: slice
     workers: int
     norms: list[float]
     work: list[Work]
+    codec_error: float = 0.0

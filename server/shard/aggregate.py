@@ -129,6 +129,7 @@ class Aggregate(Attendance):
             None after a round without increments, which means that the codec was changed.
         norms: By rank, the norm of the pseudo-gradient in this chunk, before compression.
         work: By rank, the local steps that the pseudo-gradient contains.
+        codec_error: The largest `Codec.relative_error` of the pseudo-gradients.
         terms: By rank, the `UpdateTerms` that came with the push.
         total: The result of the complete round: its sum, or the error that aborts it.
         kept: The round's payloads, if workers want lossless pulls.
@@ -145,6 +146,7 @@ class Aggregate(Attendance):
         self.recipe: ReplayRecipe | None = None
         self.norms: dict[int, float] = {}
         self.work: dict[int, Work] = {}
+        self.codec_error = 0.0
         self.terms: dict[int, UpdateTerms] = {}
 
         # `_span` is this chunk's slice of `whole_key`.

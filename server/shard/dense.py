@@ -43,7 +43,7 @@ class DenseChunk(StoredChunk):
     ) -> None:
         """Add one worker's push to the open round of each chunk that it covers, and count it in the key's statistics.
 
-        The push's norms and local steps are recorded in the rounds too. No round is completed here.
+        The push's norms, local steps and codec error are recorded in the rounds too. No round is completed here.
 
         `rounds` maps those chunks to their open rounds. It has only this chunk, unless the push encodes the whole key.
         An entry with `workers=0` is recorded as an empty push.
@@ -83,6 +83,7 @@ class DenseChunk(StoredChunk):
             open_round.missing_gradients -= entry.workers - 1
         for open_round, norm in zip(rounds.values(), entry.norms, strict=False):  # A plain gradient has no norms.
             open_round.norms[rank] = norm
+            open_round.codec_error = max(open_round.codec_error, push.codec.relative_error(push.payload))
             if entry.work is not None:
                 open_round.work[rank] = entry.work
 
@@ -275,8 +276,12 @@ def _offer_update(
 
 
 def _pushes_to(chunk: StoredChunk, owner: int) -> ChunkPushes:
-    """Summarize the pushes of a chunk's next round for the optimizer: their number, norms and local steps."""
+    """Summarize the pushes of a chunk's next round for the optimizer: their number, norms, steps and noise."""
     next_round = chunk.open[owner, chunk.done[owner] + 1]
     return ChunkPushes(
-        chunk.span, next_round.gradients, list(next_round.norms.values()), list(next_round.work.values())
+        chunk.span,
+        next_round.gradients,
+        list(next_round.norms.values()),
+        list(next_round.work.values()),
+        next_round.codec_error,
     )

@@ -60,17 +60,39 @@ def test_the_outer_step_is_much_closer_to_that_of_exact_pushes(shape, rng):
     assert 1 - decorrelated < (1 - plain) / (2 if min(shape) == 4 else 5)
 
 
-def test_a_job_decorrelates_its_pushes(make_job, rng):
-    change = steep(rng, (16, 576))
+def test_a_jobs_step_has_the_direction_and_the_length_of_an_uncompressed_one(make_job, rng):
+    """The workers agree in one strong direction, and disagree in the weak ones, as in fine-tuning."""
+    common = np.outer(rng.standard_normal(64), rng.standard_normal(576))
+    changes = (common + 0.3 * rng.standard_normal((4, 64, 576))).astype(np.float32)
 
-    def step(store):
-        weights = {"w": np.zeros_like(change)}
-        local = kvstore.LocalSteps(store, weights, sync_every=1, delay=0, compression_params="auto,pull=bf16")
-        weights["w"] -= change
-        return -local.finish(local.step(weights))["w"]
+    def step(compression_params):
+        def train(store):
+            weights = {"w": np.zeros_like(changes[0])}
+            local = kvstore.LocalSteps(store, weights, sync_every=1, delay=0, compression_params=compression_params)
+            weights["w"] += changes[store.rank]
+            return local.finish(local.step(weights))["w"]
 
-    for found in make_job(4, 1).parallel(step):
-        assert cosine(found, outer_step([change] * 4)) > 0.975
+        return make_job(4, 1).parallel(train)[0]
+
+    exact, found = step(None), step("auto,pull=bf16")
+    assert cosine(found, exact) > 0.93
+    assert np.vdot(found, exact) / np.vdot(exact, exact) == pytest.approx(1, abs=0.03)
+
+
+@pytest.mark.parametrize("bits", [1, 2, 3, 4])
+def test_the_declared_error_is_the_measured_one(bits, rng):
+    params = for_pseudo_gradients(parse_params({"type": "auto", "bits": bits}))
+    x = rng.standard_normal((64, 1024), np.float32)
+    declared = make_codec(params).relative_error(Payload(b"", {"bits": bits}))
+    assert squared_error(sent(x, params)[0], x) == pytest.approx(declared, rel=0.1)
+
+
+def test_a_partial_factor_covers_every_group_of_neighbouring_rows(rng):
+    """Each of 8 heads has 16 rows that share one direction. Only 32 columns of the factor are sent."""
+    heads = rng.standard_normal((8, 16, 1)) * rng.standard_normal((8, 1, 256))
+    x = (heads.reshape(128, 256) + 0.03 * rng.standard_normal((128, 256))).astype(np.float32)
+    pushes = [sent(x, DECORRELATED, round)[0] for round in range(1, 5)]
+    assert cosine(outer_step(pushes), outer_step([x] * 4)) > 0.9
 
 
 @pytest.mark.parametrize("setting", ["eden", "2bit", "auto,scaled=true"])

@@ -7,7 +7,9 @@ all other directions. So the merge
 1. takes the N-th root of the mean's singular values, and
 2. scales the result to go as far along the mean as the average worker went, but to at most sqrt(N) times its norm.
 
-For one worker, both change nothing. The unit is the chunk, so a server needs no other server's data.
+A matrix's step is then lengthened by the share that a codec's noise has taken, which is 6 % at two bits.
+
+For one worker, nothing changes. The unit is the chunk, so a server needs no other server's data.
 A straggler counts in N, and in the mean, by its share of the fastest worker's steps.
 """
 
@@ -38,7 +40,9 @@ A GPU and a CPU sum a norm in different orders, and the rounding keeps that from
 
 
 @np.errstate(all="ignore")
-def scaled_merge(mean: Array, shape: tuple[int, ...], offset: int, workers: float, norms: Collection[float]) -> None:
+def scaled_merge(
+    mean: Array, shape: tuple[int, ...], offset: int, workers: float, norms: Collection[float], codec_error: float = 0.0
+) -> None:
     """Turn one chunk of the mean pseudo-gradient into the outer step in place, by flattening and lengthening it.
 
     The whole rows of a matrix get the `workers`-th root of their singular values. The chunk is then scaled up to the
@@ -51,6 +55,7 @@ def scaled_merge(mean: Array, shape: tuple[int, ...], offset: int, workers: floa
         offset: The index of the chunk's first element in the key.
         workers: The number of workers, in which stragglers count as fractions.
         norms: The norms of the workers' pushes to this chunk. Empty if they are unknown.
+        codec_error: The relative squared error of each push. A matrix's step is lengthened to make up for it.
     """
     if workers <= 1:
         return
@@ -75,7 +80,10 @@ def scaled_merge(mean: Array, shape: tuple[int, ...], offset: int, workers: floa
     if matrix is None:
         mean *= min(ratio, max_gain)
     else:
-        np.multiply(direction, norm * min(ratio / cosine, max_gain), out=mean)
+        # Workers disagree in the weak directions, so averaging shrinks the signal there as much as a codec's noise.
+        # That noise takes a share of the flattened direction's norm, which the signal gets back here.
+        gain = min(ratio / cosine, max_gain) * math.sqrt(1 + codec_error)
+        np.multiply(direction, norm * gain, out=mean)
 
 
 def _largest_gain(workers: float) -> float:

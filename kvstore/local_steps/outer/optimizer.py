@@ -100,7 +100,7 @@ class Diloco(MomentumRule[DilocoParams]):
                 # A straggler's few steps must not dilute the steps of the other workers.
                 if machines != pushes.workers:
                     mean *= pushes.workers / machines
-                scaled_merge(mean, shape, pushes.span.start, machines, pushes.norms)
+                scaled_merge(mean, shape, pushes.span.start, machines, pushes.norms, pushes.codec_error)
 
         return super().update(key=key, shape=shape, offset=offset, value=value, grad=grad, state=state, step=step)
 
