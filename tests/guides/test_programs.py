@@ -75,7 +75,7 @@ EXPECTED = {
     "how_to/ddp_hook-1": Expected(2, (100, 100, 3200), max_loss=0.002),
     "how_to/fsdp2-1": Expected(4, (100, 100, 3200), max_loss=0.002, models=2),  # the two shards of one model
     "how_to/huggingface-1": Expected(2, (45, 45, 360), max_loss=0.122),
-    "how_to/huggingface-2": Expected(2, (45, 45, 180), max_loss=0.398),  # one machine's loss in these steps
+    "how_to/huggingface-2": Expected(2, (45, 45, 180), max_loss=0.306),
     "how_to/internet-1": Expected(1, (57, 57, 456), max_loss=8.8, before=BOOK_AND_MODEL, after=SAVED_MODEL),
     "how_to/lightning-1": Expected(
         2, (25, 25, 800), max_loss=0.103, before="# torchrun --nproc-per-node 2 train.py" + BEFORE_FIT, after=AFTER_FIT

@@ -105,13 +105,13 @@ class Planner:
         """Return a planner that ends by epochs, after the data that one machine would train on in `steps`.
 
         The dataset has `size` samples, and the machine has this `throughput`. `steps` becomes `steps_alone`.
+
+        Every step counts as a full one, as the job's steps are. If an epoch's last step counted as a short one, even a
+        job of that one machine would end before `steps`.
         """
         assert self.steps is not None
-        epochs, extra_steps = divmod(self.steps, self._steps_for(size, throughput))
-
-        # Subtract half a sample, so that no rounding error adds a step.
-        partial_epoch = extra_steps and (extra_steps * throughput / self.period - 0.5) / size
-        return Planner(epochs + partial_epoch, None, self.period, steps_alone=self.steps)
+        samples = max(self.steps * throughput // self.period, 1)
+        return Planner(_epochs_of(samples, size), None, self.period, steps_alone=self.steps)
 
     def with_target_of(self, plan: ProgressPlan | None, size: int) -> Planner:
         """Return a planner that ends after the samples of `plan`, if that was made for the same `steps_alone`.
@@ -121,10 +121,7 @@ class Planner:
         """
         if plan is None or plan.initial_steps != self.steps_alone:
             return self
-
-        # Subtract half a sample, so that no rounding error adds one.
-        epochs, extra_samples = divmod(plan.end_samples, size)
-        return replace(self, epochs=epochs + (extra_samples and (extra_samples - 0.5) / size))
+        return replace(self, epochs=_epochs_of(plan.end_samples, size))
 
     def with_steps_alone(self, size: int, throughput: int) -> Planner:
         """Return a copy whose `steps_alone` is the steps that one machine of this throughput needs for `epochs`.
@@ -391,6 +388,13 @@ def remaining(ledger: Ledger, epochs: float) -> int:
     """
     missing = sum(map(ledger.missing, ledger.shards, ledger.cursors))
     return max(missing, math.ceil(epochs * ledger.size) - sum(ledger.cursors))
+
+
+def _epochs_of(samples: int, size: int) -> float:
+    """Return the epochs of `size` samples that amount to `samples` when their product is rounded up."""
+    # Subtract half a sample from a partial epoch, so that no rounding error adds a sample.
+    epochs, extra_samples = divmod(samples, size)
+    return epochs + (extra_samples and (extra_samples - 0.5) / size)
 
 
 def _deal_last_samples(

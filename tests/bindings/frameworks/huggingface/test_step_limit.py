@@ -93,6 +93,12 @@ def test_machines_that_divide_the_step_take_the_scripts_steps_on_its_schedule(tr
     assert [text.partition(".")[0] for text in told()] == [SHARED]
 
 
+@pytest.mark.parametrize("machines", [1, 3])
+def test_epochs_that_end_with_a_short_step_do_not_shorten_the_run(train, machines):
+    watch = train(machines, arguments={"per_device_train_batch_size": 100})  # an epoch has 3.2 steps
+    assert (watch.rates, watch.last_steps) == (pytest.approx(RATES), [12])
+
+
 @pytest.mark.parametrize(
     "settings",
     [{"arguments": {"optim": "sgd"}}, {"auto_scale": False, "kind": OwnSchedule}, {"outer_lr": 0.5}],
