@@ -22,8 +22,9 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
+from collections.abc import Callable
 from functools import lru_cache, partial
-from types import ModuleType
+from typing import NamedTuple
 
 import numpy as np
 
@@ -48,6 +49,17 @@ _LEAST_MEAN_SQUARE = 2.0**-512
 _GOLDEN_STEP = 40503
 """2**16 divided by the golden ratio, whose multiples fill a range most evenly."""
 _SCALE_CODE = np.dtype("<i2")
+
+
+class Operators(NamedTuple):
+    """The functions of an array library that `factorize` needs. They take stacks of matrices too."""
+
+    log2: Callable[[Array], Array]
+    cholesky: Callable[[Array], Array]
+    inverse: Callable[[Array], Array]
+
+
+_NUMPY = Operators(np.log2, np.linalg.cholesky, np.linalg.inv)
 
 
 @lru_cache(maxsize=1024)
@@ -75,12 +87,12 @@ def line_order(lines: int) -> Array:
 
 
 def factorize(
-    library: ModuleType, blocks: Array, identity: Array, order: Array, sent: int
+    operators: Operators, blocks: Array, identity: Array, order: Array, sent: int
 ) -> tuple[Array, Array, Array]:
     """Compute the factors of one block, or of a stack of blocks, and their inverses.
 
     Args:
-        library: `numpy` or `torch`, whichever the arrays belong to.
+        operators: Those of NumPy or PyTorch, whichever the arrays belong to.
         blocks: Finite float64 numbers, with lines as rows. They are not modified.
         identity: The float64 identity matrix with a row for each line.
         order: The `line_order`.
@@ -92,14 +104,14 @@ def factorize(
     """
     gram = (blocks @ blocks.swapaxes(-1, -2))[..., order, :][..., order] / blocks.shape[-1]
     mean_squares = gram.diagonal(0, -2, -1).clip(_LEAST_MEAN_SQUARE, None)
-    scale_codes = (library.log2(mean_squares) * (_STEPS_PER_OCTAVE / 2)).round()
-    scales = library.exp2(scale_codes / _STEPS_PER_OCTAVE)[..., None, :]
+    scale_codes = (operators.log2(mean_squares) * (_STEPS_PER_OCTAVE / 2)).round()
+    scales = 2 ** (scale_codes[..., None, :] / _STEPS_PER_OCTAVE)
 
     # The codes fit into int8: the ridge and the scales' rounding raise an entry above 1 by less than half a code.
     correlations = gram / scales / scales.swapaxes(-1, -2)
-    codes = (library.linalg.cholesky(correlations + RIDGE * identity) * _ONE).round()
+    codes = (operators.cholesky(correlations + RIDGE * identity) * _ONE).round()
     codes[..., sent:] = _ONE * identity[:, sent:]
-    inverses = library.linalg.inv(codes + _DIAGONAL_OFFSET * identity) * (_ONE / scales)
+    inverses = operators.inverse(codes + _DIAGONAL_OFFSET * identity) * (_ONE / scales)
     return scale_codes, codes, inverses[..., order.argsort()]
 
 
@@ -110,7 +122,7 @@ def decorrelate(matrix: Array, sent: int) -> list[Array]:
         for block in blocks_in(matrix):
             lines = len(block)
             values = block.astype(np.float64)
-            scale_codes, codes, inverse = factorize(np, values, np.eye(lines), line_order(lines), sent)
+            scale_codes, codes, inverse = factorize(_NUMPY, values, np.eye(lines), line_order(lines), sent)
 
             # `empty_like` keeps the layout of a transposed block, so that no copy has to transpose.
             block[...] = np.matmul(inverse, values, out=np.empty_like(values))

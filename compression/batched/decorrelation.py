@@ -10,10 +10,13 @@ from torch import Tensor
 
 from kvstore.compression.codec import Context
 from kvstore.compression.codecs.balanced import Balanced, columns_of
-from kvstore.compression.decorrelation import factorize, line_order
+from kvstore.compression.decorrelation import Operators, factorize, line_order
 from kvstore.compression.kernels.torch.tensors import Fragments, upload
 from kvstore.compression.matrices import blocks_in, matrix_in
 from kvstore.torch_internals import for_each
+
+_TORCH = Operators(torch.log2, lambda x: torch.linalg.cholesky_ex(x).L, lambda x: torch.linalg.inv_ex(x).inverse)
+"""PyTorch's operators, in the variants that neither wait for the device nor raise."""
 
 
 def decorrelated(
@@ -21,10 +24,10 @@ def decorrelated(
 ) -> tuple[Sequence[Tensor], Fragments]:
     """Return decorrelated copies of float32 chunks, and the fragments with which each chunk's payload ends.
 
-    This waits for the device, to count the non-zero rows and in each factorization. The device needs float64.
+    This waits for the device once, to count the non-zero rows. The device needs float64. NaN or infinity make the
+    result meaningless.
     """
-    # A factorization would raise at NaN or infinity. The caller finds them in the input, and discards the result.
-    copies = torch.cat(list(chunks)).nan_to_num_(0, 0, 0).split([ctx.n for ctx in contexts])
+    copies = torch.cat(list(chunks)).split([ctx.n for ctx in contexts])
     matrices = [matrix_in(copy, columns_of(ctx.shape), ctx.offset) for copy, ctx in zip(copies, contexts, strict=True)]
     live_rows = torch.stack([matrix.any(1).sum() for matrix in matrices]).tolist()
     sent_columns = [codec.factor_columns(ctx, live) for ctx, live in zip(contexts, live_rows, strict=True)]
@@ -53,7 +56,7 @@ def _decorrelate(blocks: list[Tensor], sent: int) -> Tensor:
     stack = torch.stack(blocks).double()
     lines = stack.shape[1]
     identity = torch.eye(lines, dtype=stack.dtype, device=stack.device)
-    scale_codes, codes, inverses = factorize(torch, stack, identity, upload(line_order(lines), stack.device), sent)
+    scale_codes, codes, inverses = factorize(_TORCH, stack, identity, upload(line_order(lines), stack.device), sent)
     for_each("copy_", blocks, list((inverses @ stack).float()))
 
     rows, columns = torch.tril_indices(lines, min(sent, lines), device=stack.device)
