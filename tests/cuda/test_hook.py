@@ -47,7 +47,8 @@ def test_two_stages_add_one_encoding_and_one_wait(preloaded):
 
 def test_a_round_of_local_steps_copies_only_encoded_bytes(preloaded):
     counts = device_counts(preloaded, "--only local --gpus 2")
-    assert counts["launches"] <= 260
-    assert 0 < counts["waits"] <= 6 + 2  # two comparisons of the global weights with the host's
-    assert counts["bytes_to_host"] < counts["model_bytes"] / 12
+    assert counts["launches"] <= 260 + 520  # decorrelation takes about 40 for each shape of block
+    # Two waits compare the global weights with the host's, and one counts the non-zero rows for decorrelation.
+    assert 0 < counts["waits"] <= 6 + 2 + 1
+    assert counts["bytes_to_host"] < 1.24 * counts["model_bytes"] / 12  # the factors add 24 % for these shapes
     assert counts["bytes_to_device"] < counts["model_bytes"] / 7
