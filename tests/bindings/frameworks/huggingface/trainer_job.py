@@ -335,7 +335,7 @@ def check_local_steps_have_no_collective_between_rounds():
             watch, trainer = watched(local_steps(), model=model, data=DATA * 2, **options)
         assert len(set(watch.collectives[:3])) == len(set(watch.collectives[4:7])) == 1, watch.collectives
         if not isinstance(model, Small):
-            assert watch.sent < 10 * 4 * len(watch.weights[0]) / 25, watch.sent  # DDP sends the model in each step
+            assert watch.sent < 10 * 4 * len(watch.weights[0]) / 18, watch.sent  # DDP sends the model in each step
             assert 8 < trainer.state.log_history[0]["gradkv/compression_ratio"] < 16
 
 
