@@ -55,19 +55,32 @@ def fastest(measured: Iterable[Throughput | None]) -> Throughput | None:
     return max(filter(None, measured), key=lambda throughput: throughput.rate, default=None)
 
 
-def describe_throughput(measured: Sequence[Throughput], first_step: int | None) -> list[str]:
-    """Return clauses on the job's speed-up over one machine, and on why more machines would not help, if so.
+class Speedup(NamedTuple):
+    """A job's throughput as a multiple of its fastest machine's.
+
+    Attributes:
+        low, high: The bounds of that multiple.
+        is_divided: Whether the fastest machines took only divided steps, so that even `low` may be too high.
+        witness: The measurement of the worker whose clock timed the job.
+    """
+
+    low: float
+    high: float
+    is_divided: bool
+    witness: Throughput
+
+
+def speedup_of(measured: Sequence[Throughput]) -> Speedup | None:
+    """Return the job's speed-up over its fastest machine alone, or None if no worker has finished or has a rate.
 
     The speed-up is the time that the job's samples would take in the script's whole steps, plus pauses, divided by the
     job's time. If no machine has taken such steps, only its bounds are known. The machines' clocks cannot be compared,
     so the job's time is that of the finished worker which has seen most of the job.
-
-    The list is empty if no worker has finished or has a rate. `first_step` is the step at which the job began.
     """
     rated = [worker for worker in measured if worker.rate > 0]
     finished = [worker for worker in measured if worker.job_samples and worker.job_seconds > 0]
     if not rated or not finished:
-        return []
+        return None
 
     # Of the fastest workers, the one that has measured the largest steps knows most about the rate of whole ones.
     best = max(rated, key=lambda worker: worker.rate)
@@ -78,14 +91,28 @@ def describe_throughput(measured: Sequence[Throughput], first_step: int | None) 
     # Each machine takes all evaluations, so those do not grow with its share of the samples.
     pause_seconds = min(best.pause_seconds, witness.pause_seconds)
     rates = max(informant.max_rate, best.rate), best.rate
-    low, high = (f"{(witness.job_samples / rate + pause_seconds) / witness.job_seconds:.1f}" for rate in rates)
+    low, high = ((witness.job_samples / rate + pause_seconds) / witness.job_seconds for rate in rates)
+    return Speedup(low, high, informant.parts > 1, witness)
 
+
+def describe_throughput(measured: Sequence[Throughput], first_step: int | None) -> list[str]:
+    """Return clauses on the job's speed-up over one machine, and on why more machines would not help, if so.
+
+    The list is empty if the speed-up is unknown. `first_step` is the step at which the job began.
+    """
+    speedup = speedup_of(measured)
+    if speedup is None:
+        return []
+
+    witness = speedup.witness
+    low, high = f"{speedup.low:.1f}", f"{speedup.high:.1f}"
     since = "" if witness.first_step == first_step else f" from step {witness.first_step}"
     if low != high:
         gain = f"{low} to {high} times that of the fastest machine alone, depending on the time that split batches save"
     else:
-        gain = f"{'at most ' if informant.parts > 1 else ''}{high} times that of the fastest machine alone"
+        gain = f"{'at most ' if speedup.is_divided else ''}{high} times that of the fastest machine alone"
 
+    finished = [worker for worker in measured if worker.job_samples]
     is_waiting = all(worker.round_seconds > MAX_ROUND_SHARE * worker.job_seconds for worker in finished)
     limit = _LIMITED_BY_ROUNDS if is_waiting else witness.limit
     return list(filter(None, (f"the throughput{since} was {gain}", limit)))

@@ -12,7 +12,7 @@ from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.distributed.store import DistStore
 from kvstore.errors import MismatchError
-from kvstore.values.throughput import multiple_of_fastest
+from kvstore.values.throughput import speedup_of
 from tests.kvstore.conftest import LARGE_SIZE, LARGE_STEP, wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -81,7 +81,8 @@ def assert_reports_multiple(machines, first_step=0, lost_samples=0):
     samples = sum(len(machine.seen) for machine in machines) - lost_samples
     seconds = max(getattr(machine, "ended", 0) for machine in machines)
     measured = [machine.local.kvstore.participation.throughput for machine in machines]
-    assert multiple_of_fastest(measured) == (pytest.approx(samples / seconds, rel=0.005), first_step)
+    low, high, _, witness = speedup_of(measured)
+    assert low == high == pytest.approx(samples / seconds, rel=0.005) and witness.first_step == first_step
 
 
 def assert_complete(machines, size=600, epochs=1):
