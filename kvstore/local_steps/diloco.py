@@ -81,8 +81,7 @@ class LocalSteps(FixedSettings):
             keeps about the norm; 'mean' is the plain mean. Default: 'scaled', or 'mean' if `outer_lr` or
             `outer_momentum` is given or the codec uses error feedback.
         auto_scale: True scales the job to its machines. The servers add outer momentum, and the script has to apply the
-            factors of `scaling` to its Adam. 'diversity' makes the factors follow how much the workers' updates differ,
-            also with a fixed `sync_every`. Default: False.
+            factors of `scaling` to its Adam. 'diversity' means True. Default: False.
         compression_params: The codec of the pseudo-gradients and its parameters, as a mapping such as
             `{'type': 'qsgd', 'bits': 4}` or as text. None sends full precision. Default: `{'type': 'auto'}`, two bits
             per element in both directions.

@@ -17,7 +17,7 @@ import msgspec
 from kvstore.checkpoint.format import USER_STATE, Checkpoint
 from kvstore.errors import ConfigError, KVStoreError, is_aborted
 from kvstore.local_steps.arrays import device_weights, flatten, validate, write
-from kvstore.local_steps.auto_scale.diversity import Diversity
+from kvstore.local_steps.auto_scale.direction import Direction
 from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.footprint import Footprint
 from kvstore.local_steps.ownership import check_owner, check_store, is_owner, keep_auto_scale, outer_obstacle, take_over
@@ -216,8 +216,8 @@ class Engine:
     def _set_up_scaling(self) -> None:
         """Enable `auto_scale` if it is wanted and the job has several workers, and attach the schedule's piggybacks.
 
-        It gives the schedule a `MachineCounter`, with any obstacle of the servers' outer optimizer, and a `Diversity`
-        if the settings follow the gradient diversity. The piggybacks are attached in any case.
+        It gives the schedule a `MachineCounter`, with any obstacle of the servers' outer optimizer, and a `Direction`
+        unless the settings rule the scaling out. The piggybacks are attached in any case.
         """
         kv = self.kvstore
         settings = self.settings
@@ -225,7 +225,7 @@ class Engine:
         if settings.wants_auto_scale and kv.num_slots > 1:
             auto_scale = schedule.auto_scale or MachineCounter(kv.rank, kv.num_slots, len(kv.workers), schedule.time)
             auto_scale.outer_obstacle = outer_obstacle(kv, settings.outer)
-            schedule.scale_by(auto_scale, Diversity(kv.rank, kv.num_slots) if settings.follows_diversity else None)
+            schedule.scale_by(auto_scale, Direction() if settings.is_scaled else None)
         self._partition.attach_schedule()
 
     def restart(self, arrays: Arrays, steps: int) -> Arrays:

@@ -191,8 +191,8 @@ class LoopEngine(Engine):
             kv.group.check_settings("LocalSteps with shared data", {"balance": balances})
 
         # A division of the accumulation may need another outer optimizer than the constructor has installed.
-        if settings.follows_diversity and not self.settings.follows_diversity:
-            self._follow_diversity(settings)
+        if settings.is_scaled and not self.settings.is_scaled:
+            self._turn_on_scaling(settings)
         self.attach(ledger)
         self._ledger = ledger
         self._job_runs_loop = job_runs_loop
@@ -210,8 +210,8 @@ class LoopEngine(Engine):
         self._facts.set(Fact.UNDIVIDED_BATCHES, accumulation)
         self._division_hint = DivisionHint(self.settings, ends_by_data)
 
-    def _follow_diversity(self, settings: Settings) -> None:
-        """Switch to `settings` that follow the gradient diversity, and install their outer optimizer and scaling.
+    def _turn_on_scaling(self, settings: Settings) -> None:
+        """Switch to `settings` that have `auto_scale`, and install their outer optimizer and scaling.
 
         `divide_accumulation` needs this. With a fixed round length, the constructor could not know that it would be
         requested. Raises `ConfigError` if the step count has advanced, except in a resumed job or a replacement worker.

@@ -21,7 +21,6 @@ from kvstore.compression.policy import AUTO, RAW, CompressionPolicy
 from kvstore.compression.registry import codec_class, params_to_strings, parse_params, type_name
 from kvstore.errors import ParameterError, nearest_first
 from kvstore.local_steps.outer.optimizer import (
-    AUTO_SCALED_DEFAULT,
     DEFAULT,
     Merge,
     is_auto_scaled,
@@ -128,8 +127,8 @@ class Settings:
     )
     auto_scale: AutoScaleSetting = _setting(
         None,
-        '[scales the job to its machines](scaling.md#when-it-applies): `True`, `False` or `"diversity"`. `None` '
-        'usually means on with `sync_every="auto"`',
+        "[scales the job to its machines](scaling.md#when-it-applies). `None` usually means on with "
+        '`sync_every="auto"`',
         must_match=True,
     )
     compression_params: Mapping[str, Any] | str | None = _setting(
@@ -204,7 +203,7 @@ class Settings:
     divide_accumulation: bool | None = _setting(
         None,
         "[divides the gradient accumulation](scaling.md#dividing-the-accumulation). `None` means on with "
-        '`share_data` and `sync_every="auto"` or `auto_scale="diversity"`. `False` gives each machine all `max_steps`',
+        "`share_data` and `auto_scale`. `False` gives each machine all `max_steps`",
         Interface.CALLBACKS | Interface.LAUNCH,
     )
     divide_batch: bool | None = _setting(
@@ -218,13 +217,8 @@ class Settings:
     )
 
     def __post_init__(self) -> None:
-        """Validate and resolve `delay`, and set `auto_scale="diversity"` if fixed rounds divide their accumulation."""
+        """Validate and resolve `delay`."""
         object.__setattr__(self, "delay", check_delay(self.delay, self.sync_every))
-
-        # The division follows the gradient diversity, and needs the scaling factors.
-        may_scale = self.auto_scale is not False and not self._outer_settings
-        if self.divide_accumulation and self.sync_every != "auto" and may_scale:
-            object.__setattr__(self, "auto_scale", "diversity")
 
     @classmethod
     def parse(cls, given: Mapping[str, Any], interface: Interface, owner: str = "LocalSteps") -> Settings:
@@ -287,20 +281,19 @@ class Settings:
     def check_codec(self) -> None:
         """Raise `ParameterError` if the codec is invalid, or conflicts with the outer optimizer or `round_deadline`.
 
-        It also refuses `divide_accumulation` and `auto_scale="diversity"` without the default scaled outer optimizer.
+        It also refuses `divide_accumulation` without `auto_scale`.
         """
         # Building the outer optimizer validates the codec.
         _ = self.outer
 
-        # Both options need the scaling that follows the gradient diversity. Name the setting that prevents it.
-        if (self.divide_accumulation or self.auto_scale == "diversity") and not self.follows_diversity:
-            name = "divide_accumulation" if self.divide_accumulation else "auto_scale"
+        # The division needs the scaling. Name the setting that prevents it.
+        if self.divide_accumulation and not self.is_scaled:
             cause = next(
                 (f"{outer_setting} and any other outer_* setting" for outer_setting in self._outer_settings), None
             )
             cause = "auto_scale=False" if self.auto_scale is False else cause or "a codec with error feedback"
             allowed = f"False with {cause}, since it needs the default scaling of the outer optimizer"
-            raise wrong_parameter("LocalSteps", name, getattr(self, name), allowed)
+            raise wrong_parameter("LocalSteps", "divide_accumulation", True, allowed)
 
         # A codec that accumulates cannot do without a late worker's push.
         if self.round_deadline is None or self.compression_params is None:
@@ -321,8 +314,9 @@ class Settings:
             self.outer_lr, self.outer_momentum, self.sync_every, self.compression_params, self.outer_merge
         )
 
-        # `check_codec` refuses "diversity" with another outer optimizer than the default.
-        is_asked_for = outer == DEFAULT if self.auto_scale == "diversity" else self.auto_scale
+        # A division of the accumulation asks for the scaling. `check_codec` refuses it with another outer optimizer.
+        is_implied = self.auto_scale is None and self.divide_accumulation and self.sync_every != "auto"
+        is_asked_for = bool(self.auto_scale or (is_implied and outer is DEFAULT))
         return with_auto_scale(outer, is_asked_for, self._scales_by_default)
 
     @property
@@ -338,15 +332,12 @@ class Settings:
     @property
     def wants_auto_scale(self) -> bool:
         """Whether `auto_scale` was requested or is on by default, even if the outer optimizer rules it out."""
-        return self._scales_by_default or is_auto_scaled(self.outer)
+        return self._scales_by_default or self.is_scaled
 
     @property
-    def follows_diversity(self) -> bool:
-        """Whether the scaling follows the gradient diversity. Only then can the job divide its accumulation.
-
-        It does with `sync_every="auto"` or `auto_scale="diversity"`, if the outer optimizer is the auto-scaled default.
-        """
-        return (self.sync_every == "auto" or self.auto_scale == "diversity") and self.outer == AUTO_SCALED_DEFAULT
+    def is_scaled(self) -> bool:
+        """Whether the outer optimizer has `auto_scale`. Only then can the job divide the script's step."""
+        return is_auto_scaled(self.outer)
 
     @property
     def may_split(self) -> bool:
@@ -363,7 +354,6 @@ class Settings:
         # Compare the effective values, so that a default equals the same value given explicitly.
         outer_params = self.outer.params
         codec = RAW if self.compression_params is None else parse_params(self.compression_params)
-        is_pinned_to_diversity = self.follows_diversity and self.sync_every != "auto"
         values |= {
             "fragments": "auto" if self.may_split else self.fragments or 1,
             "balance": bool(self.balance),
@@ -371,7 +361,7 @@ class Settings:
             "outer_momentum": outer_params["momentum"],
             "outer momentum warm-up": outer_params.get("momentum_warmup"),
             "outer_merge": outer_params.get("merge") or "mean",
-            "auto_scale": "diversity" if is_pinned_to_diversity else self.wants_auto_scale,
+            "auto_scale": self.wants_auto_scale,
             "compression_params": params_to_strings(codec) | {"type": type_name(codec)},
         }
 

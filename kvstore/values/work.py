@@ -18,16 +18,14 @@ class Work(Entry, frozen=True):
     Attributes:
         steps: The number of steps that the pseudo-gradient contains.
         length: The length of the round, in steps.
-        is_scaled: Whether `auto_scale` has scaled those steps. If so, the worker has called `scaling_for` with this
-            `diversity`, `parts` and `gain`.
+        is_scaled: Whether `auto_scale` has scaled those steps.
+        parts: The number of those steps that make up one step of the script.
     """
 
     steps: Count
     length: Count
     is_scaled: bool
-    diversity: Annotated[float, Meta(ge=1)] | None = None
     parts: Annotated[float, Meta(ge=1)] = 1.0
-    gain: Annotated[float, Meta(gt=0)] = 1.0
 
 
 class ChunkPushes(NamedTuple):

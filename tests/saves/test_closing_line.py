@@ -72,7 +72,7 @@ def test_a_job_that_could_not_make_up_for_its_steps_says_so():
     with Commands() as commands:
         command = [sys.executable, "-c", OVERSHOOTS]
         output = commands.start_launcher(["-n", 3], command, KVSTORE_TIMINGS='{"step": 12}').finish()
-    assert re.search(r"has succeeded.*But the model may be worse .* more gradient accumulation", output), output
+    assert re.search(r"has succeeded.*But the model may be worse .* let them divide a step", output), output
 
 
 SPLITS_BATCHES = """

@@ -131,10 +131,9 @@ class LocalSteps(FixedSettings):
             keeps about the norm. "mean" is the plain mean. Default: None, which means "scaled", or "mean" if `outer_lr`
             or `outer_momentum` is given or the codec uses error feedback.
         auto_scale: True scales Adam's learning rate and beta1, and the outer momentum, to the job's machines; see
-            `scaling`. The optimizer's `param_groups` keep the script's values. "diversity" makes the factors follow the
-            gradient diversity, which is how much the machines' updates differ, also with a fixed `sync_every`. Default:
-            None, which means True with `sync_every="auto"`, unless an `outer_*` setting is given or the job resumes
-            from a checkpoint without it.
+            `scaling`. The optimizer's `param_groups` keep the script's values. "diversity" means True. Default: None,
+            which means True with `sync_every="auto"`, unless an `outer_*` setting is given or the job resumes from a
+            checkpoint without it.
         round_deadline: Seconds, a `timedelta`, or a duration such as "2min". That long after its first push, a round
             completes without the late replicas. They catch up and skip steps, so loop `while local.steps < total`.
             Default: None, with which a round waits for all replicas.
@@ -612,7 +611,7 @@ class LocalSteps(FixedSettings):
             divide_accumulation: True lets the machines divide the batches of a step among them, and turns on
                 `auto_scale`. Step after the result's `accumulation_steps` batches, and divide the loss by that number.
                 `steps` then measures data: the job ends after the data of that many steps of the first machine. None
-                means True with `epochs`, if the job's scaling follows the gradient diversity. Default: unset, which
+                means True with `epochs`, if the job has `auto_scale`. Default: unset, which
                 acts like False, except that the job logs once what True would gain.
             divide_batch: True states that the loss is a sum or a mean over a batch's samples, so that the machines may
                 also take smaller batches where dividing the accumulation does not suffice. It implies
@@ -654,8 +653,10 @@ class LocalSteps(FixedSettings):
         # Validate the arguments, and compare them within the replica.
         settings = DataSettings.checked(epochs, steps, accumulation_steps, seed, divide_accumulation, divide_batch)
         settings = replace(settings, steps_measure_data=self._handle.steps_measure_data)
-        if settings.divides and self._layout.job_per_shard:
-            raise refused("divide_accumulation", True, f"False {SHARDS_REASON}")
+        if self._layout.job_per_shard:
+            if settings.divides:
+                raise refused("divide_accumulation", True, f"False {SHARDS_REASON}")
+            settings = replace(settings, divides=False)
         schedulers = check_schedulers(scheduler)
         batch_size = partial(job_batch_size, self._layout.replica, self._link)
         data, per_batch = check_loader(loader, settings, self._has_deadline, batch_size)

@@ -5,11 +5,10 @@ without them.
 
 | file | purpose |
 |---|---|
-| `rule` | the factors for the learning rate, Adam's beta1 and the outer momentum |
+| `rule` | the factors for the learning rate, Adam's beta1 and the outer momentum, and the gain that adapts the first |
 | `machine_count` | the piggyback that counts the machines by speed |
-| `diversity`, `coordinates` | measures on a sample how much the updates differ between workers, and between rounds |
-| `gain` | the factor of the learning rate that follows these two measurements |
+| `direction`, `coordinates` | measures on a sample of the weights whether the updates keep their direction |
 | `shortfall` | the warning for a job that cannot compensate for taking fewer steps than one machine |
-| `division` | the rule that divides the gradient accumulation, for `divide_accumulation` |
+| `division` | the rule that divides the script's step, for `divide_accumulation` and `divide_batch` |
 | `hint` | tells the author of a script without that argument what it would gain |
 """

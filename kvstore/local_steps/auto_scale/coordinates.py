@@ -1,4 +1,4 @@
-"""Chooses the sample of a model's weights from which the gradient diversity is measured.
+"""Chooses the sample of a model's weights on which the direction of its updates is measured.
 
 This module is pure: it uses no sockets, threads or clocks.
 """
@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from kvstore.shared_types import Key
 
 COORDINATES = 1024
-"""The number of sampled weights. They give the gradient diversity to within about 6 %."""
+"""The number of sampled weights. They give a cosine with a standard error of about 0.03."""
 
 
 def fixed_slices(sizes: Mapping[Key, int]) -> Iterator[tuple[Key, slice]]:

@@ -21,7 +21,7 @@ class DivisionHint:
 
     def __init__(self, settings: Settings, ends_by_data: bool) -> None:
         """Make the hint due only if `settings` would allow `divide_accumulation=True`."""
-        self._is_due = replace(settings, divide_accumulation=True).follows_diversity
+        self._is_due = replace(settings, divide_accumulation=True).is_scaled
         self._ends_by_data = ends_by_data
 
     def take(self, accumulations: Collection[int], auto_scale: MachineCounter | None) -> str | None:

@@ -5,8 +5,9 @@ This module is pure: it uses no sockets, threads or clocks.
 
 from __future__ import annotations
 
+import math
+
 from kvstore.local_steps.auto_scale.division import StepSize
-from kvstore.local_steps.auto_scale.gain import full_gain
 from kvstore.local_steps.auto_scale.rule import Scaling, count_machines, scaling_for
 from kvstore.local_steps.time_split import LapTimer, TimeSplit
 from kvstore.piggyback import Piggyback
@@ -15,8 +16,6 @@ from kvstore.wording import setting
 
 MARKED_RATIO = 1.3
 """The ratio by which the number of machines must change to be reported."""
-MARKED_MOMENTUM = 0.15
-"""The difference by which the outer momentum must change to be reported."""
 STEADY_ROUNDS = 2
 """The number of rounds for which such a change must last before it is reported."""
 
@@ -69,27 +68,21 @@ class MachineCounter(Piggyback):
         """Start a new lap of the step counter, so that the discarded steps are left out of the next count."""
         self._laps.take()
 
-    def take_report(
-        self, sync_every: int, is_round: bool, steps: tuple[StepSize, StepSize] | None = None, may_raise: bool = False
-    ) -> str | None:
+    def take_report(self, is_round: bool, own_step: StepSize, script_step: StepSize) -> str | None:
         """Return a message with the job's scaling, the first time and after a large and lasting change. Otherwise None.
 
         Call this in each step.
 
         Args:
-            sync_every: The current length of a round.
             is_round: Whether a round has begun in this step.
-            steps: This worker's current step and the script's whole step, if the job follows the gradient diversity.
-                The message then gives only the upper bounds of the factors.
-            may_raise: Whether the job raises a low learning rate, up to `full_gain`.
+            own_step: This worker's current step.
+            script_step: The script's whole step.
         """
-        # The current state is either the reason why `auto_scale` is off, or the factors to report.
-        current = self.obstacle or scaling_for(self.machines, sync_every if steps is None else 1)
-        if may_raise and isinstance(current, Scaling):
-            current = current._replace(lr_factor=full_gain(self.machines, parts=1, diversity=1))
+        # The current state is either the reason why `auto_scale` is off, or the upper bounds of its factors.
+        current = self.obstacle or scaling_for(self.machines, sync_every=1, gain=math.inf)
 
         # The start of a division is always reported. Other changes must be large, and last for some rounds.
-        divides = steps is not None and steps[0] != steps[1] and self.machines > 1
+        divides = own_step != script_step and self.machines > 1
         if divides and not self.has_reported_division:
             self._reported = None
         if isinstance(current, Scaling) and isinstance(self._reported, Scaling):
@@ -107,22 +100,16 @@ class MachineCounter(Piggyback):
         self._reported = current
         self._changed_rounds = 0
         self.has_reported_division = divides
-        return None if begins_alone else _describe(current, steps)
+        return None if begins_alone else _describe(current, own_step, script_step)
 
 
 def _differ_markedly(first: Scaling, second: Scaling) -> bool:
-    """Return whether two scalings differ enough to report: one machine or several, their number, or the momentum.
-
-    They do if only one has a single machine, if the numbers of machines differ by `MARKED_RATIO`, or if the outer
-    momenta differ by `MARKED_MOMENTUM`.
-    """
+    """Return whether only one of two scalings has a single machine, or their machines differ by `MARKED_RATIO`."""
     fewer, more = sorted((first.machines, second.machines))
-    if fewer == 1 < more:
-        return True
-    return more >= MARKED_RATIO * fewer or abs(first.outer_momentum - second.outer_momentum) >= MARKED_MOMENTUM
+    return fewer == 1 < more or more >= MARKED_RATIO * fewer
 
 
-def _describe(scaling: Scaling | str, steps: tuple[StepSize, StepSize] | None) -> str:
+def _describe(scaling: Scaling | str, own_step: StepSize, script_step: StepSize) -> str:
     """Return the message that explains a scaling to the user. A string is the reason why `auto_scale` is off."""
     if isinstance(scaling, str):
         return f"auto_scale is off, so added machines gain less: {scaling}"
@@ -134,14 +121,12 @@ def _describe(scaling: Scaling | str, steps: tuple[StepSize, StepSize] | None) -
     if scaling.machines < 1.5 or round(scaling.machines, 1) % 1:
         heading = f"auto_scale for unequal machines, together {scaling.machines:.3g} times as fast as the fastest"
 
-    if steps is not None and steps[0] != steps[1]:
-        return f"{heading}: {_describe_division(*steps)}"
+    if own_step != script_step:
+        return f"{heading}: {_describe_division(own_step, script_step)}"
 
-    bound = "" if steps is None else "up to "
     return (
-        f"{heading}: learning rate {bound}x {scaling.lr_factor:.2f}, Adam's beta1 to the power {bound}"
-        f"{scaling.beta1_power}, "
-        f"outer momentum {bound}{scaling.outer_momentum:.2f}. Keep the learning rate that suits one machine, or set "
+        f"{heading}: learning rate up to x {scaling.lr_factor:.2f}, Adam's beta1 to the power {scaling.beta1_power}, "
+        f"outer momentum up to {scaling.outer_momentum:.2f}. Keep the learning rate that suits one machine, or set "
         f"{setting('auto_scale', False)}"
     )
 

@@ -1,12 +1,12 @@
-"""The factors by which `auto_scale` adapts a job's optimizers to its number of machines.
+"""The scaling rule: the factors by which `auto_scale` adapts a job's optimizers to its N machines.
 
-N machines take 1/N of the steps each, so a round has to move the weights up to N times as far as one machine would. The
-scaled merge gives up to sqrt(N). The inner learning rate and the outer momentum each add a factor of N^(1/4). Adam's
-beta1 is raised to the power N, so that it averages over as many of the job's samples as on one machine.
+A machine that takes one of m parts of the script's step has noisier gradients than one machine alone. So its learning
+rate is divided by the cube root of m, and the outer momentum, which acts on the less noisy mean, lengthens a steady
+step by the cube root of N. Adam's beta1 is raised to the power N, so that it averages over as many of the job's samples
+as on one machine.
 
-That holds for orthogonal updates. A job that measures the gradient `diversity` multiplies the learning rate by the
-`gain` instead, and its outer momentum lengthens the steps only while the gain is above 1. A job that divides its
-accumulation into parts takes more and noisier steps, and needs only N / parts for its factors.
+No constant factor suits both a low and a high learning rate. So the rate is also multiplied by the *gain*, which rises
+while the rounds' mean updates keep their direction, and falls while they reverse it.
 
 N is the sum of the machines' speeds, with the fastest as 1. For N = 1 nothing changes.
 
@@ -19,26 +19,14 @@ import math
 from collections.abc import Collection
 from typing import NamedTuple
 
-from kvstore.local_steps.auto_scale.gain import limited_gain
-
+EXPONENT = 1 / 3
+"""The power of the parts that divides the learning rate, and of the machines by which momentum lengthens a step."""
+GAIN_MEMORY = 0.9
+"""The power to which each round raises the gain, so that it returns to 1 unless the updates keep it away."""
 SHORT_ROUND = 6
 """The length, in undivided steps, beyond which the outer momentum is reduced.
 
 In longer rounds it decays per step as it does in rounds of this length, because a longer memory would overshoot.
-"""
-RATE_EXPONENT = 0.6
-"""The inner learning rate is divided by this power of the parts: about Adam's square-root rule for smaller batches."""
-MOMENTUM_EXPONENT = 0.5
-"""The outer momentum lengthens a steady step by this power of the parts. Restoring its whole length overshoots."""
-FRESH_ROUND = 9
-"""The length, in steps, beyond which results are stale enough to tolerate less momentum."""
-MIN_MOMENTUM_EXPONENT = 0.3
-"""The lower limit of the momentum's exponent, which falls in rounds that are longer than `FRESH_ROUND`."""
-FIRST_BETA1_POWER = 4
-"""The limit of beta1's power until the gain first exceeds 1.
-
-Steps that overshoot need Adam's momentum to damp them. The limit never returns, because a higher beta1 would preserve
-the oscillation that is in the momentum by then.
 """
 
 
@@ -60,7 +48,7 @@ class Scaling(NamedTuple):
         local = kvstore.LocalSteps(kv, {"w": np.zeros(4, np.float32)}, sync_every=3, auto_scale=True)
         weights = local.start
         while local.steps < 6:
-            learning_rate = 0.1 * local.scaling.lr_factor  # 0.119 with two machines
+            learning_rate = 0.1 * local.scaling.lr_factor
             weights["w"] -= learning_rate * (weights["w"] - 1)
             weights = local.step(weights)
         local.finish(weights)
@@ -72,50 +60,61 @@ class Scaling(NamedTuple):
     outer_momentum: float = 0.0
 
 
-def scaling_for(
-    machines: float,
-    sync_every: int,
-    diversity: float | None = None,
-    parts: float = 1.0,
-    *,
-    gain: float = 1.0,
-    has_gained: bool = False,
-) -> Scaling:
+def scaling_for(machines: float, sync_every: int, parts: float = 1.0, gain: float = 1.0) -> Scaling:
     """Return the factors for the learning rate and beta1, and the outer momentum, that a job applies.
 
     Args:
         machines: N, the sum of the machines' speeds, with the fastest as 1.
         sync_every: The number of steps in the round.
-        diversity: The gradient diversity, or None if the job does not measure it. Updates then count as orthogonal.
-        parts: The number of optimizer steps into which each machine divides the script's accumulation.
-        gain: The factor of the learning rate that follows the updates. It applies only with a `diversity`.
-        has_gained: Whether the gain has ever been above 1.
+        parts: The number of optimizer steps into which each machine divides the script's step.
+        gain: The factor of the learning rate that follows the updates. It is limited to the range for these machines.
     """
-    # For orthogonal updates, the learning rate and the outer momentum each contribute this factor.
-    usual_factor = max(machines / parts, 1.0) ** 0.25
+    lr_factor = limited_gain(gain, machines, parts) / math.pow(parts, EXPONENT)
 
-    if diversity is None:
-        rate_factor = usual_factor
-        momentum_factor = usual_factor
-        beta1_power = round(machines)
-    else:
-        rate_factor = limited_gain(gain, machines, parts, diversity)
-        momentum_factor = usual_factor if gain > 1 else 1.0
+    # A momentum of 1 - 1/x lengthens a steady step x times. In long rounds, it decays per step instead of per round.
+    momentum = 1 - math.pow(machines, -EXPONENT)
+    faded_momentum = math.pow(momentum, max(sync_every / parts / SHORT_ROUND, 1))
 
-        # A compiled optimizer recompiles for each new beta1, so the power takes only a few values.
-        wanted_power = machines if has_gained else min(machines, FIRST_BETA1_POWER)
-        power_of_two = 1 << round(math.log2(max(wanted_power, parts)))
-        beta1_power = min(round(machines), power_of_two)
+    return Scaling(machines, lr_factor, round(machines), faded_momentum)
 
-    # A momentum of 1 - 1/x lengthens a steady step x times.
-    freshness = math.sqrt(min(FRESH_ROUND / sync_every, 1))
-    exponent = max(MOMENTUM_EXPONENT * freshness, MIN_MOMENTUM_EXPONENT)
-    momentum = 1 - 1 / (momentum_factor * parts**exponent)
 
-    # In rounds longer than `SHORT_ROUND` undivided steps, the momentum decays per step instead of per round.
-    faded_momentum = momentum ** max(sync_every / parts / SHORT_ROUND, 1)
+def limited_gain(gain: float, machines: float, parts: float) -> float:
+    """Clamp `gain` to the range in which it may move. For one machine, that is 1.
 
-    return Scaling(machines, rate_factor * parts**-RATE_EXPONENT, beta1_power, faded_momentum)
+    The lowest gain cancels the outer momentum. With the highest, the learning rate and the momentum together lengthen a
+    step `machines / sqrt(parts)` times. Noisy updates then go as far as one machine's, even if the merge adds nothing.
+    """
+    momentum_factor = math.pow(machines, EXPONENT)
+    highest = machines / math.sqrt(parts) / momentum_factor * math.pow(parts, EXPONENT)
+    return max(min(gain, highest), 1 / momentum_factor)
+
+
+def persistence(cosine: float, beta1: float, length: int) -> float:
+    """Rescale the cosine between successive mean updates so that pure noise gives 0, and equal updates give 1.
+
+    Noise has a positive cosine, because Adam's momentum `beta1` carries it from a round of `length` steps into the
+    next.
+    """
+    noise_cosine = math.pow(beta1, 2 * length / 3)
+    return (cosine - noise_cosine) / (1 - noise_cosine)
+
+
+def next_gain(gain: float, machines: float, parts: float, persists: float, may_raise: bool) -> float:
+    """Return the gain for the next round, which rises if the last update has kept its direction, and otherwise falls.
+
+    Args:
+        gain: The gain so far.
+        machines: N, the sum of the machines' speeds.
+        parts: The number of parts of the script's step.
+        persists: The round's `persistence`.
+        may_raise: Whether the gain may exceed 1. It must not during a warm-up, whose low rate is intended.
+    """
+    # The square is the share of the update that the previous one explains. It ignores a slight persistence, which noisy
+    # updates show even at a high learning rate. If this share were kept in each round, all future updates would add up
+    # to 1 / (1 - share) of one.
+    share = math.copysign(persists**2, persists)
+    wanted = math.pow(gain, GAIN_MEMORY) / (1 - share) if share < 1 else math.inf
+    return limited_gain(wanted if may_raise else min(wanted, 1.0), machines, parts)
 
 
 def count_machines(steps: Collection[int]) -> float:

@@ -7,26 +7,24 @@ from __future__ import annotations
 
 import math
 
-from kvstore.local_steps.auto_scale.rule import RATE_EXPONENT, Scaling
+from kvstore.local_steps.auto_scale.rule import Scaling
 from kvstore.wording import setting
 
 MIN_MEAN_REACH = 0.75
 """The mean `reach` below which a job warns. Such jobs were worth as little as a quarter of their machines."""
 
 
-def reach(scaling: Scaling, machines: float, parts: float, diversity: float) -> float:
+def reach(scaling: Scaling, machines: float, parts: float) -> float:
     """Estimate how far a round moves the weights, as a share from 0 to 1 of one machine's distance on the same data.
 
-    It is the gain times `sqrt(diversity) / (1 - outer_momentum)`, divided by `machines` and capped at 1. With fewer
-    than 3 machines, or fewer than two for each part, it is 1.
+    With fewer than 3 machines, or fewer than two for each part, it is 1.
     """
     if round(machines) < max(2 * parts, 3):  # Few steps are missing.
         return 1.0
 
-    # Multiply the lengthening by the learning rate, the merge and the outer momentum. It should equal `machines`.
-    gain = scaling.lr_factor * math.pow(parts, RATE_EXPONENT)
-    lengthening = gain * math.sqrt(diversity) / (1 - scaling.outer_momentum)
-    return min(lengthening / machines, 1.0)
+    # Noisy updates need steps that are machines / sqrt(parts) times as long. The merge gives at most sqrt(machines).
+    lengthening = scaling.lr_factor / (1 - scaling.outer_momentum) * math.sqrt(machines)
+    return min(lengthening * math.sqrt(parts) / machines, 1.0)
 
 
 class Shortfall:
@@ -58,8 +56,9 @@ class Shortfall:
             return None
 
         remedy = (
-            "Use fewer machines, or a smaller batch per device and more gradient accumulation, which the job can "
-            f"divide among its machines with {setting('divide_accumulation', True)}"
+            "Use fewer machines, or let them divide a step: its gradient accumulation with "
+            f"{setting('divide_accumulation', True)}, and its batches with {setting('divide_batch', True)} if the "
+            "loss is a sum over samples"
         )
         if obstacle:
             remedy = f"Use fewer machines, or let auto_scale apply: {obstacle}"

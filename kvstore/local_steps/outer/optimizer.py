@@ -138,10 +138,8 @@ class Diloco(MomentumRule[DilocoParams]):
             pushes = self._pushes[0]
             if pushes.work and all(work.is_scaled for work in pushes.work):
                 length = max(work.length for work in pushes.work)
-                diversity = min((work.diversity for work in pushes.work if work.diversity), default=None)
                 parts = min(work.parts for work in pushes.work)
-                gain = min(work.gain for work in pushes.work)
-                return scaling_for(_machines_of(pushes), length, diversity, parts, gain=gain).outer_momentum
+                return scaling_for(_machines_of(pushes), length, parts).outer_momentum
 
         warmup = self.params.momentum_warmup
         warmup_share = 1.0 if warmup is None else min(1.0, (step - 1) / warmup)
@@ -217,15 +215,15 @@ def outer_optimizer(
     return make_spec("diloco", learning_rate=lr, momentum=momentum, merge=merge)
 
 
-def with_auto_scale(outer: OptimizerSpec, auto_scale: bool | None, is_on_by_default: bool) -> OptimizerSpec:
+def with_auto_scale(outer: OptimizerSpec, auto_scale: bool, is_on_by_default: bool) -> OptimizerSpec:
     """Return `outer`, a result of `outer_optimizer`, with `auto_scale` enabled if it is requested or on by default.
 
-    The default applies only if `auto_scale` is None and `outer` is `DEFAULT`.
+    The default applies only if `outer` is `DEFAULT`.
 
     Raises:
         ParameterError: `auto_scale` is requested, but `outer` has momentum or another merge than the scaled one.
     """
-    if auto_scale is None and is_on_by_default and outer is DEFAULT:
+    if is_on_by_default and outer is DEFAULT:
         return AUTO_SCALED_DEFAULT
     if not auto_scale:
         return outer

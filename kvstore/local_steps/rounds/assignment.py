@@ -56,7 +56,7 @@ def even_split(sizes: Mapping[Key, int], count: int) -> Split:
         for key, size in sizes.items():
             fragment_sizes[fragment_of(key, count, seed)] += size
 
-        # The first fragment also carries the piggybacks, so it should be small. But the gradient diversity is measured
+        # The first fragment also carries the piggybacks, so it should be small. But the updates' direction is measured
         # on it, so it must not be too small.
         is_representative = 2 * count * fragment_sizes[0] >= total
 

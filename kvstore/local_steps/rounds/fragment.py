@@ -142,7 +142,7 @@ class Fragment:
         def subtract() -> bool:
             """Take the snapshot if one is needed, fill `gradients`, and return True, which `attempt` passes on.
 
-            The first fragment's pseudo-gradients are also sampled for the gradient diversity.
+            The first fragment's pseudo-gradients are also sampled for their direction.
             """
             if round.borrowed and not borrow:
                 round.take_snapshot(self._spare)
@@ -154,8 +154,8 @@ class Fragment:
                 on_device=on_device,
                 chunk_elements=chunk_elements,
             )
-            if self.index == 0 and self._schedule.diversity is not None:
-                self._schedule.diversity.sample(computed)
+            if self.index == 0 and self._schedule.direction is not None:
+                self._schedule.direction.sample(computed)
             gradients.update(computed)
             return True
 

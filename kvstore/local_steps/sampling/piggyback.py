@@ -209,8 +209,8 @@ class LedgerPiggyback(Piggyback):
             planner = planner.for_data_of_steps(self.reader.ledger.size, self._first_throughput)
         self._planner = planner
 
-        # Only a job that measures the gradient diversity can divide its accumulation.
-        if self.schedule.diversity is not None:
+        # Only a job with `auto_scale` can divide its accumulation.
+        if self.schedule.direction is not None:
             self._initial_script_steps = self._gather_from_initial_workers(script_step, "step sizes")
             self.offer_step(script_step)
 
@@ -260,7 +260,7 @@ class LedgerPiggyback(Piggyback):
 
         It does if the schedule is adaptive, and every worker that began the job has offered a step of several units.
         """
-        return self.schedule.adaptive is not None and smallest(self._initial_script_steps.values()).units > 1
+        return self.schedule.auto.is_scaled and smallest(self._initial_script_steps.values()).units > 1
 
     def share_of(self, script_step: StepSize) -> Fraction:
         """Return the fraction of a worker's `script_step` that its next step has."""
@@ -498,9 +498,9 @@ class LedgerPiggyback(Piggyback):
 
         Only the round after a change gives a plan that accounts for it, and the job must not end before that.
         """
-        auto = self.schedule.adaptive
+        auto = self.schedule.auto
         plan = self.plan
-        if auto is not None and plan is not None:
+        if auto.is_scaled and plan is not None:
             # The division changes at the step `pivot`, so convert the steps after it, unless that makes them more.
             agreement = auto.agreement
             step_ratio = agreement.parts_after / agreement.parts_before

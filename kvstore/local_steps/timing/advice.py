@@ -89,10 +89,10 @@ class Advisor:
             pins["fragments"] = fragments
         if given.balance:
             pins["balance"] = False
-        if schedule.adaptive is not None and auto.script_step.units > 1:
+        if auto.is_scaled and auto.script_step.units > 1:
             pins["divide_accumulation"] = True
-        elif schedule.auto_scale is not None and not schedule.auto_scale.obstacle:
-            pins["auto_scale"] = "diversity" if schedule.adaptive else True
+        elif auto.is_scaled:
+            pins["auto_scale"] = True
         elif replace(given, sync_every=length).outer.params["momentum"] != given.outer.params["momentum"]:
             pins["outer_momentum"] = 0  # A long fixed round would turn it on.
 
@@ -109,17 +109,10 @@ class Advisor:
         if schedule.auto_scale is None:
             return None
 
-        steps = None
-        if schedule.adaptive is not None:
-            script_step = schedule.adaptive.script_step
-
-            # A division that ends with this round is not worth reporting.
-            parts = schedule.parts_at(schedule.steps) if schedule.auto.agreement.parts_after > 1 else 1
-            steps = script_step.divided(parts), script_step
-
-        return schedule.auto_scale.take_report(
-            schedule.length, schedule.is_at_round, steps, schedule.auto.may_raise_gain
-        )
+        # A division that ends with this round is not worth reporting.
+        parts = schedule.parts_at(schedule.steps) if schedule.auto.agreement.parts_after > 1 else 1
+        script_step = schedule.auto.script_step
+        return schedule.auto_scale.take_report(schedule.is_at_round, script_step.divided(parts), script_step)
 
     def standby_warning(self, rank: int) -> str | None:
         """Return, once, a warning that this worker is on standby, and has been for `LONG_STANDBY` rounds or more.
@@ -194,14 +187,10 @@ class Advisor:
     def _note_reach(self) -> None:
         """Record how far this round moves the weights compared with one machine, for the warning of `shortfall`."""
         schedule = self._schedule
-        adaptive = self._schedule.adaptive
         if schedule.auto_scale is not None:
             machines = schedule.auto_scale.machines
             parts = schedule.parts_at(schedule.steps)
-
-            # A job that does not measure the diversity assumes orthogonal updates.
-            diversity = machines if adaptive is None else adaptive.agreement.diversity
-            self._shortfall.note_round(schedule.length, reach(schedule.scaling, machines, parts, diversity))
+            self._shortfall.note_round(schedule.length, reach(schedule.scaling, machines, parts))
 
     def shortfall(self, remaining_steps: int = 0) -> str | None:
         """Return a warning if the job cannot compensate for taking fewer steps than one machine would, or else None.

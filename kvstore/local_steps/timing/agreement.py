@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any
 
@@ -21,8 +21,7 @@ class Agreement:
     A choice takes effect at the step `pivot`, so lengths and parts have one value before it and one from there on.
     Fractions are multiples of 1/1000 (see `quantize`), so a worker that reads them from a table has the same bits.
 
-    Checkpoints store the fields in this order. Earlier formats end sooner, and the defaults supply the rest. These are
-    the values of a new job, so a job that resumes without a gain starts from 1, and measures it in its next round.
+    Tables and checkpoints hold the fields in this order, so a change of the fields needs a new format.
     """
 
     pivot: int
@@ -40,13 +39,9 @@ class Agreement:
     backoff: int = 1
     """The `slack_rounds` after which rounds shrink. It quadruples whenever a shortening has to be undone."""
 
-    diversity: float = 1.0
-    """The last measured gradient diversity. Updates count as equal at first, since a few long steps can ruin a run."""
     parts_before: float = 1.0
     parts_after: float = 1.0
     """The number of optimizer steps into which each machine divides the script's step."""
-    max_parts: float = 1.0
-    """A place in the stored layout, whose value no rule reads."""
     fragment_seed: int = 0
     """The seed of the hash that assigns arrays to fragments."""
 
@@ -54,8 +49,6 @@ class Agreement:
     """The factor of the inner learning rate that follows the updates."""
     learning_rate: float = 0.0
     """The script's learning rate at the last round, rounded to float32, or 0 if it is unknown."""
-    has_gained: bool = False
-    """Whether the gain has ever been above 1."""
 
     @property
     def grid(self) -> Grid:
@@ -69,31 +62,20 @@ class Agreement:
     def to_integers(self) -> list[int]:
         """Return the fields, in their order, as the integers that tables and checkpoints hold.
 
-        Fractions are in thousandths, flags are 0 or 1, and the learning rate is its float32 bits. The version of the
-        scaling rule is inserted among them.
+        Fractions are in thousandths, flags are 0 or 1, and the learning rate is its float32 bits.
         """
-        integers = [_to_integer(field.name, getattr(self, field.name)) for field in fields(self)]
-        integers.insert(_RULE_VERSION_INDEX, _RULE_VERSION)
-        return integers
+        return [_to_integer(name, getattr(self, name)) for name in FIELDS]
 
     @classmethod
-    def from_integers(cls, integers: Sequence[int]) -> Agreement:
-        """Return the agreement that `to_integers` stored. Fields beyond the end of `integers` get their defaults."""
-        names = [field.name for field in fields(cls)]
-        values = [*integers[:_RULE_VERSION_INDEX], *integers[_RULE_VERSION_INDEX + 1 :]]
-        return cls(**{name: _from_integer(name, integer) for name, integer in zip(names, values, strict=False)})
+    def from_integers(cls, integers: Mapping[str, int]) -> Agreement:
+        """Return the agreement with these stored fields, by name. Missing fields get the values of a new job."""
+        return cls(**{name: _from_integer(name, integer) for name, integer in integers.items()})
 
 
-_RULE_VERSION = 3
-"""The number of the scaling rule, which is part of the stored layout. Readers skip it: every job follows one rule."""
-_RULE_VERSION_INDEX = 7
-"""The position of that number among the stored integers, after `backoff`."""
-STORED_INTEGERS = len(fields(Agreement)) + 1
-"""The length of the list that `Agreement.to_integers` returns."""
-_FRACTIONS = frozenset({"diversity", "parts_before", "parts_after", "max_parts", "gain"})
+FIELDS = tuple(field.name for field in fields(Agreement))
+"""The names of the integers that `Agreement.to_integers` returns."""
+_FRACTIONS = frozenset({"parts_before", "parts_after", "gain"})
 """The fields that are stored in thousandths."""
-_FLAGS = frozenset({"has_shrunk", "has_gained"})
-"""The boolean fields, which are stored as 0 or 1."""
 
 
 def quantize(value: float) -> float:
@@ -129,4 +111,4 @@ def _from_integer(name: str, integer: int) -> Any:
         return float32_from_bits(integer)
     if name in _FRACTIONS:
         return integer / FIXED_POINT
-    return bool(integer) if name in _FLAGS else integer
+    return bool(integer) if name == "has_shrunk" else integer

@@ -1,7 +1,7 @@
 """`next_agreement`: the one function that decides the gain, the parts and the length of rounds.
 
-Every worker calls it with the same agreement and the same reports, and so reaches the same decision. The formulas and a
-worked example are in `docs/project/rules.md`.
+Every worker calls it with the same agreement and the same reports, and so reaches the same decision. The formulas are
+in `docs/project/rules.md`.
 
 A decision never moves the next round, for which a checkpoint may already be announced. Its length and parts apply to
 the round after that. Its gain applies at once.
@@ -15,8 +15,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from kvstore.local_steps.auto_scale.division import INDIVISIBLE, StepSize, next_parts, smallest
-from kvstore.local_steps.auto_scale.gain import next_gain, persistence
-from kvstore.local_steps.auto_scale.rule import scaling_for
+from kvstore.local_steps.auto_scale.rule import next_gain, persistence, scaling_for
 from kvstore.local_steps.timing.agreement import Agreement, quantize
 from kvstore.local_steps.timing.auto_length_rule import LengthRule, RoundCosts
 
@@ -44,8 +43,6 @@ class UpdateStatistics:
 
     machines: float
     """N, the sum of the machines' speeds, with the fastest as 1."""
-    diversity: float | None = None
-    """G, from 1 for identical pseudo-gradients to N for orthogonal ones. None if no sampled weight has moved."""
     cosine: float | None = None
     """The cosine between the mean pseudo-gradients of this round and the last. None if the last is unknown."""
 
@@ -57,7 +54,7 @@ class RoundReports:
     workers: Mapping[int, WorkerReport]
     """By rank, for the workers that took part."""
     updates: UpdateStatistics | None = None
-    """None if the job does not measure the gradient diversity."""
+    """None without `auto_scale`."""
 
     def measured_costs(self) -> dict[int, RoundCosts] | None:
         """Return each rank's costs, or None until every worker that trains has measured.
@@ -98,36 +95,23 @@ def next_agreement(current: Agreement, reports: RoundReports, rule: LengthRule) 
 
 
 def _with_next_gain(agreement: Agreement, reports: RoundReports, updates: UpdateStatistics) -> Agreement:
-    """Return `agreement` with the gain that the round's updates call for, their diversity and the script's rate.
+    """Return `agreement` with the gain that the round's updates call for, and with the script's learning rate.
 
-    That rate is the highest that any worker has reported. Without a diversity the gain stays the same, and without a
-    cosine it cannot fall. `has_gained` is set once the gain exceeds 1.
+    Without a cosine, as in the first round, the gain stays the same.
     """
-    machines = updates.machines
-    diversity = updates.diversity
-    parts = agreement.parts_before
-
     # Use the settings of the worker with the highest learning rate.
     learning_rate, beta1 = max((report.learning_rate, report.beta1) for report in reports.workers.values())
+    if updates.cosine is None:
+        return replace(agreement, learning_rate=learning_rate)
 
-    gain = agreement.gain
-    if diversity is not None and updates.cosine is not None:
-        # The persistence depends on the beta1 that the round was trained with, after scaling.
-        applied = scaling_for(machines, agreement.length_before, diversity, parts, has_gained=agreement.has_gained)
-        persists = persistence(updates.cosine, beta1**applied.beta1_power, agreement.length_before)
+    # The persistence depends on the beta1 that the round was trained with, after scaling.
+    applied = scaling_for(updates.machines, agreement.length_before)
+    persists = persistence(updates.cosine, beta1**applied.beta1_power, agreement.length_before)
 
-        # A rising learning rate is a warm-up, which must not be mistaken for a rate that is too low.
-        may_raise = 0 < learning_rate <= agreement.learning_rate
-        gain = next_gain(gain, machines, parts, diversity, persists, may_raise=may_raise)
-    elif diversity is not None:
-        # The persistence needs two rounds, and a short run cannot wait for the second one.
-        gain = max(gain, next_gain(gain, machines, parts, diversity, persists=0, may_raise=False))
-
-    if diversity is not None:
-        agreement = replace(agreement, diversity=quantize(diversity))
-
-    gain = quantize(gain)
-    return replace(agreement, gain=gain, learning_rate=learning_rate, has_gained=agreement.has_gained or gain > 1)
+    # A rising learning rate is a warm-up, which must not be mistaken for a rate that is too low.
+    may_raise = 0 < learning_rate <= agreement.learning_rate
+    gain = next_gain(agreement.gain, updates.machines, agreement.parts_before, persists, may_raise)
+    return replace(agreement, gain=quantize(gain), learning_rate=learning_rate)
 
 
 def _with_next_parts(agreement: Agreement, reports: RoundReports, machines: float) -> Agreement:

@@ -17,7 +17,7 @@ from statistics import median_low
 
 import numpy as np
 
-from kvstore.local_steps.auto_scale.diversity import Diversity
+from kvstore.local_steps.auto_scale.direction import Direction
 from kvstore.local_steps.auto_scale.division import INDIVISIBLE, StepSize, parts_for
 from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.rounds.assignment import Split
@@ -63,7 +63,7 @@ class AgreementPiggyback(Piggyback):
         job_step: The job's step count, which the owner keeps up to date.
         needed_delay: The delay, in steps, that the slowest link needs. The owner limits it.
         costs: The costs behind the last decision, for each rank that trains. Empty before the first decision.
-        balancer, auto_scale, diversity: The piggybacks that have to be updated before this one, if the job has them.
+        balancer, auto_scale, direction: The piggybacks that have to be updated before this one, if the job has them.
         script_step: The script's step on this worker, as far as the job may divide it.
         keeps_steps: Whether the job takes the script's number of steps on any number of machines. It then has no
             missing steps to compensate for.
@@ -86,7 +86,7 @@ class AgreementPiggyback(Piggyback):
         self.balancer: Balancer | None = None
 
         self.auto_scale: MachineCounter | None = None
-        self.diversity: Diversity | None = None
+        self.direction: Direction | None = None
         self.script_step = INDIVISIBLE
         self.keeps_steps = False
         self.split = Split()
@@ -105,14 +105,14 @@ class AgreementPiggyback(Piggyback):
 
     @property
     def is_saved(self) -> bool:
-        """Whether checkpoints hold the agreement: they do if the length adapts, or the diversity is measured."""
-        return self.rule.pinned is None or self.diversity is not None
+        """Whether checkpoints hold the agreement: they do if the length adapts, or `auto_scale` is on."""
+        return self.rule.pinned is None or self.direction is not None
 
     def initial_table(self, kv: KVStore) -> NDArray:
         """Return the table that starts the job, with the checkpoint's agreement if there is one, or else the first one.
 
-        The agreement is in row 0 of a new array, and all other rows are 0. This also restores the diversity's direction
-        from the checkpoint, or clears it.
+        The agreement is in row 0 of a new array, and all other rows are 0. This also restores the last update's
+        direction from the checkpoint, or clears it.
 
         The agreement goes through the servers, so that workers without that checkpoint get it too.
         """
@@ -135,8 +135,8 @@ class AgreementPiggyback(Piggyback):
 
     def _set_direction(self, direction: bytes | None) -> None:
         """Set the mean update with which the next round's is compared, or forget it if `direction` is None."""
-        if self.diversity is not None:
-            self.diversity.direction = direction or b""
+        if self.direction is not None:
+            self.direction.last = direction or b""
 
     def _encoded(self) -> str:
         """Return the text that a checkpoint holds for the current agreement.
@@ -144,7 +144,7 @@ class AgreementPiggyback(Piggyback):
         It includes the direction of the last update only in a job with fixed rounds, which repeats bit for bit. Other
         jobs keep their gain for one more round after a resume.
         """
-        direction = self.diversity.direction if self.diversity and self._has_fixed_rounds else None
+        direction = self.direction.last if self.direction and self._has_fixed_rounds else None
         return encode_checkpoint(self.agreement, direction)
 
     @property
@@ -173,21 +173,21 @@ class AgreementPiggyback(Piggyback):
 
         `user_state` lacks that decision. Only a job with fixed rounds needs it, to repeat bit for bit.
         """
-        if not (round_arrived and self._has_fixed_rounds) or self.auto_scale is None or self.diversity is None:
+        if not (round_arrived and self._has_fixed_rounds) or self.auto_scale is None or self.direction is None:
             return None
 
         # Process the arrived tables on copies, so that this worker's own state does not advance early.
         later = copy.copy(self)
         later.auto_scale = copy.copy(self.auto_scale)
-        later.diversity = copy.copy(self.diversity)
-        for piggyback in (later.auto_scale, later.diversity, later):
+        later.direction = copy.copy(self.direction)
+        for piggyback in (later.auto_scale, later.direction, later):
             piggyback.after_round()
         return later._encoded()
 
     def load_state(self, state: str | None) -> None:
         """Continue from a result of `state`. Its agreement takes effect when the loaded round completes.
 
-        The diversity's direction is restored at once. The text is ignored unless the job has fixed rounds.
+        The last update's direction is restored at once. The text is ignored unless the job has fixed rounds.
         """
         self._has_loaded = True
         self._loaded_decision = self._restore(state) if state and self._has_fixed_rounds else None
@@ -198,23 +198,17 @@ class AgreementPiggyback(Piggyback):
         return self.rule.pinned is not None and not self.rule.may_split
 
     @property
-    def follows_diversity(self) -> bool:
-        """Whether `auto_scale` is active and adapts its factors to the measured gradient diversity."""
-        is_scaled = self.auto_scale is not None and not self.auto_scale.obstacle
-        return is_scaled and self.diversity is not None
-
-    @property
-    def may_raise_gain(self) -> bool:
-        """Whether the job may raise a learning rate that it finds too low."""
-        return self.follows_diversity and not self.keeps_steps
+    def is_scaled(self) -> bool:
+        """Whether `auto_scale` is on, and nothing prevents it."""
+        return self.auto_scale is not None and not self.auto_scale.obstacle
 
     def note_optimizer(self, rate: float, beta1: float) -> None:
         """Record the script's learning rate and beta1 in this step, for the next report.
 
-        Implausible values are ignored, and so is the rate unless the job may raise its gain. Without a reported rate
-        the gain is never raised, because a warm-up could pass for a low rate.
+        Implausible values are ignored, and so is the rate if the job `keeps_steps`. Without a reported rate the gain
+        never exceeds 1, because a warm-up could pass for a low rate.
         """
-        if 0 < rate < _MAX_LEARNING_RATE and self.may_raise_gain:
+        if 0 < rate < _MAX_LEARNING_RATE and not self.keeps_steps:
             self._learning_rate = float(rate)
         if 0 <= beta1 < 1:
             self._beta1 = float(beta1)
@@ -242,7 +236,7 @@ class AgreementPiggyback(Piggyback):
     def forget_rounds(self) -> None:
         """Discard the measurements of earlier rounds, after the number of fragments has changed.
 
-        These are this worker's recent costs and exchange time, the job's `costs`, and the diversity's last direction.
+        These are this worker's recent costs and exchange time, the job's `costs`, and the last update's direction.
         The agreement stays.
         """
         self._set_direction(None)  # The first fragment now has other coordinates.
@@ -280,7 +274,7 @@ class AgreementPiggyback(Piggyback):
             costs = costs._replace(speed=self.balancer.speed)
 
         report = WorkerReport(
-            step=self.script_step if self.follows_diversity else INDIVISIBLE,
+            step=self.script_step if self.is_scaled else INDIVISIBLE,
             learning_rate=self._learning_rate,
             beta1=self._beta1,
             costs=costs,
@@ -365,18 +359,15 @@ class AgreementPiggyback(Piggyback):
         self.agreement = next_agreement(current, reports, self.rule)
 
         # The next round's cosine needs this round's mean update.
-        if self.diversity is not None and reports.updates:
-            self.diversity.keep_direction()
+        if self.direction is not None and reports.updates:
+            self.direction.keep_direction()
         self._adopt_costs(reports)
 
     def _update_statistics(self) -> UpdateStatistics | None:
-        """Return the last round's number of machines, diversity and cosine, or None if they were not measured."""
-        if self.auto_scale is None or self.diversity is None:
+        """Return the last round's number of machines and its cosine, or None if they were not measured."""
+        if self.auto_scale is None or self.direction is None:
             return None
-        machines = self.auto_scale.machines
-        return UpdateStatistics(
-            machines=machines, diversity=self.diversity.value(machines), cosine=self.diversity.cosine()
-        )
+        return UpdateStatistics(machines=self.auto_scale.machines, cosine=self.direction.cosine())
 
     def _adopt_costs(self, reports: RoundReports) -> None:
         """Update the delay, the costs for the advice and the balancer's exchange time, after a new agreement.

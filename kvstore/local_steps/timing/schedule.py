@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from kvstore.local_steps.auto_scale.diversity import Diversity
+from kvstore.local_steps.auto_scale.direction import Direction
 from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.auto_scale.rule import Scaling, scaling_for
 from kvstore.local_steps.settings import Delay, Settings, check_delay
@@ -50,7 +50,7 @@ class Schedule:
         self.is_idle = False
         self.balancer: Balancer | None = None
         self.auto_scale: MachineCounter | None = None
-        self.diversity: Diversity | None = None
+        self.direction: Direction | None = None
         self._delay = settings.delay
 
         # A fixed `sync_every` is a rule that is pinned to one length. The table `auto` is needed if times affect a
@@ -69,29 +69,24 @@ class Schedule:
         self.balancer = self.auto.balancer = balancer
         balancer.fragments = self.fragments
 
-    def scale_by(self, auto_scale: MachineCounter, diversity: Diversity | None) -> None:
+    def scale_by(self, auto_scale: MachineCounter, direction: Direction | None) -> None:
         """Turn on `auto_scale` with these piggybacks.
 
-        Without `diversity`, it depends on the number of machines alone.
+        `direction` is None if the job's outer optimizer rules the scaling out. `auto_scale` then only reports that.
         """
         self.auto_scale = self.auto.auto_scale = auto_scale
-        self.diversity = self.auto.diversity = diversity
+        self.direction = self.auto.direction = direction
 
     @property
     def piggybacks(self) -> list[Piggyback]:
         """The tables that the rounds have to carry, in order. Each may read the results of the earlier ones.
 
-        The order is the balancer's `held`, the balancer, `auto_scale`, `diversity` and `auto`, as far as the job has
-        them. `auto` is included only if times affect a choice, or the diversity is measured.
+        The order is the balancer's `held`, the balancer, `auto_scale`, `direction` and `auto`, as far as the job has
+        them. `auto` is included only if times affect a choice, or the gain adapts.
         """
-        agreement_table = self.auto if self._is_timed or self.diversity else None
-        tables = self.balancer and self.balancer.held, self.balancer, self.auto_scale, self.diversity, agreement_table
+        agreement_table = self.auto if self._is_timed or self.direction else None
+        tables = self.balancer and self.balancer.held, self.balancer, self.auto_scale, self.direction, agreement_table
         return [table for table in tables if table is not None]
-
-    @property
-    def adaptive(self) -> AgreementPiggyback | None:
-        """The piggyback `auto` if the job's scaling and parts follow the gradient diversity, and otherwise None."""
-        return self.auto if self.auto.follows_diversity else None
 
     def parts_at(self, step: int) -> float:
         """Return the number of parts into which the accumulation is divided, for the step after this step count."""
@@ -102,21 +97,7 @@ class Schedule:
         """The factors of `auto_scale` for the next step. They change nothing if it is off or cannot apply."""
         if self.auto_scale is None or self.auto_scale.obstacle:
             return Scaling()
-
-        agreement = self.auto.agreement
-        return scaling_for(
-            machines=self.auto_scale.machines,
-            sync_every=self.length,
-            diversity=self._diversity,
-            parts=self.parts_at(self.steps),
-            gain=agreement.gain,
-            has_gained=agreement.has_gained,
-        )
-
-    @property
-    def _diversity(self) -> float | None:
-        """The agreed gradient diversity, or None if the job does not follow it."""
-        return None if self.adaptive is None else self.adaptive.agreement.diversity
+        return scaling_for(self.auto_scale.machines, self.length, self.parts_at(self.steps), self.auto.agreement.gain)
 
     @property
     def own_steps(self) -> int:
@@ -150,8 +131,7 @@ class Schedule:
 
         It is None without `auto_scale` and `balance`, and then all workers count equally.
         """
-        is_scaled = self.auto_scale is not None and not self.auto_scale.obstacle
-        if not is_scaled and self.balancer is None:
+        if not self.auto.is_scaled and self.balancer is None:
             return None
 
         # The step count has already advanced, so the round that is pushed is the one that contains the previous count.
@@ -159,10 +139,8 @@ class Schedule:
         return Work(
             steps=own_steps,
             length=self.grid.length(last_step),
-            is_scaled=is_scaled,
-            diversity=self._diversity,
+            is_scaled=self.auto.is_scaled,
             parts=self.parts_at(last_step),
-            gain=self.auto.agreement.gain,
         )
 
     @property

@@ -114,7 +114,7 @@ __all__ = [
     "WriteState",
 ]
 
-PROTOCOL_VERSION = 27
+PROTOCOL_VERSION = 28
 
 Message: TypeAlias = (
     Register

@@ -15,7 +15,7 @@ SHARDS_REASON = f"for a sharded model under torchrun alone, whose shards must ta
 def settings_for_shards(settings: Settings) -> Settings:
     """Return `settings` for a job per shard, with `delay="auto"` replaced by the longest fixed delay.
 
-    Raises `ParameterError` for `balance`, `round_deadline`, `sync_every="auto"` and scaling by diversity, since all
+    Raises `ParameterError` for `balance`, `round_deadline`, `sync_every="auto"` and `divide_accumulation`, since all
     shards must take the same steps.
     """
     if settings.balance:
@@ -25,7 +25,7 @@ def settings_for_shards(settings: Settings) -> Settings:
     # Each shard's job would measure its own rounds, but all shards have to apply them in the same step.
     if settings.sync_every == "auto":
         raise refused("sync_every", settings.sync_every, f"a number of steps {SHARDS_REASON}")
-    if settings.follows_diversity:
-        raise refused("auto_scale", settings.auto_scale, f"True or False, without divide_accumulation, {SHARDS_REASON}")
+    if settings.divide_accumulation:
+        raise refused("divide_accumulation", True, f"False {SHARDS_REASON}")
 
     return replace(settings, delay=longest_delay(settings.sync_every)) if settings.delay == "auto" else settings

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from kvstore.local_steps.auto_scale.diversity import Diversity
+from kvstore.local_steps.auto_scale.direction import Direction
 from kvstore.local_steps.auto_scale.division import StepSize
 from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.outer.optimizer import AUTO_SCALED_DEFAULT
@@ -44,9 +44,7 @@ class Job:
         self.random = random.Random(100 * seed + 3)
         self.noise = np.random.RandomState(seed)  # Unlike the newer generators, it is promised never to change.
         self.settings = SETTINGS[seed % len(SETTINGS)]
-        self.measures_diversity = seed % 8 != 5
         self.accumulation = (8, 1, 8, 3, 1, 8, 1, 16)[seed % 8]
-        self.keeps_steps = seed % 8 == 7
 
         self.now = 0.0
         self.direction = self.draw_update()
@@ -66,10 +64,8 @@ class Job:
 
     def new_schedule(self, rank, machines, step):
         schedule = Schedule(self.settings, rank, SLOTS, self.now)
-        diversity = Diversity(rank, SLOTS) if self.measures_diversity else None
-        schedule.scale_by(MachineCounter(rank, SLOTS, machines, schedule.time), diversity)
+        schedule.scale_by(MachineCounter(rank, SLOTS, machines, schedule.time), Direction())
         schedule.auto.script_step = StepSize(self.accumulation)
-        schedule.auto.keeps_steps = self.keeps_steps
         schedule.auto.split = Split(5, 0.4)
         if schedule.balancer is not None:
             schedule.balancer.allows_standby = True
@@ -84,8 +80,7 @@ class Job:
             auto = schedule.auto
             auto.table[:] = auto.initial_table(store)
             auto.after_round()
-            if schedule.adaptive:
-                auto.start_division(machines, StepSize(self.accumulation))
+            auto.start_division(machines, StepSize(self.accumulation))
             if own_state is not None:
                 auto.load_state(own_state or None)
                 auto.after_round()
@@ -120,11 +115,10 @@ class Job:
         schedule.time.unblock(self.now + seconds + self.overhead_seconds)
 
         schedule.auto.note_optimizer(self.rate, 0.9)
-        if schedule.diversity is not None:
-            update = 1e-3 * (common + self.draw_update()) * bool(own_steps)
-            arrays = np.split(update, np.cumsum(list(SIZES.values()))[:-1])
-            gradients = {key: PseudoGradient(one, np.zeros_like(one)) for key, one in zip(SIZES, arrays, strict=True)}
-            schedule.diversity.sample(gradients)
+        update = 1e-3 * (common + self.draw_update()) * bool(own_steps)
+        arrays = np.split(update, np.cumsum(list(SIZES.values()))[:-1])
+        gradients = {key: PseudoGradient(one, np.zeros_like(one)) for key, one in zip(SIZES, arrays, strict=True)}
+        schedule.direction.sample(gradients)
         return schedule.work(own_steps)
 
     def round(self, may_miss):
@@ -149,7 +143,7 @@ class Job:
                 self.receive(schedule, tables)
             flight = self.exchange_seconds * self.random.uniform(0.9, 1.2) / schedule.fragments
             schedule.note_round(RoundTiming(flight, 0.1 * flight, 0.5 * flight))
-        if first.adaptive and self.random.random() < 0.05:
+        if self.random.random() < 0.05:
             for schedule in self.schedules.values():
                 schedule.auto.keep_parts()
 

@@ -1,4 +1,4 @@
-"""The rule that divides the script's step, the gradient diversity, and both in a simulated job."""
+"""The rule that divides the script's step, alone and in a simulated job."""
 
 from dataclasses import replace
 from itertools import groupby
@@ -6,15 +6,13 @@ from itertools import groupby
 import numpy as np
 import pytest
 
-from kvstore.local_steps.auto_scale.diversity import Diversity
+from kvstore.local_steps.auto_scale.direction import Direction
 from kvstore.local_steps.auto_scale.division import StepSize, next_parts, parts_for
 from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.auto_scale.rule import scaling_for
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import RoundTiming
 from kvstore.local_steps.timing.schedule import Schedule
-from kvstore.network.packing import Packer
-from kvstore.values.contribution import PseudoGradient
 
 SLOTS, STEP_SECONDS, EXCHANGE_SECONDS = 8, 12.0, 7.2
 AUTO = Settings("auto", "auto", fragments=1)
@@ -56,55 +54,6 @@ def test_a_straggler_near_the_boundary_does_not_change_the_parts(parts):
     assert [next_parts(parts, one, StepSize(8)) for one in (1.2, 1.3, 1.5, 1.7, 1.8)] == [1, parts, parts, parts, 2]
 
 
-def test_divided_steps_trade_rate_for_momentum():
-    assert scaling_for(8, 9, diversity=3, parts=8)[1:] == pytest.approx((0.287, 8, 0.646), abs=1e-3)
-
-
-def test_longer_rounds_have_less_momentum():
-    momenta = [scaling_for(8, length, 3, 8).outer_momentum for length in (3, 9, 15, 27, 48, 96)]
-    assert momenta == pytest.approx([0.646, 0.646, 0.553, 0.464, 0.464, 0.215], abs=1e-3)
-
-
-def test_the_diversity_takes_few_bytes_on_a_far_link():
-    tables, values = [Diversity(rank, 8) for rank in range(8)], 1e-3 * np.random.default_rng(0).normal(1, 2, (8, 1024))
-    for table, own in zip(tables, values, strict=True):
-        table.set_coordinates(own)
-    table.result = sum(one.own for one in tables)
-    sections = values.reshape(8, 16, -1)
-    exact = np.mean(np.square(sections).mean(axis=(0, 2)) / np.square(sections.mean(axis=0)).mean(axis=1))
-    assert table.value(8) == pytest.approx(exact, rel=0.005)
-    assert sum(map(len, Packer().pack([b"", table.result.tobytes()]))) < 3000
-
-
-@pytest.mark.parametrize("shared", [0, 0.3, 1, 10])
-def test_the_diversity_is_measured_from_a_sample(shared):
-    rng = np.random.default_rng(0)
-    shapes = {"matrix": (300, 256), "bias": (7,), "wide": (16, 1000), "empty": (0,)}
-    common = {key: shared * rng.standard_normal(shape) for key, shape in shapes.items()}
-    changes = [{key: 1e-5 * (one + rng.standard_normal(one.shape)) for key, one in common.items()} for _ in range(8)]
-    workers = [Diversity(rank, 8) for rank in range(8)]
-    for rank, (worker, change) in enumerate(zip(workers, changes, strict=True)):
-        keys = list(change)[:: (-1) ** rank]  # a joiner may have another order
-        worker.sample({key: PseudoGradient(change[key], np.zeros(shapes[key])) for key in keys})
-    workers[0].result = sum(worker.before_round() for worker in workers)
-    assert workers[0].value(8) == pytest.approx((1 + shared**2) / (1 / 8 + shared**2), rel=0.15)
-
-
-def test_one_layer_on_which_all_agree_does_not_set_the_diversity():
-    workers, rng = [Diversity(rank, 8) for rank in range(8)], np.random.default_rng(0)
-    for worker in workers:
-        worker.set_coordinates(np.concatenate([rng.standard_normal(768), np.full(256, 3.0)]))
-    workers[0].result = sum(worker.before_round() for worker in workers)
-    assert workers[0].value(8) == pytest.approx(0.75 * 8 + 0.25, rel=0.1)
-
-
-def test_weights_that_have_not_moved_have_no_diversity():
-    diversity = Diversity(0, 2)
-    diversity.set_coordinates(np.array([0, np.nan]))
-    diversity.result = diversity.before_round()
-    assert diversity.value(2) is None
-
-
 class Job:
     """Equal machines, whose updates are equal or orthogonal. Rounds block, so that a test needs no clock of its own."""
 
@@ -119,7 +68,7 @@ class Job:
     def join(self):
         rank = len(self.schedules)
         schedule = Schedule(AUTO, rank, SLOTS, self.now)
-        schedule.scale_by(MachineCounter(rank, SLOTS, 1, schedule.time), Diversity(rank, SLOTS))
+        schedule.scale_by(MachineCounter(rank, SLOTS, 1, schedule.time), Direction())
         schedule.auto.script_step = StepSize(self.accumulation)
         if self.schedules and self.schedules[0].steps:
             schedule.move_to(self.schedules[0].steps)
@@ -127,7 +76,7 @@ class Job:
         self.schedules.append(schedule)
 
     def piggybacks(self, schedule):
-        return schedule.auto_scale, schedule.diversity, schedule.auto
+        return schedule.auto_scale, schedule.direction, schedule.auto
 
     def receive(self, schedule, tables):
         for piggyback, table in zip(self.piggybacks(schedule), tables, strict=True):
@@ -144,7 +93,7 @@ class Job:
             schedule.time.block(self.now)
             schedule.time.unblock(self.now)
             schedule.auto.note_optimizer(rate, 0.9)
-            schedule.diversity.set_coordinates(sign * np.eye(SLOTS)[0 if agree else rank])
+            schedule.direction.set_coordinates(sign * np.eye(SLOTS)[0 if agree else rank])
         sent = [[piggyback.before_round() for piggyback in self.piggybacks(one)] for one in self.schedules]
         for schedule in self.schedules:
             self.receive(schedule, list(map(sum, zip(*sent, strict=True))))
@@ -162,7 +111,7 @@ def test_rounds_last_three_exchanges_while_the_parts_change():
     assert job.run(10, agree=True) == [(8, 15), (4, 15), (4, 9)]
 
 
-def test_the_parts_do_not_follow_the_diversity():
+def test_the_parts_do_not_follow_the_updates():
     assert Job(8).run(12, agree=False) == [(8, 3), (8, 15)]
 
 

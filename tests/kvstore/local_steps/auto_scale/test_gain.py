@@ -3,43 +3,46 @@
 import numpy as np
 import pytest
 
-from kvstore.local_steps.auto_scale.diversity import Diversity
-from kvstore.local_steps.auto_scale.gain import next_gain, persistence
-from kvstore.local_steps.auto_scale.rule import scaling_for
+from kvstore.local_steps.auto_scale.direction import Direction
+from kvstore.local_steps.auto_scale.rule import next_gain, persistence, scaling_for
 from kvstore.local_steps.timing.advice import Advisor
+from kvstore.network.packing import Packer
 from kvstore.values.contribution import PseudoGradient
 from tests.kvstore.local_steps.auto_scale.test_division import AUTO, Job
 
-USUAL, FULL = 1.68, 4.76
-
 
 @pytest.mark.parametrize(
-    ("gain", "diversity", "persists", "following"),
+    ("gain", "persists", "following"),
     [
-        pytest.param(1, 8, 0, USUAL, id="noise"),
-        pytest.param(1, 2.75, 0, 1, id="neutral"),
-        pytest.param(1, 1, -0.5, 1 / USUAL, id="overshooting"),
-        pytest.param(1, 1, 0.6, 2.5, id="low rate"),
-        pytest.param(1.53, 3.5, 0.44, 1.68, id="a denoiser at its best rate"),
-        pytest.param(3, 1, 1.001, FULL, id="no further than one machine"),
-        pytest.param(4, 4, 0.9, 2.73, id="the merge lengthens too"),
-        pytest.param(1.5, 5.9, 0.3, 2.14, id="low rate and noise"),
-        pytest.param(3, 2, 0.2, 3, id="holds"),
-        pytest.param(3, 2, 0, 2.55, id="decays"),
-        pytest.param(1.682, 2.75, 0, 1, id="a usual gain does not hold"),
+        pytest.param(1, 0, 1, id="noise"),
+        pytest.param(1, 0.1, 1.01, id="a slight persistence hardly counts"),
+        pytest.param(1, 0.5, 4 / 3, id="low rate"),
+        pytest.param(1, -0.5, 0.8, id="overshooting"),
+        pytest.param(3, 0, 2.69, id="a high gain returns to 1"),
+        pytest.param(0.6, 0, 0.63, id="so does a low one"),
+        pytest.param(3, 1.001, 4, id="no further than one machine"),
+        pytest.param(0.6, -1, 0.5, id="no lower than cancels the momentum"),
     ],
 )
-def test_the_next_gain(gain, diversity, persists, following):
-    assert next_gain(gain, 8, 1, diversity, persists, may_raise=True) == pytest.approx(following, abs=0.01)
+def test_the_next_gain(gain, persists, following):
+    assert next_gain(gain, 8, 1, persists, may_raise=True) == pytest.approx(following, abs=0.01)
 
 
-def test_a_raised_gain_ends_when_the_other_machines_leave():
-    assert scaling_for(1, 3, diversity=2, gain=4) == scaling_for(1, 3)
+@pytest.mark.parametrize("gain", [0.5, 4])
+def test_the_gain_ends_when_the_other_machines_leave(gain):
+    assert scaling_for(1, 3, gain=gain) == scaling_for(1, 3)
+
+
+def test_the_table_takes_few_bytes_on_a_far_link():
+    tables = [Direction() for _ in range(8)]
+    for table, own in zip(tables, 1e-3 * np.random.default_rng(0).normal(1, 2, (8, 1024)), strict=True):
+        table.set_coordinates(own)
+    assert sum(map(len, Packer().pack([b"", sum(table.own for table in tables).tobytes()]))) < 3000
 
 
 def cosine_of(rounds):
     """`rounds` has each worker's changes by key."""
-    workers = [Diversity(rank, len(rounds[0])) for rank in range(len(rounds[0]))]
+    workers = [Direction() for _ in rounds[0]]
     for changes in rounds:
         for worker, change in zip(workers, changes, strict=True):
             worker.sample({key: PseudoGradient(one, np.zeros_like(one)) for key, one in change.items()})
@@ -57,6 +60,16 @@ def test_the_cosine_is_that_of_the_means(cosine):
     rounds = [[{"w": mean + noise}, {"w": mean - noise}] for mean in means]
     assert cosine_of(rounds) == pytest.approx(cosine, abs=0.07)
     assert cosine_of(rounds[:1]) is None
+
+
+def test_a_joiner_may_have_its_keys_in_another_order():
+    rng = np.random.default_rng(0)
+    change = {"matrix": rng.standard_normal((300, 256)), "bias": rng.standard_normal(700), "empty": np.zeros(0)}
+    assert cosine_of([[change, change], [change, dict(reversed(change.items()))]]) == pytest.approx(1, abs=0.01)
+
+
+def test_weights_that_have_not_moved_have_no_direction():
+    assert cosine_of([[{"w": np.array([0, np.nan])}]] * 2) is None
 
 
 def test_large_embeddings_that_only_decay_do_not_set_the_cosine():
@@ -85,54 +98,38 @@ def factors(job, rates):
 
 
 def test_a_low_rate_is_raised_except_while_the_script_raises_it():
-    assert factors(Job(8, 1), [1e-4, 2e-4, 2e-4, 1e-4, 2e-4]) == [1, USUAL, FULL, FULL, USUAL]
+    assert factors(Job(8, 1), [1e-4, 2e-4, 2e-4, 1e-4, 2e-4]) == [1, 1, 4, 4, 1]
 
 
-def momenta(job, signs):
-    """Return the outer momentum and the power of beta1 after each round of equal updates."""
-    found = []
-    for sign in signs:
-        job.round(agree=True, sign=sign, rate=1e-4)
-        (scaling,) = {schedule.scaling for schedule in job.schedules}
-        found.append((round(scaling.outer_momentum, 2), scaling.beta1_power))
-    return found
+def test_a_job_that_keeps_the_scripts_steps_has_a_lower_rate_and_a_lower_limit():
+    assert factors(Job(8, 8), [1e-4] * 2) == [0.5, 1.41]
 
 
-def test_a_job_that_overshoots_gets_no_outer_momentum_and_keeps_more_of_adams():
-    assert momenta(Job(8, 1), [1, -1, 1, -1]) == [(0, 4)] * 4
-
-
-def test_the_outer_momentum_ends_with_the_gain_but_beta1_does_not_rise_again():
+def test_a_job_that_overshoots_lowers_its_rate_also_in_a_warm_up():
     job = Job(8, 1)
-    assert momenta(job, [1, 1]) == [(0, 4), (0.41, 8)]
-    assert momenta(job, [-1, 1] * 5)[-1] == (0, 8)
-    assert job.schedules[0].work(3).gain == pytest.approx(1 / USUAL, abs=0.01)
-
-
-def test_noise_sets_the_gain_after_the_first_round():
-    job = Job(8, 1)
-    job.round(agree=False)
-    assert job.schedules[0].scaling.lr_factor == 1.682
+    for number in range(1, 4):
+        job.round(agree=True, sign=(-1) ** number, rate=number * 1e-4)
+    assert job.schedules[0].scaling.lr_factor == pytest.approx(0.5)
 
 
 def test_an_unknown_rate_is_not_raised():
-    assert factors(Job(8, 1), [np.nan] * 3) == [1, USUAL, USUAL]
+    assert factors(Job(8, 1), [np.nan] * 3) == [1, 1, 1]
 
 
 def test_a_job_that_lacks_no_steps_is_not_raised():
     job = Job(8, 1)
     for schedule in job.schedules:
         schedule.auto.keeps_steps = True
-    assert factors(job, [1e-4] * 3) == [1, USUAL, USUAL]
+    assert factors(job, [1e-4] * 3) == [1, 1, 1]
 
 
 def test_joiners_get_the_gain_and_the_direction():
     job = Job(4, 1)
-    assert factors(job, [1e-4] * 2) == [1, 2.83]
+    assert factors(job, [1e-4] * 2) == [1, 2.52]
     for _ in range(4):
         job.join()
     assert job.schedules[-1].scaling == job.schedules[0].scaling
-    assert factors(job, [1e-4]) == [FULL]
+    assert factors(job, [1e-4]) == [4]
 
 
 def warnings(job, rounds, agree=True, turns=False):
@@ -148,12 +145,12 @@ def warnings(job, rounds, agree=True, turns=False):
 
 def test_a_job_that_overshoots_warns_once_it_cannot_catch_up():
     rounds, closing = warnings(Job(8, 1), 30, turns=True)
-    assert rounds == [7]
-    assert "only 8 % of the size that would compensate" in closing and "more gradient accumulation" in closing
+    assert rounds == [11]
+    assert "only 37 % of the size that would compensate" in closing and "divide_batch=True" in closing
 
 
 def test_a_short_run_warns():
-    assert "may be worse" in warnings(Job(8, 1), 2)[1]
+    assert "may be worse" in warnings(Job(8, 1), 2, turns=True)[1]
 
 
 def test_another_optimizer_warns_in_the_first_round():

@@ -12,15 +12,16 @@ from tests.kvstore.local_steps.auto_scale.test_division import Job
 MACHINES = 8
 STEP = 36
 
-WITHOUT_GAIN = {
+EARLIER_RULES = {
     "0.6": '{"format":1,"agreement":[36,3,3,0,0,0,2]}',
     "0.7": '{"format":2,"agreement":[36,3,3,0,0,0,2,1,3500,1000,1000,1000]}',
     "0.8": '{"format":3,"agreement":[36,3,3,0,0,0,2,2,3500,1000,1000,1000,17]}',
     "0.6, saved by 0.10": '{"format":4,"agreement":[36,3,3,0,0,0,2,0,3500,1000,1000,1000,0,1000,0,0]}',
     "0.8, saved by 0.10": '{"format":4,"agreement":[36,3,3,0,0,0,2,2,3500,1000,1000,1000,17,1000,0,0]}',
+    "0.10": '{"format":4,"agreement":[36,3,3,0,0,0,1,3,1500,1000,1000,1000,0,2900,961656599,1]}',
 }
-"""The checkpoints of jobs that never had a gain, by the release that began them. None divides its accumulation."""
-each_release = pytest.mark.parametrize("text", WITHOUT_GAIN.values(), ids=WITHOUT_GAIN)
+"""The checkpoints of jobs under other scaling rules, by the release that began them. None divides its accumulation."""
+each_release = pytest.mark.parametrize("text", EARLIER_RULES.values(), ids=EARLIER_RULES)
 
 
 def resumed(text, accumulation=1):
@@ -48,27 +49,19 @@ def server_momentum(job):
 
 
 @each_release
-def test_a_job_without_a_gain_starts_with_the_factors_of_a_new_job(text):
+def test_a_job_of_another_rule_starts_with_the_factors_of_a_new_job(text):
     job = resumed(text)
-    assert factors(job) == factors(Job(MACHINES, 1)) == (1, 4, 0)
-    assert server_momentum(job) == 0
-
-
-@each_release
-def test_the_first_round_of_noise_gives_the_usual_gain(text):
-    job = resumed(text)
-    job.round(agree=False)
-    assert factors(job) == (1.682, 8, 0.405)
-    assert server_momentum(job) == pytest.approx(0.405, abs=1e-3)
+    assert factors(job) == factors(Job(MACHINES, 1)) == (1, 8, 0.5)
+    assert server_momentum(job) == pytest.approx(0.5)
 
 
 @each_release
 def test_a_low_rate_is_raised_only_once_two_rounds_can_be_compared(text):
     job = resumed(text)
     job.round(agree=True, rate=1e-4)
-    assert factors(job) == (1, 4, 0)
+    assert factors(job) == (1, 8, 0.5)
     job.round(agree=True, rate=1e-4)
-    assert factors(job) == (4.757, 8, 0.405)
+    assert factors(job) == (4, 8, 0.5)
 
 
 @pytest.mark.parametrize(
@@ -81,18 +74,17 @@ def test_a_low_rate_is_raised_only_once_two_rounds_can_be_compared(text):
 )
 def test_a_job_that_divides_its_accumulation_gets_the_factors_of_its_parts(text):
     job = resumed(text, accumulation=8)
-    assert factors(job) == (0.287, 8, 0.646)
+    assert factors(job) == (0.5, 8, 0.5)
     assert job.round(agree=True) == (8, 9)
-    assert server_momentum(job) == pytest.approx(0.646, abs=1e-3)
+    assert server_momentum(job) == pytest.approx(0.5)
 
 
 def test_a_job_with_a_gain_keeps_it():
-    job = resumed('{"format":4,"agreement":[36,3,3,0,0,0,1,3,1500,1000,1000,1000,0,2900,961656599,1]}')
-    assert factors(job) == (2.9, 8, 0.405)
-    assert server_momentum(job) == pytest.approx(0.405, abs=1e-3)
+    job = resumed('{"format":5,"agreement":[36,3,3,0,0,0,1,1000,1000,0,2900,961656599],"direction":null}')
+    assert factors(job) == (2.9, 8, 0.5)
 
 
-def test_a_resumed_job_saves_the_current_format_and_rule():
-    (text,) = resumed(WITHOUT_GAIN["0.8"]).schedules[0].auto.user_state().values()
-    agreement = [36, 3, 3, 0, 0, 0, 2, 3, 3500, 1000, 1000, 1000, 17, 1000, 0, 0]
-    assert json.loads(text) == {"format": 4, "agreement": agreement, "direction": None}
+def test_a_resumed_job_saves_the_current_format():
+    (text,) = resumed(EARLIER_RULES["0.8"]).schedules[0].auto.user_state().values()
+    agreement = [36, 3, 3, 0, 0, 0, 2, 1000, 1000, 17, 1000, 0]
+    assert json.loads(text) == {"format": 5, "agreement": agreement, "direction": None}

@@ -12,8 +12,14 @@ from kvstore.values.work import ChunkPushes, Work
 
 def test_the_factors():
     assert scaling_for(1, 3) == Scaling()
-    assert scaling_for(16, 3) == Scaling(16, 2, 16, 0.5)
-    assert [scaling_for(16, length).outer_momentum for length in (1, 6, 12, 24)] == [0.5, 0.5, 0.25, 0.0625]
+    assert scaling_for(8, 3) == pytest.approx(Scaling(8, 1, 8, 0.5))
+    assert scaling_for(8, 3, parts=8) == pytest.approx(Scaling(8, 0.5, 8, 0.5))
+
+
+@pytest.mark.parametrize("parts", [1, 8])
+def test_rounds_of_more_than_six_whole_steps_have_less_momentum(parts):
+    momenta = [scaling_for(8, length * parts, parts).outer_momentum for length in (1, 6, 12, 24)]
+    assert momenta == pytest.approx([0.5, 0.5, 0.25, 0.0625])
 
 
 class Server:
@@ -46,19 +52,14 @@ def test_a_worker_on_standby_changes_nothing():
 
 def test_the_momentum_follows_the_workers_of_each_round():
     server = Server(np.zeros(1))
-    steps = [server.round(np.ones((count, 1)), [Work(3, 3, True)] * count).item() for count in (16, 16, 1)]
-    assert steps == [1.5, 1.75, 1]
+    steps = [server.round(np.ones((count, 1)), [Work(3, 3, True)] * count).item() for count in (8, 8, 1)]
+    assert steps == pytest.approx([1.5, 1.75, 1])
 
 
-def test_the_momentum_follows_the_parts():
-    step = Server(np.zeros(1)).round(np.ones((8, 1)), [Work(9, 9, True, 3.0, 8.0)] * 8)
-    assert step.item() == pytest.approx(1.646, abs=1e-3)
-
-
-@pytest.mark.parametrize(("gain", "momentum"), [(0.6, 0), (1.0, 0), (1.2, 0.405)])
-def test_the_momentum_needs_a_gain_above_one(gain, momentum):
-    step = Server(np.zeros(1)).round(np.ones((8, 1)), [Work(3, 3, True, 2.0, 1.0, gain)] * 8)
-    assert step.item() == pytest.approx(1 + momentum, abs=1e-3)
+@pytest.mark.parametrize(("parts", "momentum"), [(1.0, 0.25), (8.0, 0.5)])
+def test_the_momentum_counts_the_round_in_whole_steps(parts, momentum):
+    step = Server(np.zeros(1)).round(np.ones((8, 1)), [Work(12, 12, True, parts)] * 8)
+    assert step.item() == pytest.approx(1 + momentum)
 
 
 @pytest.mark.parametrize("progress", [0.05, 0.5])
@@ -75,7 +76,7 @@ def test_a_converged_model_does_not_drift(progress):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("every", "auto_scale", "expected"),
-    [("auto", None, Scaling()), (6, True, scaling_for(2, 6)), ("auto", True, scaling_for(2, 3, diversity=1))],
+    [("auto", None, Scaling()), (6, True, scaling_for(2, 6)), ("auto", True, scaling_for(2, 3))],
 )
 def test_scripts_with_arrays_ask_for_it_and_read_the_factors(make_job, every, auto_scale, expected):
     def train(store):

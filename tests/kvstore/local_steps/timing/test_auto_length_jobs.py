@@ -213,21 +213,26 @@ def test_format_1_of_the_saved_state_is_read(tmp_path):
 def test_format_2_of_the_saved_state_is_read(tmp_path):
     local = loaded('{"format":2,"agreement":[36,12,21,0,0,0,2,1,3500,8000,4000,8000]}', tmp_path / "store")
     assert [local._engine.schedule.parts_at(step) for step in (35, 36)] == [8, 4]
-    assert local._engine.schedule.auto.agreement.diversity == 3.5
 
 
 def test_format_3_of_the_saved_state_is_read(tmp_path):
     local = loaded('{"format":3,"agreement":[36,12,9,36,0,0,2,2,3500,8000,8000,8000,17]}', tmp_path / "store")
     agreement = local._engine.schedule.auto.agreement
-    assert (agreement.max_parts, agreement.fragment_seed) == (8, 17)
+    assert (agreement.parts_after, agreement.fragment_seed) == (8, 17)
 
 
 def test_format_4_of_the_saved_state_is_read(tmp_path):
-    text = '{"format":4,"agreement":[36,3,3,0,0,0,1,3,1500,1000,1000,1000,0,2900,961656599,1],"direction":"%s"}'
+    text = '{"format":4,"agreement":[36,3,6,0,0,0,1,3,1500,1000,2000,2000,17,2900,961656599,1],"direction":"%s"}'
     agreement = loaded(text % ("f4EA" * 341 + "fw=="), tmp_path / "store")._engine.schedule.auto.agreement
-    assert (agreement.diversity, agreement.gain, agreement.has_gained) == (1.5, 2.9, True)
+    assert (agreement.length_after, agreement.parts_after, agreement.fragment_seed, agreement.gain) == (6, 2, 17, 1)
+
+
+def test_format_5_of_the_saved_state_is_read(tmp_path):
+    text = '{"format":5,"agreement":[36,3,6,0,0,0,1,1000,2000,17,2900,961656599],"direction":"%s"}'
+    agreement = loaded(text % ("f4EA" * 341 + "fw=="), tmp_path / "store")._engine.schedule.auto.agreement
+    assert (agreement.length_after, agreement.parts_after, agreement.fragment_seed, agreement.gain) == (6, 2, 17, 2.9)
     assert agreement.learning_rate == np.float32(2e-4)
-    for unknown in (text % "f4EA", '{"format":5,"agreement":[36,12,21]}'):
+    for unknown in (text % "f4EA", '{"format":6,"agreement":[36,12,21]}'):
         with pytest.raises(CheckpointError, match="sync_every"):
             loaded(unknown, tmp_path / "store")
 

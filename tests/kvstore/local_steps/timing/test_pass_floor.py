@@ -4,7 +4,7 @@ from itertools import groupby
 
 import pytest
 
-from kvstore.local_steps.auto_scale.diversity import Diversity
+from kvstore.local_steps.auto_scale.direction import Direction
 from kvstore.local_steps.auto_scale.division import StepSize
 from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.settings import Settings
@@ -49,7 +49,7 @@ class Job:
     def join(self, count):
         for rank in range(len(self.schedules), len(self.schedules) + count):
             schedule = Schedule(Settings("auto", "auto", fragments=1, balance=True), rank, SLOTS, self.now)
-            schedule.scale_by(MachineCounter(rank, SLOTS, 1, schedule.time), Diversity(rank, SLOTS))
+            schedule.scale_by(MachineCounter(rank, SLOTS, 1, schedule.time), Direction())
             schedule.auto.script_step = BATCH
             if self.now:
                 schedule.move_to(self.schedules[0].steps)

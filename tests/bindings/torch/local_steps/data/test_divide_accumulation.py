@@ -75,8 +75,8 @@ def assert_one_epoch(loops):
 @pytest.mark.parametrize("noise", [0, 100])
 def test_the_accumulation_is_divided_whatever_the_machines_agreement(make_job, caplog, noise, rounds):
     loops = make_job(4, 1, timings=TIMINGS).parallel(lambda store: Loop(store, noise, rounds=rounds).train())
-    # Neither overshoots, so both get the full gain. With noise, that rests on an estimate of the diversity.
-    factor = pytest.approx(4**0.1 * 4**-0.6, rel=0.04) if noise else pytest.approx(2 * 4**-0.6)
+    # Noise leaves the gain near 1, and a steady gradient raises it to its limit.
+    factor = pytest.approx(4 ** (-1 / 3) * (1 if noise else 2), rel=0.15 if noise else 1e-6)
     assert loops[0].local.scaling.lr_factor == factor
     assert ("divide_accumulation=True" in caplog.text) == (rounds is ADAPTIVE), "the settings that pin the choice"
     assert [loop.batches for loop in loops] == [[1]] * 4
@@ -115,12 +115,12 @@ def test_other_jobs_keep_the_scripts_accumulation(make_job, settings):
 
 
 @pytest.mark.parametrize(
-    ("auto_scale", "batches", "factor"), [(None, 4, 1), (True, 4, 2**0.25), ("diversity", 2, 1.414 * 2**-0.6)]
+    ("auto_scale", "batches", "factor"), [(None, 4, 1), (True, 2, 2 ** (1 / 6)), ("diversity", 2, 2 ** (1 / 6))]
 )
-def test_a_fixed_length_divides_by_default_only_if_it_follows_the_diversity(make_job, auto_scale, batches, factor):
+def test_a_fixed_length_divides_by_default_only_with_auto_scale(make_job, auto_scale, batches, factor):
     rounds = PINNED | {"auto_scale": auto_scale}
     loop, _ = make_job(2, 1).parallel(lambda store: Loop(store, divide=None, rounds=rounds).train(until=20))
-    assert (loop.batches, loop.local.scaling.lr_factor) == ([batches], pytest.approx(factor))
+    assert (loop.batches, loop.local.scaling.lr_factor) == ([batches], pytest.approx(factor, abs=1e-3))
 
 
 def test_one_machine_trains_as_it_does_alone(make_job):
@@ -215,7 +215,7 @@ def test_at_a_low_rate_four_machines_go_as_far_as_one(make_job):
 def test_a_job_that_takes_all_steps_does_not_raise_a_low_rate(make_job):
     settings = {"divide": None, "rounds": PINNED | {"auto_scale": "diversity"}, "steps": 24}
     loop, _ = make_job(2, 1).parallel(lambda store: Loop(store, **settings).train())
-    assert loop.local.scaling.lr_factor == pytest.approx(1.189)
+    assert loop.local.scaling.lr_factor == 1
 
 
 def test_a_job_that_was_saved_during_its_first_round_stays_divided(make_job, tmp_path):
@@ -290,6 +290,6 @@ def test_a_job_that_cannot_divide_refuses_the_setting(settings, dataset, cause):
         local.share_data(loader, steps=4, accumulation_steps=2, divide_accumulation=True)
 
 
-def test_the_diversity_is_refused_with_an_outer_setting():
-    with pytest.raises(ParameterError, match=r"'auto_scale' is 'diversity'.*with outer_lr"):
+def test_auto_scale_is_refused_with_an_outer_setting():
+    with pytest.raises(ParameterError, match=r"'auto_scale' is True.*outer_\* settings"):
         LocalSteps(torch.nn.Linear(1, 1), 3, "device", optimizer=(), auto_scale="diversity", outer_lr=0.7)

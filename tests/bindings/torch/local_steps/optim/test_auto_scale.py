@@ -39,26 +39,43 @@ def run(job, **settings):
     return job.parallel(lambda store: trajectory(store, **settings))[0]
 
 
-def by_hand(make_job, **settings):
-    """Three workers, whose script applies the rule."""
+def by_hand(make_job, factors, **settings):
+    """Return the weights of three workers, whose script applies the rule with these factors of the learning rate."""
 
-    def optimizer(parameters, lr):
-        return torch.optim.AdamW(parameters, lr * 3**0.25, betas=(0.9**3, 0.999))
+    def train(store):
+        optimizer = partial(torch.optim.AdamW, betas=(0.9**3, 0.999))
+        script = Regression(store, optimizer, outer_merge="scaled", outer_momentum=1 - 3 ** (-1 / 3), **settings)
+        for step, factor in enumerate(factors, 1):
+            script.optimizer.param_groups[0]["lr"] = 0.05 * factor
+            weights = script.train(step)
+        return weights
 
-    return run(make_job(3, 1), optimizer=optimizer, outer_merge="scaled", outer_momentum=1 - 3**-0.25, **settings)
+    return make_job(3, 1).parallel(train)[0]
+
+
+def factors_and_weights(script, until=18):
+    """Train, and return the factor of the learning rate in each step, and the last weights."""
+    factors = []
+    while script.local.steps < until:
+        factors.append(script.local.scaling.lr_factor)
+        weights = script.train(script.local.steps + 1)
+    return factors, weights
 
 
 @pytest.mark.parametrize("timing", [{"sync_every": 6}, {"sync_every": 3, "delay": 1}], ids=["blocking", "delayed"])
 def test_it_equals_the_rule_applied_by_hand(make_job, caplog, timing):
-    found = run(make_job(3, 2), auto_scale=True, **timing)
-    assert caplog.text.count("auto_scale for 3 machines, counted by speed: learning rate x 1.32") == 1
-    np.testing.assert_allclose(found, by_hand(make_job, **timing), rtol=1e-9)
+    job = make_job(3, 2)
+    factors, found = job.parallel(lambda store: factors_and_weights(Regression(store, auto_scale=True, **timing)))[0]
+    assert factors[0] == 1 and max(factors) == pytest.approx(3 ** (2 / 3), abs=1e-3)
+    assert caplog.text.count("auto_scale for 3 machines, counted by speed: learning rate up to x 2.08") == 1
+    np.testing.assert_allclose(found, by_hand(make_job, factors, **timing), rtol=1e-9)
 
 
-def test_automatic_rounds_turn_it_on_and_follow_the_diversity(make_job, caplog):
+@pytest.mark.parametrize("auto_scale", [True, "diversity"])
+def test_automatic_rounds_turn_on_the_same_rule_as_fixed_ones(make_job, auto_scale):
     found = run(make_job(3, 2), **AUTO)
-    assert caplog.text.count("auto_scale for 3 machines, counted by speed: learning rate up to x 2.28") == 1
-    np.testing.assert_allclose(found, run(make_job(3, 1), sync_every=3, auto_scale="diversity"), rtol=1e-9)
+    np.testing.assert_allclose(found, run(make_job(3, 1), sync_every=3, auto_scale=auto_scale), rtol=1e-9)
+    assert found[-1] != pytest.approx(run(make_job(3, 1), sync_every=3, auto_scale=False)[-1], rel=1e-3)
 
 
 def test_one_setting_turns_it_off(make_job, caplog):
@@ -106,7 +123,7 @@ def test_a_scheduler_that_the_job_drives_is_scaled_and_keeps_its_values(make_job
 
     for rates, moved in make_job(2, 1).parallel(train):
         assert rates == [0.05 / 4**step for step in range(4)]
-        assert moved == pytest.approx(2**0.25 * sum(rates))
+        assert moved == pytest.approx(sum(rates))
 
 
 def test_it_follows_a_leave_and_a_join(make_job, caplog):
@@ -138,8 +155,11 @@ def resumed(make_job, tmp_path, name, kind, **settings):
     return make_job(3, 1, **resume).parallel(train)[0]
 
 
-def with_the_diversity_from_step_6(make_job, folder):
-    """Return the last weights of a job that is scaled by its machines alone up to step 6, as the one in `scaled`."""
+def with_the_gain_from_step_6(make_job, folder):
+    """Return the last weights of a job that has the constant factors of the one in `scaled` up to step 6."""
+
+    def constant_factors(machines, *_):
+        return Scaling(machines, lr_factor=3**0.25, beta1_power=3, outer_momentum=1 - 3**-0.25)
 
     def save(store):
         script = Regression(store, sync_every=6, auto_scale=True)
@@ -147,12 +167,16 @@ def with_the_diversity_from_step_6(make_job, folder):
         script.local.save_checkpoint(folder)
 
     def finish(store):
-        script = Regression(store, sync_every=6, auto_scale="diversity")
+        script = Regression(store, sync_every=6, auto_scale=True)
         script.local.load_checkpoint(folder)
-        assert script.local.scaling == Scaling(machines=3, lr_factor=1, beta1_power=3, outer_momentum=0)
+        assert script.local.scaling == pytest.approx((3, 1, 3, 1 - 3 ** (-1 / 3)))
         return script.train(18)
 
-    make_job(3, 1).parallel(save)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("kvstore.local_steps.timing.schedule.scaling_for", constant_factors)
+        patch.setattr("kvstore.local_steps.outer.optimizer.scaling_for", constant_factors)
+        patch.setattr("kvstore.local_steps.auto_scale.direction.Direction.keep_direction", lambda _: None)
+        make_job(3, 1).parallel(save)
     return make_job(3, 1).parallel(finish)[0]
 
 
@@ -163,10 +187,10 @@ class TestResume:
         np.testing.assert_allclose(weights, recorded("scaled, automatic")[-1], rtol=1e-9)
         assert "checkpoint was trained without it" in caplog.text
 
-    def test_a_scaled_checkpoint_continues_its_run_and_follows_the_diversity(self, make_job, tmp_path, kind):
+    def test_a_scaled_checkpoint_continues_its_run_and_gets_a_gain(self, make_job, tmp_path, kind):
         _, weights, _ = resumed(make_job, tmp_path, "scaled", kind)
-        np.testing.assert_allclose(weights, with_the_diversity_from_step_6(make_job, tmp_path / "new"), rtol=1e-9)
-        assert weights != pytest.approx(by_hand(make_job, sync_every=6)[-1], rel=1e-3)
+        np.testing.assert_allclose(weights, with_the_gain_from_step_6(make_job, tmp_path / "new"), rtol=1e-9)
+        assert weights != pytest.approx(by_hand(make_job, [1] * 18, sync_every=6), rel=1e-3)
 
     def test_the_setting_turns_it_on(self, make_job, tmp_path, kind):
         machines, _, on_servers = resumed(make_job, tmp_path, "unscaled", kind, auto_scale=True)

@@ -1,14 +1,10 @@
-"""Measures the *gradient diversity* G of a round (Yin et al., arXiv 1706.05699).
+"""Measures whether a job's updates keep their direction: the cosine between the means of successive rounds.
 
-G is the mean squared norm of the workers' pseudo-gradients, divided by the squared norm of their mean. It is 1 if they
-are equal, and the number of workers if they are orthogonal. Each worker sends the same few coordinates of its
-pseudo-gradient, uncompressed, so all workers derive the same G from the round's table.
+Each worker sends the same few coordinates of its pseudo-gradient, uncompressed, and their projection onto the last
+round's mean. So all workers derive the same cosine from a single table.
 
-G is averaged over sections of the model. Otherwise one layer on which all workers agree would dominate it, such as the
-output embeddings of rare tokens.
-
-The same coordinates give the cosine between the mean pseudo-gradients of successive rounds. Each worker sends the
-projection of its pseudo-gradient onto the last round's mean, so the cosine too follows from a single table.
+The cosine is averaged over sections of the model. Otherwise one layer that moves steadily would dominate it, such as
+the output embeddings of rare tokens.
 
 This module is pure: it uses no sockets, threads or clocks.
 """
@@ -34,30 +30,29 @@ _FIXED_POINT = 2.0**40
 _SIGNIFICANT_BITS = 6
 """The bits that are kept of a section's largest coordinate.
 
-More would hardly change G, and far links compress the zeros that follow.
+More would hardly change the cosine, and far links compress the zeros that follow.
 """
 _MAX_COORDINATE = 2.0**10
 """Coordinates are clipped to this magnitude, so that the sum of thousands of workers fits the table's integers."""
 _WIDTH = COORDINATES // SECTIONS
-"""The number of coordinates in a section. In a row of the table, the three kinds of columns below follow them."""
-_PROJECTION, _LACKS_DIRECTION, _NORMS = range(_WIDTH, _WIDTH + 3)
+"""The number of coordinates in a section. In a row of the table, the two columns below follow them."""
+_PROJECTION, _LACKS_DIRECTION = _WIDTH, _WIDTH + 1
 
 
-class Diversity(Piggyback):
-    """The piggyback that measures the gradient diversity, and the cosine between the updates of successive rounds.
+class Direction(Piggyback):
+    """The piggyback that measures the cosine between the mean pseudo-gradients of successive rounds.
 
-    The table has a row for each section. A row holds the sum of each coordinate, the sum of the projections, the number
-    of workers without a direction, and then the float64 bits of each rank's squared norm.
+    The table has a row for each section. A row holds the sum of each coordinate, the sum of the projections, and the
+    number of workers that do not know the last round's mean.
 
     Attributes:
-        direction: The last round's sums as int8, or empty if they are unknown.
+        last: The last round's sums as int8, or empty if they are unknown.
     """
 
-    def __init__(self, rank: int, workers: int) -> None:
-        """Create the table, with a row for each section and a norm column for each of the `workers`."""
-        super().__init__("diversity", (SECTIONS, _NORMS + workers))
-        self.direction = b""
-        self._rank = rank
+    def __init__(self) -> None:
+        """Create the table, with no earlier round to compare the first one with."""
+        super().__init__("direction", (SECTIONS, _LACKS_DIRECTION + 1))
+        self.last = b""
 
     def sample(self, gradients: Mapping[Key, PseudoGradient | DevicePseudoGradient]) -> None:
         """Fill this worker's table from a sample of its pseudo-gradients.
@@ -73,31 +68,28 @@ class Diversity(Piggyback):
         self.set_coordinates(np.concatenate([np.zeros(0), *(on_host[key].astype(np.float64) for key in samples)]))
 
     def set_coordinates(self, values: NDArray) -> None:
-        """Fill this worker's table from its sampled `values`: their fixed-point form, norms and projections."""
+        """Fill this worker's table from its sampled `values`: their fixed-point form, and their projections."""
         # Convert to fixed point, and keep only the leading bits of each section.
         values = np.rint(np.nan_to_num(values).clip(-_MAX_COORDINATE, _MAX_COORDINATE) * _FIXED_POINT)
         sections = np.pad(values, (0, COORDINATES - len(values))).reshape(SECTIONS, -1)
         _, exponents = np.frexp(np.abs(sections).max(axis=1, keepdims=True))
         unit = np.ldexp(1.0, np.maximum(exponents - _SIGNIFICANT_BITS, 0))
         sections = np.rint(sections / unit) * unit
-
-        # Only this rank writes its norm column, so the servers' integer sum leaves the float's bits intact.
         self.own[:, :_WIDTH] = sections
-        self.own[:, _NORMS + self._rank] = np.square(sections).sum(axis=1).view(np.int64)
 
         # Project each section onto the last round's mean, if this worker knows it.
-        direction = np.frombuffer(self.direction or bytes(COORDINATES), np.int8).reshape(SECTIONS, -1).astype(float)
+        direction = np.frombuffer(self.last or bytes(COORDINATES), np.int8).reshape(SECTIONS, -1).astype(float)
         direction_norms = np.sqrt(np.square(direction).sum(axis=1))
         self.own[:, _PROJECTION] = (sections * direction).sum(axis=1) / np.maximum(direction_norms, 1)
         self.own[:, _LACKS_DIRECTION] = direction_norms == 0
 
     def keep_direction(self) -> None:
-        """Store the completed round's summed coordinates as the `direction` with which the next round is compared."""
+        """Store the completed round's summed coordinates as `last`, with which the next round is compared."""
         sums = self.result[:, :_WIDTH]
 
         # Scale each section so that its largest sum fills the int8 range.
         largest = np.maximum(np.abs(sums).max(axis=1, keepdims=True), 1)
-        self.direction = np.rint(sums / largest * np.iinfo(np.int8).max).astype(np.int8).tobytes()
+        self.last = np.rint(sums / largest * np.iinfo(np.int8).max).astype(np.int8).tobytes()
 
     def cosine(self) -> float | None:
         """Return the cosine between the mean pseudo-gradients of the last two rounds, averaged over the sections.
@@ -109,20 +101,4 @@ class Diversity(Piggyback):
             for row in self.result.tolist()
             if any(row[:_WIDTH]) and not row[_LACKS_DIRECTION]
         ]
-        return math.fsum(by_section) / len(by_section) if by_section else None
-
-    def value(self, machines: float) -> float | None:
-        """Return the last round's diversity G, between 1 and `machines`, or None if no sampled weight has moved.
-
-        It is the mean over the sections of `machines` times the sum of the workers' squared norms, divided by the
-        squared norm of their sum.
-        """
-        by_section = []
-        for row in self.result:
-            # Both sums are exact, so machines of any kind get the same result.
-            sum_of_squares = math.fsum(row[_NORMS:].view(np.float64))
-            square_of_sum = sum(cell * cell for cell in row[:_WIDTH].tolist())
-            if sum_of_squares:
-                diversity = machines * sum_of_squares / max(square_of_sum, 1)
-                by_section.append(min(max(diversity, 1.0), machines))
         return math.fsum(by_section) / len(by_section) if by_section else None
