@@ -117,7 +117,7 @@ def factorize(
 
 def decorrelate(matrix: Array, sent: int) -> list[Array]:
     """Decorrelate a float32 NumPy matrix in place, and return the bytes of its factors, as a list of uint8 arrays."""
-    parts = []
+    parts: list[Array] = []
     with one_blas_thread:
         for block in blocks_in(matrix):
             lines = len(block)
