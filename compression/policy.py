@@ -198,6 +198,14 @@ def for_pseudo_gradients(params: Params) -> Params:
     return params
 
 
+def with_bits(params: Params, bits: int | None) -> Params:
+    """Return a copy of `auto`'s parameters with `bits` bits per element.
+
+    The parameters are returned unchanged for other codecs, or if `bits` is None.
+    """
+    return structs.replace(params, bits=bits) if bits and isinstance(params, BalancedParams) else params
+
+
 def warm_up(policy: CompressionPolicy | None, announce: bool = False) -> None:
     """Compile the kernels of the policy's codecs, or load them from the cache, so that no push waits for that.
 

@@ -16,7 +16,7 @@ from kvstore.compression.codecs.sparse import DgcParams
 from kvstore.compression.codecs.twobit import TwoBitParams
 from kvstore.compression.encoder import KeyEncoder, PreparedGradient
 from kvstore.compression.kernels.choose import encodes_on_device
-from kvstore.compression.policy import RAW, CompressionPolicy, for_pseudo_gradients
+from kvstore.compression.policy import RAW, CompressionPolicy, for_pseudo_gradients, with_bits
 from kvstore.compression.registry import make_codec
 from kvstore.distributed.gpu_encoding import GpuEncoding
 from kvstore.distributed.key import DistKey
@@ -123,6 +123,7 @@ class Preparer:
                     workers=gradient.workers,
                     chunk_norms=value.chunk_norms,
                     work=value.work,
+                    bits=value.bits,
                 )
             else:
                 pushes[gradient.key] = DensePush(gradient.key, prepared, gradient.workers)
@@ -197,7 +198,7 @@ def _classified(
         params = key.params(policy)
         value = arrays[0]
         if isinstance(value, PseudoGradient | DevicePseudoGradient):
-            params = for_pseudo_gradients(params)
+            params = for_pseudo_gradients(with_bits(params, value.bits))
         if isinstance(value, DevicePseudoGradient):
             gradients.append(_Gradient(key, [value.array], params))
         elif not isinstance(value, MachineSum):

@@ -74,7 +74,7 @@ class KeyPush(ABC):
 class DensePush(KeyPush):
     """The push of one dense key's gradient, or of the summed gradients of several `workers` of one machine.
 
-    `chunk_norms` and `work` are those of a `PseudoGradient`, and are sent with the chunks.
+    `chunk_norms`, `work` and `bits` are those of a `PseudoGradient`, and are sent with the chunks.
     """
 
     def __init__(
@@ -84,6 +84,7 @@ class DensePush(KeyPush):
         workers: int = 1,
         chunk_norms: Sequence[float] = (),
         work: Work | None = None,
+        bits: int | None = None,
     ) -> None:
         """Keep the validated gradient and the values that are sent with its chunks. Nothing is encoded yet."""
         flat = prepared.flat
@@ -101,6 +102,7 @@ class DensePush(KeyPush):
         self._workers = workers
         self._chunk_norms = tuple(chunk_norms)
         self._work = work
+        self._bits = bits
 
     def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
         """Encode the gradient chunk by chunk, and yield each chunk's `PushPart`, followed by its pulls in a `pushpull`.
@@ -167,6 +169,7 @@ class DensePush(KeyPush):
             norms,
             self._work,
             key.terms,
+            self._bits,
             None,
             key.follows_discard,
         )

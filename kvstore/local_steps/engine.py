@@ -25,6 +25,7 @@ from kvstore.local_steps.resume.catch_up import CatchUp
 from kvstore.local_steps.resume.periodic_checkpoint import PeriodicCheckpointDriver
 from kvstore.local_steps.resume.run_order import CurrentRun, begin_run, check_job_is_at
 from kvstore.local_steps.resume.step_count import record_round, steps_after
+from kvstore.local_steps.rounds.bits import bits_for, is_default_codec
 from kvstore.local_steps.rounds.fragment import Fragment
 from kvstore.local_steps.rounds.partition import Partition
 from kvstore.local_steps.settings import Settings
@@ -493,10 +494,28 @@ class Engine:
                 fragment_size = sum(array.size for array in fragment.global_weights.values())
                 model_share = fragment_size / max(self._partition.size, 1)
                 stopwatch = self._times.stopwatch(self.steps, model_share)
-                fragment.start_round(weights, self.steps, self.frozen, stopwatch, borrow=borrow)
+                fragment.start_round(
+                    weights, self.steps, self.frozen, stopwatch, borrow=borrow, bits=self._bits_for_round()
+                )
 
             if is_final or self._partition.first in fragments:
                 record_round(self.kvstore, self.steps)
+
+    def _bits_for_round(self) -> int | None:
+        """Return the number of bits per element for the round that begins, or None to keep the codec's own.
+
+        `bits_for` decides, but only for the default codec and a single fragment. A codec that the user has chosen stays
+        as it is, and a job with fragments has no bandwidth to spare.
+        """
+        kv = self.kvstore
+        schedule = self.schedule
+        if not is_default_codec(self.settings.compression_params) or schedule.fragments > 1:
+            return None
+
+        # Modelled `timings` may give a model size that replaces the real one.
+        parameters = kv.timings.parameters or self._partition.size
+        round_length = schedule.grid.length(self.steps - 1)
+        return bits_for(round_length, self._planned_end, parameters, len(kv.workers))
 
     def _end_rounds(self, fragments: list[Fragment], arrays: Arrays, weights: Mapping[Key, Any]) -> Arrays:
         """Wait for the pending rounds of `fragments`, write their results into `arrays`, and return the arrays.

@@ -60,12 +60,14 @@ class PseudoGradient(LazyDifference):
     ) -> None:
         """Keep views of both arrays, and compute the norm of each chunk of their difference, which reads them once.
 
-        `contribution` and `work` start as None.
+        `contribution`, `work` and `bits` start as None.
         """
         super().__init__(first, second)
         self.is_snapshot = is_snapshot
         self.contribution: Contribution | None = None
         self.work: Work | None = None
+        self.bits: int | None = None
+        """Replaces the bit width of the store's codec, in this push and in its result."""
 
         length = chunk_length(self.size, chunk_elements)
         chunks = (slice(start, start + length) for start in range(0, max(self.size, 1), length))
@@ -97,6 +99,7 @@ class DevicePseudoGradient:
     chunk_norms: list[float]
     contribution: Contribution | None = None
     work: Work | None = None
+    bits: int | None = None
 
     @property
     def norm(self) -> float:

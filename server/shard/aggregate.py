@@ -131,6 +131,7 @@ class Aggregate(Attendance):
         work: By rank, the local steps that the pseudo-gradient contains.
         codec_error: The largest `Codec.relative_error` of the pseudo-gradients.
         terms: By rank, the `UpdateTerms` that came with the push.
+        pull_bits: The largest `pull_bits` that a push has requested, or 0.
         total: The result of the complete round: its sum, or the error that aborts it.
         kept: The round's payloads, if workers want lossless pulls.
         recipe: The data from which lossless pulls are answered, once the round is complete.
@@ -148,6 +149,7 @@ class Aggregate(Attendance):
         self.work: dict[int, Work] = {}
         self.codec_error = 0.0
         self.terms: dict[int, UpdateTerms] = {}
+        self.pull_bits = 0
 
         # `_span` is this chunk's slice of `whole_key`.
         self._span = slice(0, 0)

@@ -43,7 +43,8 @@ class DenseChunk(StoredChunk):
     ) -> None:
         """Add one worker's push to the open round of each chunk that it covers, and count it in the key's statistics.
 
-        The push's norms, local steps and codec error are recorded in the rounds too. No round is completed here.
+        The push's norms, local steps, codec error and `pull_bits` are recorded in the rounds too. No round is completed
+        here.
 
         `rounds` maps those chunks to their open rounds. It has only this chunk, unless the push encodes the whole key.
         An entry with `workers=0` is recorded as an empty push.
@@ -84,6 +85,7 @@ class DenseChunk(StoredChunk):
         for open_round, norm in zip(rounds.values(), entry.norms, strict=False):  # A plain gradient has no norms.
             open_round.norms[rank] = norm
             open_round.codec_error = max(open_round.codec_error, push.codec.relative_error(push.payload))
+            open_round.pull_bits = max(open_round.pull_bits, entry.pull_bits or 0)
             if entry.work is not None:
                 open_round.work[rank] = entry.work
 
@@ -149,6 +151,7 @@ class DenseChunk(StoredChunk):
 
         # Before the update, withdraw each chunk's *recipe*, the data from which lossless pulls replay its previous
         # update. Remember it and the optimizer state, to check later that the two updates follow each other.
+        pull_bits = self._next_round(owner).pull_bits
         earlier = [(chunk.lossless.take_recipe(), chunk.state) for chunk in chunks]
 
         # A key on one server is updated as one array. Its chunks' states are views of the key's state.
@@ -157,11 +160,11 @@ class DenseChunk(StoredChunk):
             new_value, state = update(value=whole_value, state=stored.state)
             stored.state = state
             for chunk in chunks:
-                publish(stored, chunk, new_value[chunk.span], is_sum=False, feedback=rule.pull_feedback)
+                publish(stored, chunk, new_value[chunk.span], is_sum=False, feedback=rule.pull_feedback, bits=pull_bits)
                 chunk.state = {name: array[chunk.span] for name, array in state.items()}
         else:
             new_value, state = update(value=self.master, state=self.state)
-            publish(stored, self, new_value, is_sum=False, feedback=rule.pull_feedback)
+            publish(stored, self, new_value, is_sum=False, feedback=rule.pull_feedback, bits=pull_bits)
             self.state = state
 
         # Offer the update to lossless pulls, and count the step.

@@ -28,8 +28,8 @@ import numpy as np
 from kvstore.compression.codec import Codec, Context, Payload
 from kvstore.compression.copies import LazyDifference, add_difference, encode_difference
 from kvstore.compression.kernels.choose import kernels_for
-from kvstore.compression.policy import CompressionPolicy
-from kvstore.compression.registry import wire_name
+from kvstore.compression.policy import CompressionPolicy, with_bits
+from kvstore.compression.registry import make_codec, wire_name
 from kvstore.network.messages import ChunkEntry, ValueEntry
 from kvstore.network.messages.data import MissedEntry
 from kvstore.network.wire import frame_bytes
@@ -79,7 +79,9 @@ def value_for(chunk: StoredChunk, asked: ChunkEntry) -> tuple[ValueEntry, Frame]
     return ValueEntry(asked, chunk.version), chunk.value.view(np.uint8).data
 
 
-def publish(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool, feedback: bool = True) -> None:
+def publish(
+    stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool, feedback: bool = True, bits: int = 0
+) -> None:
     """Set the chunk's next value, and encode it for pulls if the key's pull codec makes it smaller.
 
     Args:
@@ -88,17 +90,18 @@ def publish(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool, 
         master: The optimizer's new weights or, with `is_sum`, the round's sum.
         is_sum: Whether `master` is a sum, which replaces the previous value instead of being sent as a difference.
         feedback: The optimizer's `pull_feedback`, which says whether the compression error is sent later.
+        bits: The number of bits that overrides the codec's, or 0 for no override.
     """
     # Fast path: with no compression, no unsent error and no conversion, the value is the array `master` itself.
     is_raw = stored.pull_codec is None or not stored.pull_codec.compresses(stored.shape)
     if is_raw and chunk.unsent is None and master.dtype == chunk.dtype:
         chunk.set_value(master, master)
     else:
-        _convert(stored=stored, chunk=chunk, master=master, is_sum=is_sum, feedback=feedback)
+        _convert(stored=stored, chunk=chunk, master=master, is_sum=is_sum, feedback=feedback, bits=bits)
 
 
 @np.errstate(all="ignore")  # Non-finite values are sent uncompressed.
-def _convert(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool, feedback: bool) -> None:
+def _convert(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool, feedback: bool, bits: int) -> None:
     """Set the chunk's next value on the slow path of `publish`, which has the same arguments.
 
     This adds the unsent error to a sum, encodes the sum or the change of the weights, and sets the value to what
@@ -112,6 +115,9 @@ def _convert(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool,
     if codec is None or not codec.compresses(stored.shape):
         chunk.set_value(master)
         return
+
+    if bits:
+        codec = make_codec(with_bits(codec.params, bits))
 
     # A sum is encoded whole, and weights as their difference from the value that the workers hold. Without feedback,
     # that difference starts from the weights rounded to the key's dtype.

@@ -60,6 +60,7 @@ def test_the_outer_step_is_much_closer_to_that_of_exact_pushes(shape, rng):
     assert 1 - decorrelated < (1 - plain) / (2 if min(shape) == 4 else 5)
 
 
+@pytest.mark.slow
 def test_a_jobs_step_has_the_direction_and_the_length_of_an_uncompressed_one(make_job, rng):
     """The workers agree in one strong direction, and disagree in the weak ones, as in fine-tuning."""
     common = np.outer(rng.standard_normal(64), rng.standard_normal(576))

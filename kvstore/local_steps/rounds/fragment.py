@@ -113,6 +113,7 @@ class Fragment:
         stopwatch: Stopwatch,
         *,
         borrow: bool,
+        bits: int | None,
     ) -> None:
         """Push the pseudo-gradient and the piggybacks, and start to pull the new global weights, without waiting.
 
@@ -127,6 +128,7 @@ class Fragment:
             borrow: Whether the round refers to the memory of `weights`. If such a round is still pending when training
                 continues, call its `copy_borrowed` first. Otherwise the round takes a snapshot, which the store encodes
                 in the background.
+            bits: The bits per element, or None to keep the codec's own.
         """
         # Gather this fragment's weights where its round runs. The round borrows them until `subtract` takes a snapshot.
         on_device = self._on_device(weights, self.global_weights)
@@ -198,6 +200,7 @@ class Fragment:
             for gradient in gradients.values():
                 gradient.contribution = round.contribution
                 gradient.work = work
+                gradient.bits = bits
             return self._kv.pushpull_async([*gradients, *tables], [*gradients.values(), *tables.values()], out=outs)
 
         # External updates must reach the servers before the pseudo-gradients that are measured from them.

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from itertools import accumulate, repeat
-from typing import Literal
+from typing import Annotated, Literal
+
+from msgspec import Meta
 
 from kvstore.network.messages.participation import Position
 from kvstore.network.messages.rows import RowQuery
@@ -73,6 +75,7 @@ class PushEntry(Entry, frozen=True):
         norms: The norms of a pseudo-gradient before compression, for each chunk that the push covers.
         work: The local steps that the push holds.
         terms: Adjustments of the store's optimizer for this update.
+        pull_bits: The bits per element that the result should have, in place of the pull codec's.
         bucket: If set, the entry covers the pushes of these keys, which share its codec and terms. `key` is the first.
         follows_discard: Whether the script discarded the previous round's result, whose pull residual is then dropped.
     """
@@ -89,6 +92,7 @@ class PushEntry(Entry, frozen=True):
     norms: tuple[float, ...] = ()
     work: Work | None = None
     terms: UpdateTerms | None = None
+    pull_bits: Annotated[int, Meta(ge=2, le=4)] | None = None
     bucket: PushBucket | None = None
     follows_discard: bool = False
 

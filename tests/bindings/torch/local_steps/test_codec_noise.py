@@ -7,6 +7,7 @@ import torch
 from torch.nn.functional import mse_loss
 
 from kvstore.bindings.torch import LocalSteps
+from kvstore.local_steps.rounds.bits import bits_for
 
 pytestmark = pytest.mark.slow
 DATA = 3 * torch.randn(4096, 64, generator=torch.Generator().manual_seed(0))
@@ -45,3 +46,18 @@ def final_loss(make_job):
 @pytest.mark.costly
 def test_little_noise_stays_in_the_result(final_loss, settings):
     assert final_loss(**settings) <= 1.5 * final_loss(**settings, compression_params=None)
+
+
+@pytest.mark.parametrize(("settings", "bits"), [({"sync_every": 24}, 4), ({"sync_every": 2}, 2)], ids=str)
+@pytest.mark.costly
+def test_few_rounds_get_four_bits_both_ways_and_a_chosen_codec_keeps_its_own(final_loss, settings, bits):
+    chosen = {2: {"type": "auto", "bits": 2}, 4: {"type": "auto", "bits": 4}}
+    losses = {final_loss(**settings, compression_params=params): number for number, params in chosen.items()}
+    assert len(losses) == 2 and losses[final_loss(**settings)] == bits
+
+
+def test_more_bits_need_a_known_end_and_little_time():
+    assert bits_for(100, 500, 40_000_000, workers=2) == 4
+    assert bits_for(100, None, 40_000_000, workers=2) is None
+    assert bits_for(100, 500, 40_000_000, workers=8) is None
+    assert bits_for(20, 500, 40_000_000, workers=2) is None
