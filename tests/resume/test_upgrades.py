@@ -13,8 +13,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("transformers")
 
 OTHER_STEPS = {"330f7f55-accelerate"}
 """Version 0.7.0 divided accelerate's accumulation by default, so it took more steps on the same samples."""
-OTHER_LOSS = {"4f08a38d-accelerate": 0.297, "4f08a38d-trainer": 0.147}
-"""The final losses of the jobs of 0.8.0. Its own scaling rule had no gain, and reached only 0.331 and 0.166."""
+OTHER_LOSS = {
+    "4f08a38d-accelerate": 0.276,
+    "4f08a38d-trainer": 0.132,
+    "6a4df027-accelerate": 0.140,
+    "9bd98216-accelerate": 0.140,
+}
+"""The final losses that the current scaling rule changes. The releases' own reached 0.331, 0.166 and twice 0.147."""
 
 
 def column(report, name):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Annotated, Literal
 
 import msgspec
@@ -11,12 +12,14 @@ import msgspec
 from kvstore.errors import CheckpointError
 from kvstore.local_steps.auto_scale.coordinates import COORDINATES
 from kvstore.local_steps.auto_scale.division import StepSize
+from kvstore.local_steps.auto_scale.rule import EXPONENT
 from kvstore.local_steps.timing.agreement import (
     FIELDS,
     FIXED_POINT,
     Agreement,
     float32_from_bits,
     float32_to_bits,
+    quantize,
 )
 from kvstore.local_steps.timing.auto_length_rule import RoundCosts
 from kvstore.local_steps.timing.decision import WorkerReport
@@ -25,12 +28,14 @@ NO_REPORT = WorkerReport(step=StepSize(0, 0), beta1=0.0)
 """The report in a row that only carries an agreement, as at the start of a job. All its cells are 0."""
 _EARLIER_FIELDS = (
     *("pivot", "length_before", "length_after", "split_at", "has_shrunk", "slack_rounds", "backoff"),
-    *(None, None, "parts_before", "parts_after", None, "fragment_seed"),
+    *(None, None, "parts_before", "parts_after", None, "fragment_seed", "gain", "learning_rate"),
 )
 """The names of the integers in formats 1 to 4, whose lists may end sooner or later.
 
-The integers without a name belong to other scaling rules. So does format 4's gain, which therefore begins again at 1.
+The integers without a name belong to other scaling rules.
 """
+_FORMAT_4_EXPONENT = 0.6
+"""The power of the parts by which the rule of format 4 divided the learning rate."""
 
 
 def encode_row(agreement: Agreement, report: WorkerReport = NO_REPORT) -> list[int]:
@@ -80,4 +85,10 @@ def decode_checkpoint(text: str) -> tuple[Agreement, bytes | None]:
 
     names = FIELDS if saved.format == 5 else _EARLIER_FIELDS
     integers = {name: integer for name, integer in zip(names, saved.agreement, strict=False) if name}
-    return Agreement.from_integers(integers), saved.direction
+    agreement = Agreement.from_integers(integers)
+
+    # Convert the gain of format 4, so that the job continues with the same factor of its learning rate.
+    if saved.format == 4:
+        gain = agreement.gain * math.pow(agreement.parts_after, EXPONENT - _FORMAT_4_EXPONENT)
+        agreement = replace(agreement, gain=quantize(gain))
+    return agreement, saved.direction

@@ -12,16 +12,15 @@ from tests.kvstore.local_steps.auto_scale.test_division import Job
 MACHINES = 8
 STEP = 36
 
-EARLIER_RULES = {
+WITHOUT_GAIN = {
     "0.6": '{"format":1,"agreement":[36,3,3,0,0,0,2]}',
     "0.7": '{"format":2,"agreement":[36,3,3,0,0,0,2,1,3500,1000,1000,1000]}',
     "0.8": '{"format":3,"agreement":[36,3,3,0,0,0,2,2,3500,1000,1000,1000,17]}',
     "0.6, saved by 0.10": '{"format":4,"agreement":[36,3,3,0,0,0,2,0,3500,1000,1000,1000,0,1000,0,0]}',
     "0.8, saved by 0.10": '{"format":4,"agreement":[36,3,3,0,0,0,2,2,3500,1000,1000,1000,17,1000,0,0]}',
-    "0.10": '{"format":4,"agreement":[36,3,3,0,0,0,1,3,1500,1000,1000,1000,0,2900,961656599,1]}',
 }
-"""The checkpoints of jobs under other scaling rules, by the release that began them. None divides its accumulation."""
-each_release = pytest.mark.parametrize("text", EARLIER_RULES.values(), ids=EARLIER_RULES)
+"""The checkpoints of jobs that never had a gain, by the release that began them. None divides its accumulation."""
+each_release = pytest.mark.parametrize("text", WITHOUT_GAIN.values(), ids=WITHOUT_GAIN)
 
 
 def resumed(text, accumulation=1):
@@ -49,7 +48,7 @@ def server_momentum(job):
 
 
 @each_release
-def test_a_job_of_another_rule_starts_with_the_factors_of_a_new_job(text):
+def test_a_job_without_a_gain_starts_with_the_factors_of_a_new_job(text):
     job = resumed(text)
     assert factors(job) == factors(Job(MACHINES, 1)) == (1, 8, 0.5)
     assert server_momentum(job) == pytest.approx(0.5)
@@ -79,12 +78,19 @@ def test_a_job_that_divides_its_accumulation_gets_the_factors_of_its_parts(text)
     assert server_momentum(job) == pytest.approx(0.5)
 
 
+@pytest.mark.parametrize(("parts", "factor"), [(1, 2.9), (4, 2.9 / 4**0.6)])
+def test_a_job_of_format_4_keeps_the_factor_of_its_learning_rate(parts, factor):
+    agreement = [36, 3, 3, 0, 0, 0, 1, 3, 1500, *[1000 * parts] * 3, 0, 2900, 961656599, 1]
+    job = resumed(json.dumps({"format": 4, "agreement": agreement}), accumulation=parts)
+    assert factors(job) == pytest.approx((factor, 8, 0.5), abs=2e-3)
+
+
 def test_a_job_with_a_gain_keeps_it():
     job = resumed('{"format":5,"agreement":[36,3,3,0,0,0,1,1000,1000,0,2900,961656599],"direction":null}')
     assert factors(job) == (2.9, 8, 0.5)
 
 
 def test_a_resumed_job_saves_the_current_format():
-    (text,) = resumed(EARLIER_RULES["0.8"]).schedules[0].auto.user_state().values()
+    (text,) = resumed(WITHOUT_GAIN["0.8"]).schedules[0].auto.user_state().values()
     agreement = [36, 3, 3, 0, 0, 0, 2, 1000, 1000, 17, 1000, 0]
     assert json.loads(text) == {"format": 5, "agreement": agreement, "direction": None}
