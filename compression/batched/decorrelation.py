@@ -33,7 +33,7 @@ def decorrelated(
     sent_columns = [codec.factor_columns(ctx, live) for ctx, live in zip(contexts, live_rows, strict=True)]
 
     # Group the blocks, each with the index of its chunk and its position there.
-    groups = defaultdict(dict[tuple[int, int], Tensor])
+    groups: defaultdict[tuple[torch.Size, int], dict[tuple[int, int], Tensor]] = defaultdict(dict)
     for chunk, (matrix, sent) in enumerate(zip(matrices, sent_columns, strict=True)):
         for position, block in enumerate(blocks_in(matrix) if sent else ()):
             groups[block.shape, sent][chunk, position] = block
