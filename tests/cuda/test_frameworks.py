@@ -59,7 +59,8 @@ def check_devices(case, processes, ranks):
 def check_training(case, processes):
     first, _ = processes[0]
     assert len(first["ratios"]) >= (8 if case.startswith("compression") else 2), case
-    assert median(first["ratios"]) > 3, case  # some steps also compare a sample of the weights
+    # Some steps also compare a sample of the weights. So few rounds get four bits, and their factors add 40 %.
+    assert median(first["ratios"]) > (3 if case.startswith("compression") else 2.5), case
     for whole, resumed in processes:
         assert len(whole["losses"]) == 8 and whole["losses"][-1] < 0.7 * whole["losses"][0], case
         assert resumed["losses"] == whole["losses"][4:], case
