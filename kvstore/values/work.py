@@ -20,12 +20,14 @@ class Work(Entry, frozen=True):
         length: The length of the round, in steps.
         is_scaled: Whether `auto_scale` has scaled those steps.
         parts: The number of those steps that make up one step of the script.
+        gain: The gain with which the worker has called `scaling_for`.
     """
 
     steps: Count
     length: Count
     is_scaled: bool
     parts: Annotated[float, Meta(ge=1)] = 1.0
+    gain: Annotated[float, Meta(gt=0)] = 1.0
 
 
 class ChunkPushes(NamedTuple):

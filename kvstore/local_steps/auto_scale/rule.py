@@ -69,10 +69,15 @@ def scaling_for(machines: float, sync_every: int, parts: float = 1.0, gain: floa
         parts: The number of optimizer steps into which each machine divides the script's step.
         gain: The factor of the learning rate that follows the updates. It is limited to the range for these machines.
     """
-    lr_factor = limited_gain(gain, machines, parts) / math.pow(parts, EXPONENT)
+    gain = limited_gain(gain, machines, parts)
+    lr_factor = gain / math.pow(parts, EXPONENT)
+
+    # A gain below 1 also reduces the momentum. Workers that converge within a round go as far at a lower rate, so that
+    # alone would not end the overshooting.
+    lengthening = max(math.pow(machines, EXPONENT) * min(gain, 1.0), 1.0)
 
     # A momentum of 1 - 1/x lengthens a steady step x times. In long rounds, it decays per step instead of per round.
-    momentum = 1 - math.pow(machines, -EXPONENT)
+    momentum = 1 - 1 / lengthening
     faded_momentum = math.pow(momentum, max(sync_every / parts / SHORT_ROUND, 1))
 
     return Scaling(machines, lr_factor, round(machines), faded_momentum)
@@ -81,7 +86,7 @@ def scaling_for(machines: float, sync_every: int, parts: float = 1.0, gain: floa
 def limited_gain(gain: float, machines: float, parts: float) -> float:
     """Clamp `gain` to the range in which it may move. For one machine, that is 1.
 
-    The lowest gain cancels the outer momentum. With the highest, the learning rate and the momentum together lengthen a
+    The lowest gain leaves no outer momentum. With the highest, the learning rate and the momentum together lengthen a
     step `machines / sqrt(parts)` times. Noisy updates then go as far as one machine's, even if the merge adds nothing.
     """
     momentum_factor = math.pow(machines, EXPONENT)

@@ -139,7 +139,8 @@ class Diloco(MomentumRule[DilocoParams]):
             if pushes.work and all(work.is_scaled for work in pushes.work):
                 length = max(work.length for work in pushes.work)
                 parts = min(work.parts for work in pushes.work)
-                return scaling_for(_machines_of(pushes), length, parts).outer_momentum
+                gain = min(work.gain for work in pushes.work)
+                return scaling_for(_machines_of(pushes), length, parts, gain).outer_momentum
 
         warmup = self.params.momentum_warmup
         warmup_share = 1.0 if warmup is None else min(1.0, (step - 1) / warmup)

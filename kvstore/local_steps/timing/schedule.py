@@ -141,6 +141,7 @@ class Schedule:
             length=self.grid.length(last_step),
             is_scaled=self.auto.is_scaled,
             parts=self.parts_at(last_step),
+            gain=self.auto.agreement.gain,
         )
 
     @property

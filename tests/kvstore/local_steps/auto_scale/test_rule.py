@@ -62,6 +62,12 @@ def test_the_momentum_counts_the_round_in_whole_steps(parts, momentum):
     assert step.item() == pytest.approx(1 + momentum)
 
 
+@pytest.mark.parametrize(("gain", "momentum"), [(0.3, 0), (0.5, 0), (0.8, 0.375), (1.0, 0.5), (3.0, 0.5)])
+def test_a_gain_below_one_reduces_the_momentum(gain, momentum):
+    step = Server(np.zeros(1)).round(np.ones((8, 1)), [Work(3, 3, True, 1.0, gain)] * 8)
+    assert step.item() == pytest.approx(1 + momentum)
+
+
 @pytest.mark.parametrize("progress", [0.05, 0.5])
 def test_a_converged_model_does_not_drift(progress):
     """The optimum is 0. A round takes each worker this share of the way there, with noise."""
