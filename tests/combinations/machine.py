@@ -45,11 +45,12 @@ class Net(torch.nn.Module):
     def __init__(self, run):
         super().__init__()
         self.one, self.other = torch.nn.Parameter(torch.zeros(SAMPLES)), torch.nn.Parameter(torch.zeros(SAMPLES))
-        self.before_batch = run.before_batch
+        self.before_batch, self.pull = run.before_batch, run.pull
 
     def forward(self, number):
         self.before_batch(number.tolist())
-        return {"loss": (self.one[number] + self.other[number] - 1).square().mean()}
+        loss = (self.one[number] + self.other[number] - 1).square().mean()
+        return {"loss": loss + self.pull() * self.other.sum() if self.pull() else loss}
 
 
 class Stream(IterableDataset):
@@ -92,6 +93,10 @@ class Run:
         kind = adam if self.options.get("adam") else torch.optim.SGD
         optimizer = kind(self.net.parameters(), RATE)
         return optimizer, torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / stride / self.steps)
+
+    def pull(self):
+        """The gradient that all of `other` gets. Where the scaling is tested, it turns with each round of 3 steps."""
+        return (-1) ** (self.step() // 3) if "factors" in self.options else 0
 
     def score(self, step):
         """Lower is better. The first replica's is best at step 8. The others' improves for ever, unless they agree."""

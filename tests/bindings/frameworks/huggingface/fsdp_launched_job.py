@@ -24,13 +24,14 @@ from tests.exported import export
 
 def check_trainer_ends_with_one_model_and_resumes():
     options = {"name": f"disk {machine.number}"}
-    trainer = fsdp.trainer_for(LocalStepsCallback(**fsdp.LOCAL), save_steps=fsdp.SAVED, **options)
+    settings = fsdp.LOCAL | {"divide_accumulation": False}  # Each machine takes all of `max_steps`.
+    trainer = fsdp.trainer_for(LocalStepsCallback(**settings), save_steps=fsdp.SAVED, **options)
     trainer.train()
     assert all(parameter.device_mesh.shape == (machine.size,) for parameter in trainer.model.parameters())
     final = fsdp.flat(fsdp.whole(trainer.model))
     machine.assert_same_on_all(final, "trainer")
     assert not torch.equal(final, fsdp.flat(fsdp.language_model().state_dict()))
-    resumed = fsdp.trained(LocalStepsCallback(**fsdp.LOCAL), resume=f"disk {machine.number}/checkpoint-4", **options)
+    resumed = fsdp.trained(LocalStepsCallback(**settings), resume=f"disk {machine.number}/checkpoint-4", **options)
     assert torch.equal(resumed, final)
 
 

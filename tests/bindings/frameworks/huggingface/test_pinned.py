@@ -26,4 +26,4 @@ def test_two_runs_of_the_trainer_on_four_machines_have_equal_bits(preloaded, tmp
     first = results_of([*preloaded, SCRIPT])
     second = results_of([*preloaded, SCRIPT, "loaded"], ["--checkpoint-dir", tmp_path])
     [(_, accumulations)] = {*first, *second}
-    assert accumulations == "[1, 2]"
+    assert accumulations == "[1]"

@@ -150,7 +150,7 @@ def test_an_optimizer_that_was_not_given_is_scaled_like_an_added_one(make_job, c
         run.train(4, own_data=True).optimizer = torch.optim.Adam(run.net.parameters(), RATE)
         if is_given:
             run.local.add_optimizer(run.optimizer)
-        assert run.train(8, own_data=True).local.scaling.lr_factor > 1
+        assert run.train(8, own_data=True).local.scaling.beta1_power == 2
         return run.weights()
 
     expected = make_job(2, 1, timings=NO_WAITS).parallel(lambda store: train(store, True))

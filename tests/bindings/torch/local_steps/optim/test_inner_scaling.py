@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from kvstore.local_steps.auto_scale.rule import scaling_for
+from kvstore.local_steps.auto_scale.rule import Scaling
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
@@ -33,6 +33,10 @@ OPTIMIZERS = {
 each_optimizer = pytest.mark.parametrize("make", OPTIMIZERS.values(), ids=OPTIMIZERS)
 
 
+def factors_for(machines):
+    return Scaling(machines, lr_factor=machines**0.25, beta1_power=machines)
+
+
 class Scaled:
     """With 16 machines the learning rate doubles."""
 
@@ -41,7 +45,7 @@ class Scaled:
         self.weight.grad = torch.ones(4096)
         self.optimizer = make([self.weight], lr=0.125, weight_decay=weight_decay)
         self.machines = machines = [16]
-        self.scaling = InnerScaling(lambda: scaling_for(machines[0], 3), lambda optimizer: None)
+        self.scaling = InnerScaling(lambda: factors_for(machines[0]), lambda optimizer: None)
         self.scaling.add([self.optimizer])
 
     def step(self, *args, **kwargs):
@@ -112,7 +116,7 @@ def test_it_ends_with_its_owner():
 
 def test_only_the_newest_owner_scales():
     scaled = Scaled()
-    newer = InnerScaling(lambda: scaling_for(81, 3), lambda optimizer: None)
+    newer = InnerScaling(lambda: factors_for(81), lambda optimizer: None)
     newer.add([scaled.optimizer])
     assert scaled.step() == pytest.approx(0.375)
     assert values(scaled.optimizer.param_groups) == OWN
