@@ -145,8 +145,8 @@ def warnings(job, rounds, agree=True, turns=False):
 
 def test_a_job_that_overshoots_warns_once_it_cannot_catch_up():
     rounds, closing = warnings(Job(8, 1), 30, turns=True)
-    assert rounds == [11]
-    assert "only 37 % of the size that would compensate" in closing and "divide_batch=True" in closing
+    assert rounds == [9]
+    assert "only 19 % of the size that would compensate" in closing and "divide_batch=True" in closing
 
 
 def test_a_short_run_warns():
