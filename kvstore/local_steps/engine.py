@@ -508,14 +508,11 @@ class Engine:
         as it is, and a job with fragments has no bandwidth to spare.
         """
         kv = self.kvstore
-        schedule = self.schedule
-        if not is_default_codec(self.settings.compression_params) or schedule.fragments > 1:
+        if not is_default_codec(self.settings.compression_params) or self.schedule.fragments > 1:
             return None
 
         # Modelled `timings` may give a model size that replaces the real one.
-        parameters = kv.timings.parameters or self._partition.size
-        round_length = schedule.grid.length(self.steps - 1)
-        return bits_for(round_length, self._planned_end, parameters, len(kv.workers))
+        return bits_for(kv.timings.parameters or self._partition.size, len(kv.workers))
 
     def _end_rounds(self, fragments: list[Fragment], arrays: Arrays, weights: Mapping[Key, Any]) -> Arrays:
         """Wait for the pending rounds of `fragments`, write their results into `arrays`, and return the arrays.

@@ -1,6 +1,9 @@
-"""Gives the default codec more bits in a run with few rounds, where later training cannot correct its noise.
+"""Gives the default codec as many bits as the link hides.
 
-The rule uses no measured time, so a job with fixed rounds is still reproducible bit for bit.
+Decorrelation keeps two bits from harming a fine-tuning job. But a model that converges within a few steps, such as a
+linear regression, ends with the noise of its last rounds. Such models are small, so more bits cost them no time.
+
+The link's rate is assumed and not measured, so a job with fixed rounds is reproducible bit for bit.
 
 This module is pure: it uses no sockets, threads or clocks.
 """
@@ -12,11 +15,9 @@ from kvstore.compression.registry import Setting, codec_fields
 from kvstore.local_steps.timing.auto_length_rule import assumed_transfer
 
 MORE_BITS = 4
-"""The bits per element in a run with few rounds. They have a fourteenth of the squared error of two bits."""
-ENOUGH_ROUNDS = 32
-"""The number of rounds from which a run keeps the codec's own bits."""
-AFFORDABLE_SECONDS_PER_STEP = 0.02
-"""The time per step that the additional bytes may take on the assumed link: about a tenth of a short GPU step."""
+"""The bits per element if the link hides them. They have a fourteenth of the squared error of two bits."""
+HIDDEN_SECONDS = 0.03
+"""The time that further bytes may add to an exchange: less than the round trip between distant machines."""
 
 
 def is_default_codec(params: Setting | None) -> bool:
@@ -24,15 +25,9 @@ def is_default_codec(params: Setting | None) -> bool:
     return params is not None and codec_fields(params) == AUTO
 
 
-def bits_for(length: int, last_step: int | None, parameters: int, workers: int) -> int | None:
-    """Return `MORE_BITS` for a round of `length` steps if the run has few rounds and can afford them, or else None.
+def bits_for(parameters: int, workers: int) -> int | None:
+    """Return `MORE_BITS` if doubling the traffic takes at most `HIDDEN_SECONDS`, and otherwise None.
 
-    A run has few rounds if `last_step` is below `ENOUGH_ROUNDS` times `length`. It can afford the bits if
-    `assumed_transfer` takes at most `AFFORDABLE_SECONDS_PER_STEP` for each step of the round.
-
-    The bits apply to both pushes and pulls, and None keeps the codec's own. A single worker, or a run whose `last_step`
-    is unknown, gets None.
+    The bits apply to both pushes and pulls, and None keeps the codec's own. A single worker has no link, and gets None.
     """
-    has_few_rounds = last_step is not None and last_step < ENOUGH_ROUNDS * length
-    is_affordable = assumed_transfer(parameters, workers) <= AFFORDABLE_SECONDS_PER_STEP * length
-    return MORE_BITS if workers > 1 and has_few_rounds and is_affordable else None
+    return MORE_BITS if 0 < assumed_transfer(parameters, workers) <= HIDDEN_SECONDS else None

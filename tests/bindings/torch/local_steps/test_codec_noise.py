@@ -1,4 +1,4 @@
-"""The default codec in runs with few rounds. The task is that of the accelerate guide."""
+"""The default codec on a small model that converges. The task is that of the accelerate guide."""
 
 import copy
 
@@ -18,7 +18,7 @@ def final_loss(make_job):
     torch.manual_seed(0)
     initial = torch.nn.Linear(64, 64)
 
-    def run(exchange=0, **settings):
+    def run(exchange=0, parameters=64 * 65, **settings):
         def train(store):
             model = copy.deepcopy(initial)
             optimizer = torch.optim.AdamW(model.parameters(), lr=0.03)
@@ -31,7 +31,8 @@ def final_loss(make_job):
             local.finish()
             return mse_loss(model(DATA), DATA).item()
 
-        (loss,) = set(make_job(2, 1, timings={"step": 1, "exchange": exchange}).parallel(train))
+        timings = {"step": 1, "exchange": exchange, "parameters": parameters}
+        (loss,) = set(make_job(2, 1, timings=timings).parallel(train))
         return loss
 
     return run
@@ -48,16 +49,19 @@ def test_little_noise_stays_in_the_result(final_loss, settings):
     assert final_loss(**settings) <= 1.5 * final_loss(**settings, compression_params=None)
 
 
-@pytest.mark.parametrize(("settings", "bits"), [({"sync_every": 24}, 4), ({"sync_every": 2}, 2)], ids=str)
+@pytest.mark.parametrize(
+    ("settings", "bits"), [({"sync_every": 2}, 4), ({"sync_every": 24, "parameters": 10**7}, 2)], ids=str
+)
 @pytest.mark.costly
-def test_few_rounds_get_four_bits_both_ways_and_a_chosen_codec_keeps_its_own(final_loss, settings, bits):
+def test_a_small_model_gets_four_bits_both_ways_and_a_chosen_codec_keeps_its_own(final_loss, settings, bits):
     chosen = {2: {"type": "auto", "bits": 2}, 4: {"type": "auto", "bits": 4}}
     losses = {final_loss(**settings, compression_params=params): number for number, params in chosen.items()}
     assert len(losses) == 2 and losses[final_loss(**settings)] == bits
 
 
-def test_more_bits_need_a_known_end_and_little_time():
-    assert bits_for(100, 500, 40_000_000, workers=2) == 4
-    assert bits_for(100, None, 40_000_000, workers=2) is None
-    assert bits_for(100, 500, 40_000_000, workers=8) is None
-    assert bits_for(20, 500, 40_000_000, workers=2) is None
+@pytest.mark.parametrize(
+    ("parameters", "workers", "bits"),
+    [(10**6, 2, 4), (2 * 10**6, 2, None), (10**5, 8, 4), (10**6, 8, None), (1, 1, None)],
+)
+def test_more_bits_need_a_link_that_hides_them(parameters, workers, bits):
+    assert bits_for(parameters, workers) == bits

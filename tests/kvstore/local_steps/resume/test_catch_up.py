@@ -83,7 +83,8 @@ def replace(job, rank):
 @pytest.mark.costly
 def test_late_worker_catches_up_from_compressed_updates_and_takes_part_again(make_job, caplog, schedule):
     job = make_job(2, 2, chunk_elements=4096, timings=timings_for(schedule))
-    punctual, late = job.parallel(lambda store: Trainer(store, round_deadline="300ms", **schedule))
+    settings = {"round_deadline": "300ms", "compression_params": "auto,bits=2"}
+    punctual, late = job.parallel(lambda store: Trainer(store, **schedule, **settings))
     punctual.train(16)
     assert "worker 1 missed the round deadline of 0.3 s" in caplog.text
     punctual.local.round_deadline = late.local.round_deadline = WAIT  # nobody is late again, however slow the machine
