@@ -163,6 +163,8 @@ class WorkerCheckpoints:
 
         All workers must call this, before `restore`.
         """
+        # A checkpoint from before the first round's result has no agreement, and must not get this run's.
+        del self._store.checkpoints.library_state.round_length
         self._store.user_state = user_state
         self._engine.follow_checkpoint()
 
