@@ -22,7 +22,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from scripts.accuracy.worth.common.banking import TRAINING, questions
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-SAMPLES, HELD_OUT, WORDS = 1200, 400, 12
+SAMPLES, WORDS = 1200, 12
 TIMINGS = {"step": 12, "exchange": 7.2, "latency": 0.8, "parameters": 40_000_000}
 RECIPE = f"""
 model_name_or_path: {MODEL}
@@ -60,7 +60,8 @@ def score(adapter: Path, samples: list[dict[str, str]]) -> str:
 @click.command(help=__doc__)
 @click.option("--machines", type=click.IntRange(1), default=1, show_default=True)
 @click.option("--samples", "count", type=click.IntRange(1, TRAINING), default=SAMPLES, show_default=True)
-def main(machines: int, count: int) -> None:
+@click.option("--seed", type=click.IntRange(0), default=0, show_default=True)
+def main(machines: int, count: int, seed: int) -> None:
     samples = [
         {"prompt": " ".join(text.split()[:WORDS]) + " Topic:", "completion": " " + intent.replace("_", " ")}
         for text, intent in questions()
@@ -68,10 +69,10 @@ def main(machines: int, count: int) -> None:
     launcher = ["gradkv", "launch", "--local-steps", "-n", str(machines), "--"] if machines > 1 else []
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "train.json").write_text(json.dumps(samples[:count]))
-        Path(folder, "sft.yaml").write_text(RECIPE)
+        Path(folder, "sft.yaml").write_text(f"{RECIPE}seed: {seed}\n")
         environment = os.environ | {"KVSTORE_TIMINGS": json.dumps(TIMINGS)}
         subprocess.run([*launcher, "trl", "sft", "--config", "sft.yaml"], cwd=folder, env=environment, check=True)
-        click.echo(f"--machines {machines}: {score(Path(folder, 'out'), samples[TRAINING:][:HELD_OUT])}")
+        click.echo(f"--machines {machines}: {score(Path(folder, 'out'), samples[TRAINING:])}")
 
 
 if __name__ == "__main__":
