@@ -381,8 +381,8 @@ class LocalStepsHandle(FixedSettings):
                 Default: ().
             seed: The seed of the order of samples. Default: 0.
             divide_accumulation: True lets the machines divide the batches of a step among them, and sets
-                `accelerator.gradient_accumulation_steps` to the job's number in each step. Default: None, which acts
-                like False, except that the job logs once what True would gain.
+                `accelerator.gradient_accumulation_steps` to the job's number in each step. Default: None, which
+                follows `divide_batch`.
             divide_batch: True states that the loss is a sum or a mean over a batch's samples, so that the machines may
                 also take smaller batches. It implies `divide_accumulation=True`. Default: False.
             accumulation_steps: The number of batches in a step, for a loop that accumulates without telling the

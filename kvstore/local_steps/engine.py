@@ -215,18 +215,16 @@ class Engine:
         self.start = write(arrays, self._periodic.resumed_weights(may_differ=has_fragments).items())
 
     def _set_up_scaling(self) -> None:
-        """Enable `auto_scale` if it is wanted and the job has several workers, and attach the schedule's piggybacks.
+        """Enable `auto_scale` if the settings have it and the job has several workers.
 
-        It gives the schedule a `MachineCounter`, with any obstacle of the servers' outer optimizer, and a `Direction`
-        unless the settings rule the scaling out. The piggybacks are attached in any case.
+        The schedule's piggybacks are attached in any case.
         """
         kv = self.kvstore
-        settings = self.settings
         schedule = self.schedule
-        if settings.wants_auto_scale and kv.num_slots > 1:
-            auto_scale = schedule.auto_scale or MachineCounter(kv.rank, kv.num_slots, len(kv.workers), schedule.time)
-            auto_scale.outer_obstacle = outer_obstacle(kv, settings.outer)
-            schedule.scale_by(auto_scale, Direction() if settings.is_scaled else None)
+        if self.settings.is_scaled and kv.num_slots > 1:
+            auto_scale = MachineCounter(kv.rank, kv.num_slots, len(kv.workers), schedule.time)
+            auto_scale.outer_obstacle = outer_obstacle(kv, self.settings.outer)
+            schedule.scale_by(auto_scale, Direction())
         self._partition.attach_schedule()
 
     def restart(self, arrays: Arrays, steps: int) -> Arrays:
@@ -781,13 +779,8 @@ class Engine:
         if self.schedule.auto_scale is not None:
             keep_auto_scale(self.kvstore, self.settings.outer)
             self.schedule.auto_scale.outer_obstacle = outer_obstacle(self.kvstore, self.settings.outer)
-        self._follow_saved_agreement()
 
-    def _follow_saved_agreement(self) -> None:
-        """Reload the workers' agreement on the round length from the store, if checkpoints save it for this schedule.
-
-        It waits for rounds in flight, and broadcasts the agreement's table, so all ranks must call it.
-        """
+        # Reload the workers' agreement on the round length, if checkpoints save it for this schedule.
         auto = self.schedule.auto
         if auto.is_saved:
             self._partition.join()

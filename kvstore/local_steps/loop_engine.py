@@ -14,13 +14,12 @@ import logging
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
 from time import monotonic
 from typing import Any
 
 import msgspec
 
-from kvstore.errors import ConfigError
-from kvstore.local_steps.auto_scale.hint import DivisionHint
 from kvstore.local_steps.auto_scale.rule import Scaling
 from kvstore.local_steps.checks.piggyback import JobChecks
 from kvstore.local_steps.departure import Departure
@@ -100,7 +99,6 @@ class LoopEngine(Engine):
         self._facts = facts
         self._checks = checks
         self._ledger: LedgerPiggyback | None = None
-        self._division_hint: DivisionHint | None = None
 
         # What is known about the script's loop, from which `_configure_from_loop` configures the schedule.
         self._may_skip = settings.balance is not None
@@ -172,61 +170,26 @@ class LoopEngine(Engine):
             seed: The seed of the order of the samples.
             job_runs_loop: Whether the job's data ends the loop, and the loop has no collectives with other workers. A
                 straggler may then take fewer steps without leaving such a collective waiting.
-            divides: Whether the script has asked for `divide_accumulation`.
+            divides: Whether the script has asked for `divide_accumulation`, which is refused without `auto_scale`.
         """
         kv = self.kvstore
-        settings = self.settings
         if divides:
-            settings = settings.with_setting("divide_accumulation", True)
+            replace(self.settings, divide_accumulation=True).check_codec()
 
         # The ledger is the piggyback in which the workers record who has read which samples.
         ledger = LedgerPiggyback(kv, size, seed, self.schedule)
         self._check_new(ledger)
 
-        # Compare the options that sharing turns on, and that the constructor's comparison could not cover.
-        if not self.schedule.length_adapts:
-            kv.group.check_settings("LocalSteps with shared data", {"divide_accumulation": divides})
-        elif job_runs_loop:
+        # Sharing may turn on `balance`, which the constructor's comparison could not cover.
+        if self.schedule.length_adapts and job_runs_loop:
             balances = self._balances_by_default or self.schedule.balancer is not None
             kv.group.check_settings("LocalSteps with shared data", {"balance": balances})
 
-        # A division of the accumulation may need another outer optimizer than the constructor has installed.
-        if settings.is_scaled and not self.settings.is_scaled:
-            self._turn_on_scaling(settings)
         self.attach(ledger)
         self._ledger = ledger
         self._job_runs_loop = job_runs_loop
         self._configure_from_loop()
         return ledger
-
-    def suggest_division(self, accumulation: int, ends_by_data: bool) -> None:
-        """Report this worker's gradient `accumulation`, so that the job can suggest `divide_accumulation`.
-
-        This only sets a column of the round's facts and creates a `DivisionHint`, which is evaluated before later
-        rounds.
-
-        Call this if the script has not set that option. The job says once what the division would gain, if anything.
-        """
-        self._facts.set(Fact.UNDIVIDED_BATCHES, accumulation)
-        self._division_hint = DivisionHint(self.settings, ends_by_data)
-
-    def _turn_on_scaling(self, settings: Settings) -> None:
-        """Switch to `settings` that have `auto_scale`, and install their outer optimizer and scaling.
-
-        `divide_accumulation` needs this. With a fixed round length, the constructor could not know that it would be
-        requested. Raises `ConfigError` if the step count has advanced, except in a resumed job or a replacement worker.
-        """
-        kv = self.kvstore
-
-        # A new outer optimizer would clear the outer momentum that was loaded.
-        if self.steps and not (kv.checkpoints.resuming or kv.replaces):
-            raise ConfigError("share_data(divide_accumulation=True) is too late: call it before loading a checkpoint")
-
-        self.settings = settings
-        kv.set_optimizer(settings.outer)
-        self._set_up_scaling()
-        self._follow_saved_agreement()  # A resumed job would otherwise lose the division of its accumulation.
-        self._partition.follow_schedule()
 
     @property
     def _balances_by_default(self) -> bool:
@@ -252,7 +215,7 @@ class LoopEngine(Engine):
         if (balancer := schedule.balancer) is not None:
             # A worker on standby pushes a whole round early, which would start the deadline for the others.
             may_idle = self._job_runs_loop and settings.round_deadline is None
-            balancer.allows_standby = may_idle and (schedule.length_adapts or settings.wants_auto_scale)
+            balancer.allows_standby = may_idle and (schedule.length_adapts or settings.is_scaled)
             balancer.intervals = self._intervals
             balancer.may_skip = self._may_skip
 
@@ -495,16 +458,12 @@ class LoopEngine(Engine):
     def _before_round(self, writes: bool) -> None:
         """Update the planned last step, and the facts and checks that the next round's piggybacks carry.
 
-        This also gives the hint about `divide_accumulation` when it is due. `writes` says that a round will end, which
-        invalidates the cached byte counts.
+        `writes` says that a round will end, which invalidates the cached byte counts.
         """
         if writes:
             self._byte_counts = None
         if self._ledger is not None and (plan := self._ledger.plan) is not None:
             self._planned_end = plan.end
-        if self._division_hint is not None:
-            accumulations = self._facts.received(Fact.UNDIVIDED_BATCHES).values()
-            self._reports.log_for_job(self._division_hint.take(accumulations, self.schedule.auto_scale))
 
         # These are the norms of the previous round, so no device has to be waited for.
         fragments = [fragment for fragment in self._partition if fragment.global_weights]

@@ -54,13 +54,10 @@ def take_over(kv: KVStore, outer: OptimizerSpec, compression_params: Mapping[str
 def outer_obstacle(kv: KVStore, outer: OptimizerSpec) -> str | None:
     """Return the reason why the servers' outer optimizer does not apply `auto_scale`, or None if it does.
 
-    Either `outer` is not auto-scaled, or it is the default and the servers' optimizer, loaded from a checkpoint, is
-    not. Only the second case reads `kv.server_optimizer()`.
+    That happens if `outer` is only the default, and the servers have loaded an unscaled optimizer from a checkpoint.
 
     Call this after the servers have loaded the optimizer of any checkpoint.
     """
-    if not is_auto_scaled(outer):
-        return "it needs the default outer optimizer, and a codec without error feedback"
     if is_default(outer) and not is_auto_scaled(kv.server_optimizer()):
         return f"the job's checkpoint was trained without it. Set {setting('auto_scale', True)} to turn it on"
     return None

@@ -21,7 +21,6 @@ from kvstore.compression.policy import AUTO, RAW, CompressionPolicy
 from kvstore.compression.registry import codec_class, params_to_strings, parse_params, type_name
 from kvstore.errors import ParameterError, nearest_first
 from kvstore.local_steps.outer.optimizer import (
-    DEFAULT,
     Merge,
     is_auto_scaled,
     outer_optimizer,
@@ -127,8 +126,8 @@ class Settings:
     )
     auto_scale: AutoScaleSetting = _setting(
         None,
-        "[scales the job to its machines](scaling.md#when-it-applies). `None` usually means on with "
-        '`sync_every="auto"`',
+        "[scales the job to its machines](scaling.md#when-it-applies). `None` means on under PyTorch, unless an "
+        "`outer_*` setting is given",
         must_match=True,
     )
     compression_params: Mapping[str, Any] | str | None = _setting(
@@ -313,26 +312,12 @@ class Settings:
         outer = outer_optimizer(
             self.outer_lr, self.outer_momentum, self.sync_every, self.compression_params, self.outer_merge
         )
-
-        # A division of the accumulation asks for the scaling. `check_codec` refuses it with another outer optimizer.
-        is_implied = self.auto_scale is None and self.divide_accumulation and self.sync_every != "auto"
-        is_asked_for = bool(self.auto_scale or (is_implied and outer is DEFAULT))
-        return with_auto_scale(outer, is_asked_for, self._scales_by_default)
+        return with_auto_scale(outer, self.auto_scale)
 
     @property
     def _outer_settings(self) -> list[str]:
         """The names of the `outer_*` settings that the user has given."""
         return [name for name in ("outer_lr", "outer_momentum", "outer_merge") if getattr(self, name) is not None]
-
-    @property
-    def _scales_by_default(self) -> bool:
-        """Whether `auto_scale` is unset and `sync_every` is "auto", which turns the scaling on by default."""
-        return self.auto_scale is None and self.sync_every == "auto"
-
-    @property
-    def wants_auto_scale(self) -> bool:
-        """Whether `auto_scale` was requested or is on by default, even if the outer optimizer rules it out."""
-        return self._scales_by_default or self.is_scaled
 
     @property
     def is_scaled(self) -> bool:
@@ -361,7 +346,7 @@ class Settings:
             "outer_momentum": outer_params["momentum"],
             "outer momentum warm-up": outer_params.get("momentum_warmup"),
             "outer_merge": outer_params.get("merge") or "mean",
-            "auto_scale": self.wants_auto_scale,
+            "auto_scale": self.is_scaled,
             "compression_params": params_to_strings(codec) | {"type": type_name(codec)},
         }
 

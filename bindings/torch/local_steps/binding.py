@@ -78,7 +78,7 @@ from kvstore.validation import convert_value, refuse_url
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader
 
 
 class LocalSteps(FixedSettings):
@@ -132,8 +132,8 @@ class LocalSteps(FixedSettings):
             or `outer_momentum` is given or the codec uses error feedback.
         auto_scale: True scales Adam's learning rate and beta1, and the outer momentum, to the job's machines; see
             `scaling`. The optimizer's `param_groups` keep the script's values. "diversity" means True. Default: None,
-            which means True with `sync_every="auto"`, unless an `outer_*` setting is given or the job resumes from a
-            checkpoint without it.
+            which means True, unless an `outer_*` setting is given, the codec uses error feedback, or the job resumes
+            from a checkpoint without it.
         round_deadline: Seconds, a `timedelta`, or a duration such as "2min". That long after its first push, a round
             completes without the late replicas. They catch up and skip steps, so loop `while local.steps < total`.
             Default: None, with which a round waits for all replicas.
@@ -608,11 +608,10 @@ class LocalSteps(FixedSettings):
                 accumulation_steps)`. Default: ().
             accumulation_steps: The number of batches for each call of `step`. Default: 1.
             seed: The seed of the order of samples. It must be the same in all processes. Default: 0.
-            divide_accumulation: True lets the machines divide the batches of a step among them, and turns on
+            divide_accumulation: True lets the machines divide the batches of a step among them, which needs
                 `auto_scale`. Step after the result's `accumulation_steps` batches, and divide the loss by that number.
                 `steps` then measures data: the job ends after the data of that many steps of the first machine. None
-                means True with `epochs`, if the job has `auto_scale`. Default: unset, which
-                acts like False, except that the job logs once what True would gain.
+                means True with `epochs`, if the job has `auto_scale`. Default: unset, which follows `divide_batch`.
             divide_batch: True states that the loss is a sum or a mean over a batch's samples, so that the machines may
                 also take smaller batches where dividing the accumulation does not suffice. It implies
                 `divide_accumulation=True`, and is refused for a model with BatchNorm, or a sampler that does more than
@@ -664,8 +663,7 @@ class LocalSteps(FixedSettings):
         compared = {"epochs": settings.epochs, "steps": settings.steps, "divided batch size": settings.batch_units}
         self._layout.replica.check_settings("share_data", compared)
 
-        # A division of the accumulation turns on `auto_scale`, so the optimizers have to be prepared for it first.
-        self._steps.scale_optimizers(will_scale=bool(settings.divides))
+        # The first plan depends on whether `auto_scale` can apply to the optimizers, since a division needs it.
         self._steps.note_obstacle()
 
         # Compare the data with the other processes', and start sharing it.
@@ -674,11 +672,6 @@ class LocalSteps(FixedSettings):
         size = data.size if isinstance(data, SharedBatches) else data
         samples = self._handle.share_samples(size, settings.seed, per_step, settings)
         shared = SharedLoader(loader, data, settings, samples, self._link)
-
-        # A script that has not decided on the division is told once what it would gain.
-        could_divide = not (self._layout.job_per_shard or isinstance(loader.dataset, IterableDataset))
-        if divide_accumulation is UNSET and not settings.divides and could_divide and self._link.worker is not None:
-            self._link.worker.engine.suggest_division(settings.accumulation_steps, settings.ends_by_data)
 
         # From now on, the job's progress drives the schedulers, which checkpoints must hold with their optimizers.
         for lr_scheduler in schedulers:

@@ -74,15 +74,10 @@ class ReplicaSteps:
         self.inner_scaling = InnerScaling(lambda: link.status.scaling or Scaling(), self.schedules.hook)
         self.scale_optimizers()
 
-    def scale_optimizers(self, will_scale: bool = False) -> None:
-        """Hook the given optimizers so that they apply the factors of `auto_scale`.
-
-        This does nothing if `auto_scale` is off, unless `will_scale` says that it is about to be turned on.
-        """
-        if self._link.status.scaling is None and not will_scale:
-            return
-
-        self.inner_scaling.add(self._optimizers.given)
+    def scale_optimizers(self) -> None:
+        """Hook the given optimizers so that they apply the factors of `auto_scale`, unless that is off."""
+        if self._link.status.scaling is not None:
+            self.inner_scaling.add(self._optimizers.given)
 
     def note_obstacle(self) -> None:
         """Tell the worker's engine why `auto_scale` cannot be applied to the optimizers known so far, or that it can.

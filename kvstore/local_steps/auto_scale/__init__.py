@@ -10,5 +10,4 @@ without them.
 | `direction`, `coordinates` | measures on a sample of the weights whether the updates keep their direction |
 | `shortfall` | the warning for a job that cannot compensate for taking fewer steps than one machine |
 | `division` | the rule that divides the script's step, for `divide_accumulation` and `divide_batch` |
-| `hint` | tells the author of a script without that argument what it would gain |
 """

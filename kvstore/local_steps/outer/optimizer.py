@@ -216,15 +216,15 @@ def outer_optimizer(
     return make_spec("diloco", learning_rate=lr, momentum=momentum, merge=merge)
 
 
-def with_auto_scale(outer: OptimizerSpec, auto_scale: bool, is_on_by_default: bool) -> OptimizerSpec:
+def with_auto_scale(outer: OptimizerSpec, auto_scale: bool | str | None) -> OptimizerSpec:
     """Return `outer`, a result of `outer_optimizer`, with `auto_scale` enabled if it is requested or on by default.
 
-    The default applies only if `outer` is `DEFAULT`.
+    None means the default, which is on only if `outer` is `DEFAULT`.
 
     Raises:
         ParameterError: `auto_scale` is requested, but `outer` has momentum or another merge than the scaled one.
     """
-    if is_on_by_default and outer is DEFAULT:
+    if auto_scale is None and outer is DEFAULT:
         return AUTO_SCALED_DEFAULT
     if not auto_scale:
         return outer

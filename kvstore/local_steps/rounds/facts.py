@@ -33,9 +33,6 @@ class Fact(IntEnum):
     HAS_IDLE_TIME = 9
     IDLE_MICROSECONDS = 10
     """The worker's `TimeSplit.last_idle` in microseconds, if `HAS_IDLE_TIME` is 1."""
-    UNDIVIDED_BATCHES = 11
-    """The worker's gradient accumulation, if the job could divide it and the script has not set `divide_accumulation`.
-    """
 
 
 class RoundFacts(Piggyback):

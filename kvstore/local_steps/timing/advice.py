@@ -89,11 +89,7 @@ class Advisor:
             pins["fragments"] = fragments
         if given.balance:
             pins["balance"] = False
-        if auto.is_scaled and auto.script_step.units > 1:
-            pins["divide_accumulation"] = True
-        elif auto.is_scaled:
-            pins["auto_scale"] = True
-        elif replace(given, sync_every=length).outer.params["momentum"] != given.outer.params["momentum"]:
+        if replace(given, sync_every=length).outer.params["momentum"] != given.outer.params["momentum"]:
             pins["outer_momentum"] = 0  # A long fixed round would turn it on.
 
         return f"'auto' depends on timing, so runs can differ. To repeat a run bit for bit, set {settings(**pins)}"

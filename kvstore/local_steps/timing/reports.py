@@ -25,9 +25,8 @@ class ScheduleReporter:
         self._laps: LapTimer | None = None
 
     def after_step(self) -> None:
-        """Log the factors of `auto_scale` if they are new, or a warning if it cannot apply, through `log_for_job`."""
-        auto_scale = self._schedule.auto_scale
-        self.log_for_job(self._advisor.scaling_message(), is_routine=auto_scale is not None and not auto_scale.obstacle)
+        """Log the factors of `auto_scale` if they are new, or the reason why it cannot apply."""
+        self.log_for_job(self._advisor.scaling_message(), is_routine=True)
 
     def after_round(self, last_step: int | None) -> None:
         """Publish this worker's timing figures, and log the messages and warnings that are due after a round.

@@ -69,11 +69,8 @@ class Schedule:
         self.balancer = self.auto.balancer = balancer
         balancer.fragments = self.fragments
 
-    def scale_by(self, auto_scale: MachineCounter, direction: Direction | None) -> None:
-        """Turn on `auto_scale` with these piggybacks.
-
-        `direction` is None if the job's outer optimizer rules the scaling out. `auto_scale` then only reports that.
-        """
+    def scale_by(self, auto_scale: MachineCounter, direction: Direction) -> None:
+        """Turn on `auto_scale` with these piggybacks."""
         self.auto_scale = self.auto.auto_scale = auto_scale
         self.direction = self.auto.direction = direction
 

@@ -83,4 +83,4 @@ def test_copies_casts_compilation_and_skipped_steps(make_job, caplog):
         return net.weight.item(), average.module.weight.item(), frozen.weight.item()
 
     assert make_job(2, 1, timings=NO_WAITS).parallel(work) == [(-3.5, -2.5, 0.0)] * 2
-    assert not caplog.text
+    assert all(message.startswith("auto_scale is off") for message in caplog.messages)

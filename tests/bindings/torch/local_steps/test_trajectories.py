@@ -15,15 +15,15 @@ pytestmark = [pytest.mark.slow, pytest.mark.gate]
 RECORDED = Path(__file__).with_name("trajectories.json")
 FAST_LINK = {"step": 1, "exchange": 0.1}
 CASES = {
-    "default, two workers": (2, {"sync_every": 3}),
-    "default, delayed": (3, {"sync_every": 3, "delay": 1}),
+    "default, two workers": (2, {"sync_every": 3, "auto_scale": False}),
+    "default, delayed": (3, {"sync_every": 3, "delay": 1, "auto_scale": False}),
     "scaled, with momentum": (3, {"sync_every": 3, "outer_merge": "scaled", "outer_momentum": 0.4}),
     "scaled, automatic": (3, {"sync_every": 6, "outer_merge": "scaled"}),
     "spectral": (3, {"sync_every": 3, "outer_merge": "spectral"}),
     "mean": (3, {"sync_every": 3, "outer_merge": "mean"}),
     "DiLoCo, automatic": (3, {"sync_every": 6, "outer_lr": 0.7, "outer_momentum": 0.9}),
 }
-"""The automatic rounds of that release had 6 steps."""
+"""The automatic rounds of that release had 6 steps, and its default had no `auto_scale`."""
 
 
 class Regression:

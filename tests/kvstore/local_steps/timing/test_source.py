@@ -140,9 +140,9 @@ def test_workers_with_different_sources_refuse_each_other(make_job, monkeypatch)
     [
         ({"sync_every": "auto"}, "sync_every=6, delay=2, fragments=3"),
         ({"sync_every": "auto", "fragments": 1}, "sync_every=15, delay=5"),
-        ({"sync_every": "auto", "auto_scale": True}, "sync_every=6, delay=2, fragments=3, auto_scale=True"),
+        ({"sync_every": "auto", "auto_scale": True}, "sync_every=6, delay=2, fragments=3"),
         ({"sync_every": "auto", "balance": True}, "sync_every=6, delay=2, fragments=3, balance=False"),
-        ({"sync_every": 30, "delay": "auto", "auto_scale": True}, "sync_every=30, delay=6, auto_scale=True"),
+        ({"sync_every": 30, "delay": "auto", "auto_scale": True}, "sync_every=30, delay=6"),
         ({"sync_every": 6, "delay": "auto"}, "sync_every=6, delay=2, fragments=3"),
         ({"sync_every": "auto", "delay": 0, "outer_lr": 1}, "sync_every=51, delay=0, outer_momentum=0"),
         ({"sync_every": 6, "delay": 2}, None),

@@ -73,7 +73,7 @@ def test_a_resumed_job_ends_as_the_undisturbed_one(make_job, tmp_path, caplog, w
     caplog.clear()
     resumed = make_job(2, resume=resume_text(latest_whole(tmp_path)), timings=NO_WAITS).parallel(work)
     assert resumed == [(6, values) for _, values in undisturbed]
-    assert not caplog.messages
+    assert all(message.startswith("auto_scale ") for message in caplog.messages)
 
 
 def test_an_optimizer_that_is_also_registered_is_saved_once(make_job):

@@ -98,7 +98,7 @@ def test_a_longer_run_follows_its_own_schedule(job, caplog, kind, is_local):
     caplog.clear()
     for rates in job().parallel(lambda store: train(store, 20)):
         assert rates == pytest.approx({step: expected[step] for step in range(8, 20)})
-    assert not caplog.messages
+    assert all(message.startswith("auto_scale ") for message in caplog.messages)
 
 
 def test_a_longer_run_with_shared_data_follows_its_own_schedule(job):
@@ -146,7 +146,7 @@ def test_a_job_with_a_second_phase_resumes_exactly(job, caplog, phase, change):
     undisturbed = job().parallel(train)
     caplog.clear()
     assert job().parallel(train) == [(8, weights) for _, weights in undisturbed]
-    assert not caplog.messages
+    assert all(message.startswith("auto_scale ") for message in caplog.messages)
 
 
 def test_a_script_that_leaves_the_saved_optimizer_unused_is_refused(job):

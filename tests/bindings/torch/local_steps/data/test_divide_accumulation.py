@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from kvstore.errors import ConfigError, MismatchError, ParameterError
+from kvstore.errors import ParameterError
 from kvstore.values.throughput import describe_throughput
 from tests.bindings.torch.local_steps.data.test_share_stream import Numbers
 from tests.bindings.torch.local_steps.test_trajectories import LocalSteps, torch
@@ -78,7 +78,7 @@ def test_the_accumulation_is_divided_whatever_the_machines_agreement(make_job, c
     # Noise leaves the gain near 1, and a steady gradient raises it to its limit.
     factor = pytest.approx(4 ** (-1 / 3) * (1 if noise else 2), rel=0.15 if noise else 1e-6)
     assert loops[0].local.scaling.lr_factor == factor
-    assert ("divide_accumulation=True" in caplog.text) == (rounds is ADAPTIVE), "the settings that pin the choice"
+    assert ("set sync_every=6, delay=2\n" in caplog.text) == (rounds is ADAPTIVE), "the settings that pin the choice"
     assert [loop.batches for loop in loops] == [[1]] * 4
     assert loops[0].loader.initial_steps == SIZE / 8
     seconds_alone = sum(len(step) for loop in loops for step in loop.steps) / 8
@@ -115,9 +115,10 @@ def test_other_jobs_keep_the_scripts_accumulation(make_job, settings):
 
 
 @pytest.mark.parametrize(
-    ("auto_scale", "batches", "factor"), [(None, 4, 1), (True, 2, 2 ** (1 / 6)), ("diversity", 2, 2 ** (1 / 6))]
+    ("auto_scale", "batches", "factor"),
+    [(False, 4, 1), *((value, 2, 2 ** (1 / 6)) for value in (None, True, "diversity"))],
 )
-def test_a_fixed_length_divides_by_default_only_with_auto_scale(make_job, auto_scale, batches, factor):
+def test_a_fixed_length_divides_by_default_unless_auto_scale_is_off(make_job, auto_scale, batches, factor):
     rounds = PINNED | {"auto_scale": auto_scale}
     loop, _ = make_job(2, 1).parallel(lambda store: Loop(store, divide=None, rounds=rounds).train(until=20))
     assert (loop.batches, loop.local.scaling.lr_factor) == ([batches], pytest.approx(factor, abs=1e-3))
@@ -257,19 +258,12 @@ def test_the_outer_momentum_of_a_pinned_job_survives_a_periodic_checkpoint(make_
     assert 0 < len(later[0].steps) < len(whole[0].steps) and torch.equal(later[0].weight, whole[0].weight)
 
 
-def test_a_fixed_length_refuses_a_division_that_only_some_ask_for(make_job):
-    def work(store):
-        with pytest.raises(MismatchError, match="divide_accumulation"):
-            Loop(store, divide=store.rank == 0)
-
-    make_job(2, 1).parallel(work)
-
-
-def test_a_fixed_length_refuses_a_division_after_loading(tmp_path):
-    local = LocalSteps(torch.nn.Linear(1, 1), kvstore="device", optimizer=(), **PINNED)
-    local.load_state_dict({"steps": 3, "sent": {}})
-    with pytest.raises(ConfigError, match="before loading a checkpoint"):
-        local.share_data(torch.utils.data.DataLoader(range(8)), epochs=1, divide_accumulation=True)
+@each_length
+def test_a_machine_that_keeps_its_accumulation_stops_the_division(make_job, rounds):
+    job = make_job(2, 1, timings=TIMINGS)
+    loops = job.parallel(lambda store: Loop(store, divide=store.rank == 0, rounds=rounds).train())
+    assert [loop.batches for loop in loops] == [[4], [4]]
+    assert_one_epoch(loops)
 
 
 @pytest.mark.parametrize(
@@ -291,5 +285,5 @@ def test_a_job_that_cannot_divide_refuses_the_setting(settings, dataset, cause):
 
 
 def test_auto_scale_is_refused_with_an_outer_setting():
-    with pytest.raises(ParameterError, match=r"'auto_scale' is True.*outer_\* settings"):
+    with pytest.raises(ParameterError, match=r"'auto_scale' is 'diversity'.*outer_\* settings"):
         LocalSteps(torch.nn.Linear(1, 1), 3, "device", optimizer=(), auto_scale="diversity", outer_lr=0.7)

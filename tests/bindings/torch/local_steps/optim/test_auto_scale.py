@@ -71,7 +71,21 @@ def test_it_equals_the_rule_applied_by_hand(make_job, caplog, timing):
     np.testing.assert_allclose(found, by_hand(make_job, factors, **timing), rtol=1e-9)
 
 
-@pytest.mark.parametrize("auto_scale", [True, "diversity"])
+@pytest.mark.parametrize("step", [3, 4, 7])
+def test_a_job_that_returns_to_a_checkpoint_repeats_its_gains(make_job, tmp_path, step):
+    def work(store):
+        script = Regression(store, sync_every=3, delay=2)
+        script.train(step)
+        script.local.save_checkpoint(tmp_path)
+        first = factors_and_weights(script)
+        script.local.load_checkpoint(tmp_path)
+        return first, factors_and_weights(script)
+
+    first, second = make_job(3, 1).parallel(work)[0]
+    assert first == second and len(set(first[0])) > 1
+
+
+@pytest.mark.parametrize("auto_scale", [None, True, "diversity"])
 def test_automatic_rounds_turn_on_the_same_rule_as_fixed_ones(make_job, auto_scale):
     found = run(make_job(3, 2), **AUTO)
     np.testing.assert_allclose(found, run(make_job(3, 1), sync_every=3, auto_scale=auto_scale), rtol=1e-9)
