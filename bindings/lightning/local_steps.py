@@ -61,7 +61,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         replica_size: The number of processes in a replica. Default: None, which makes each machine a replica, or each
             process if the job has a single machine.
         compression_params: The codec for the rounds: its name, or a mapping with its `type` and parameters. None sends
-            full precision. Default: `{"type": "auto"}`, which sends two bits per element.
+            full precision. Default: `{"type": "auto"}`, which sends two bits per element, or four for a small model.
         outer_lr: The learning rate of the outer optimizer, SGD with Nesterov momentum. Default: None, which means 1.
             With a merge other than "scaled", it means DiLoCo's 0.7 if `outer_momentum` is given and is not 0.
         outer_momentum: The momentum of the outer optimizer. Default: None, which leaves it to `auto_scale` if that is

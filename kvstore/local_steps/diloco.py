@@ -84,7 +84,7 @@ class LocalSteps(FixedSettings):
             factors of `scaling` to its Adam. 'diversity' means True. Default: False.
         compression_params: The codec of the pseudo-gradients and its parameters, as a mapping such as
             `{'type': 'qsgd', 'bits': 4}` or as text. None sends full precision. Default: `{'type': 'auto'}`, two bits
-            per element in both directions.
+            per element in both directions, or four for a small model.
         delay: The number of steps between starting a round and applying its result; less than `sync_every`. 'auto'
             follows the measured duration of the rounds, up to a third of `sync_every`. Default: 0, or 'auto' with
             `sync_every='auto'`, which allows only these two.

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from lightning.pytorch.strategies.launchers import subprocess_script
 
+from kvstore.bindings.lightning import LocalStepsCallback
 from tests.bindings.lightning.wire import tcp_bytes
 
 
@@ -23,4 +24,7 @@ def check_traffic_and_logs(trainer, model):
         assert b"gradkv/compression_ratio" in logs
     else:
         # DDP sends and receives a float32 gradient in every step. The traffic includes the initial broadcast.
-        assert 0 < traffic < 2 * 4 * sum(weight.numel() for weight in model.parameters()) * trainer.global_step / 8
+        # Local steps give so small a model four bits instead of two, which adds half a byte per weight to each round.
+        weights = sum(weight.numel() for weight in model.parameters())
+        rounds = 7 if any(isinstance(callback, LocalStepsCallback) for callback in trainer.callbacks) else 0
+        assert 0 < traffic - rounds * weights / 2 < 2 * 4 * weights * trainer.global_step / 8

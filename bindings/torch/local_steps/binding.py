@@ -103,7 +103,7 @@ class LocalSteps(FixedSettings):
         kvstore: A synchronous store, or the name of one. No other binding may use it. Default: "dist_sync".
         compression_params: The codec for the rounds: its name, or a mapping with its `type` and parameters.
             `gradkv codecs` lists the codecs. None sends full precision. Default: `{"type": "auto"}`, which sends two
-            bits per element.
+            bits per element, or four for a small model.
         outer_lr: The learning rate of the outer optimizer, SGD with Nesterov momentum. Default: None, which means 1.
             With a merge other than "scaled", it means DiLoCo's 0.7 if `outer_momentum` is given and is not 0.
         outer_momentum: The momentum of the outer optimizer. Default: None, which leaves it to `auto_scale` if that is
