@@ -95,13 +95,15 @@ def limited_gain(gain: float, machines: float, parts: float) -> float:
 
 
 def persistence(cosine: float, beta1: float, length: int) -> float:
-    """Rescale the cosine between successive mean updates so that pure noise gives 0, and equal updates give 1.
+    """Rescale the cosine between successive mean updates so that Adam's momentum gives 0, and equal updates give 1.
 
-    Noise has a positive cosine, because Adam's momentum `beta1` carries it from a round of `length` steps into the
-    next.
+    The momentum `beta1` carries a share of each update over the `length` steps of a round, at any learning rate.
+
+    Pure noise has a somewhat higher cosine than that share. Training pulls noise back even at a low rate, so taking
+    pure noise for 0 would lower rates that should rise.
     """
-    noise_cosine = math.pow(beta1, 2 * length / 3)
-    return (cosine - noise_cosine) / (1 - noise_cosine)
+    carried = math.pow(beta1, length)
+    return (cosine - carried) / (1 - carried)
 
 
 def next_gain(gain: float, machines: float, parts: float, persists: float, may_raise: bool) -> float:
