@@ -49,6 +49,7 @@ def test_a_round_of_local_steps_copies_only_encoded_bytes(preloaded):
     counts = device_counts(preloaded, "--only local --gpus 2")
     assert counts["launches"] <= 260 + 520  # decorrelation takes about 40 for each shape of block
     # Two waits compare the global weights with the host's, and one counts the non-zero rows for decorrelation.
-    assert 0 < counts["waits"] <= 6 + 2 + 1
+    # Another reads the sample from which `auto_scale` measures the direction.
+    assert 0 < counts["waits"] <= 6 + 2 + 1 + 1
     assert counts["bytes_to_host"] < 1.24 * counts["model_bytes"] / 12  # the factors add 24 % for these shapes
     assert counts["bytes_to_device"] < counts["model_bytes"] / 7

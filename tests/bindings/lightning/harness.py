@@ -137,14 +137,14 @@ def check_one_trained_model(run):
 
 @contextmanager
 def warns(text):
-    """Expect one of our warnings, at least on rank 0; with None, only the notice that local steps have begun."""
+    """Expect one of our warnings, at least on rank 0; with None, only the notices that local steps have begun."""
     messages, handler, log = [], logging.Handler(), logging.getLogger("kvstore")
     handler.emit = lambda record: messages.append(record.getMessage())
     log.addHandler(handler)
     yield
     log.removeHandler(handler)
     if text is None:
-        assert all("took over from DDP" in message for message in messages), messages
+        assert all("took over from DDP" in message or "auto_scale for" in message for message in messages), messages
     else:
         assert (dist.is_initialized() and dist.get_rank()) or any(text in message for message in messages), messages
 

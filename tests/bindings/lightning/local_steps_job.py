@@ -71,7 +71,7 @@ def check_a_collective_in_every_step_gets_a_warning():
 
 def check_the_default_merge_is_scaled():
     default, scaled, mean = (
-        fit(LocalStepsCallback(3, compression_params=None, outer_merge=merge), max_steps=3).weights
+        fit(LocalStepsCallback(3, compression_params=None, outer_merge=merge, auto_scale=False), max_steps=3).weights
         for merge in (None, "scaled", "mean")
     )
     assert torch.equal(default, scaled)
@@ -80,7 +80,8 @@ def check_the_default_merge_is_scaled():
 
 def check_it_sends_less_and_logs_it():
     plain = fit(net=Net(1024), max_epochs=2)
-    callback = LocalStepsCallback(3, outer_merge="mean")  # the target has rank one, which the spectral merge slows down
+    # The target has rank one, which the spectral merge slows down. Two bits are what a large model gets.
+    callback = LocalStepsCallback(3, outer_merge="mean", compression_params="auto,bits=2")
     run = fit(callback, net=Net(1024), max_epochs=2, logger=(logger := Recorder()), log_every_n_steps=2)
     assert held_out_loss(run.net) < 0.9 * held_out_loss(Net(1024))
     assert plain.watcher.traffic > 10 * run.watcher.traffic > 0

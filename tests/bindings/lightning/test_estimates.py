@@ -90,11 +90,11 @@ def test_the_estimates_follow_a_leave_and_a_resume(fit, tmp_path, divides):
         assert all(0 <= row.by_batches - row.total < EPOCHS for row in rows)
 
 
-@pytest.mark.parametrize(("divides", "steps"), [(None, STEPS_ALONE // 2), (True, STEPS_ALONE)])
+@pytest.mark.parametrize("divides", [None, True])
 @pytest.mark.costly
-def test_max_steps_that_stand_for_one_machines_data(fit, divides, steps):
+def test_max_steps_that_stand_for_one_machines_data(fit, divides):
     rows = fit(2, divides, max_steps=STEPS_ALONE)
-    assert rows[-1].total == steps
+    assert rows[-1].total == STEPS_ALONE
     assert_ends_with_the_job(rows)
 
 

@@ -59,7 +59,8 @@ class Training:
         self.model, self.optimizer = self.accelerator.prepare(model, optimizer)
         self.local = None
         if method == "local":
-            self.local = use_local_steps(self.accelerator, self.model, self.optimizer, **LOCAL)
+            settings = LOCAL | {"compression_params": "auto,bits=2"}  # as a large model has
+            self.local = use_local_steps(self.accelerator, self.model, self.optimizer, **settings)
         elif method == "uncompressed":  # the codec's random numbers depend on the job's earlier rounds
             self.local = use_local_steps(self.accelerator, self.model, self.optimizer, compression_params=None, **LOCAL)
         elif method is not None:

@@ -77,10 +77,8 @@ def check_accelerate_needs_the_checkpoint_of_its_command_only_on_the_first_machi
     assert_same_on_both(weights(resumed.model))
 
 
-def check_accelerate_refuses_an_unprepared_schedule_and_suggests_the_division():
-    with warnings_logged() as warnings:
-        AccelerateScript().train()
-    assert kv.rank or sum("divide_accumulation=True), these 2 machines" in text for text in warnings) == 1
+def check_accelerate_refuses_an_unprepared_schedule():
+    AccelerateScript().train()
     with pytest.raises(kvstore.ConfigError, match="does not set this learning-rate schedule"):
         AccelerateScript(prepare_schedule=False).train()
 

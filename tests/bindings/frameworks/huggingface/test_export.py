@@ -264,7 +264,7 @@ def test_a_trainer_exports_its_best_model_and_tokenizer(make_job, tmp_path, kind
 @pytest.mark.costly
 def test_train_returns_if_the_job_is_lost_during_the_export(make_job, tmp_path, monkeypatch, caplog, settings, step):
     job = make_job(2, checkpoint_dir=str(tmp_path), **settings)
-    trainers = trainers_of(job, tmp_path, "LoRA", max_steps=4, save_strategy="no")  # two machines take half
+    trainers = trainers_of(job, tmp_path, "LoRA", max_steps=4, save_strategy="no")
     own = threading.local()
     monkeypatch.setattr(step, lambda *args: own.store.close() or {})
 
@@ -272,7 +272,7 @@ def test_train_returns_if_the_job_is_lost_during_the_export(make_job, tmp_path, 
         own.store = store
         return trainers[store.rank].train().global_step
 
-    assert job.parallel(work) == [2, 2]
+    assert job.parallel(work) == [4, 4]
     assert "the model was not sent" in caplog.text
 
 

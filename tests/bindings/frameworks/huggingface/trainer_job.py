@@ -326,13 +326,15 @@ def check_exit_during_local_steps_does_not_outwait_the_others():
 def check_local_steps_have_no_collective_between_rounds():
     for model in (language_model(), Small()):
         options = {"logging_steps": 8, "include_num_input_tokens_seen": "all", "gradient_accumulation_steps": 2}
-        watch, trainer = watched(local_steps(), model=model, data=DATA * 2, **options)
+        callback = local_steps(compression_params="auto,bits=2")  # as a large model has
+        watch, trainer = watched(callback, model=model, data=DATA * 2, **options)
         assert not same_on_all_ranks(watch.weights[6])
         assert trainer.state.num_input_tokens_seen == 10 * 2 * 2 * 2 * 8 and trainer.args.average_tokens_across_devices
         assert watch.logs[0]["num_input_tokens_seen"] == 8 * 2 * 2 * 2 * 8
         if OLD_LOOP:
             del options["include_num_input_tokens_seen"]
-            watch, trainer = watched(local_steps(), model=model, data=DATA * 2, **options)
+            callback = local_steps(compression_params="auto,bits=2")
+            watch, trainer = watched(callback, model=model, data=DATA * 2, **options)
         assert len(set(watch.collectives[:3])) == len(set(watch.collectives[4:7])) == 1, watch.collectives
         if not isinstance(model, Small):
             assert watch.sent < 10 * 4 * len(watch.weights[0]) / 18, watch.sent  # DDP sends the model in each step

@@ -76,7 +76,7 @@ def test_a_resumed_training_ends_bit_for_bit(
     caplog.clear()  # kernels may have been compiled
     resumed = make_job(2, 3, resume=resume_text(latest_whole(tmp_path)), timings=NO_WAITS).parallel(work)
     assert resumed == [[5, digest] for _, digest in undisturbed]
-    assert not caplog.messages
+    assert all(message.startswith("auto_scale for") for message in caplog.messages)
 
 
 def test_the_model_is_a_part_of_the_snapshot_and_reaches_new_ranks(

@@ -108,7 +108,8 @@ def test_the_first_round_of_local_steps_is_pulled_compressed(make_job):
     job = make_job(2, 1)
 
     def train(store):
-        local = kvstore.LocalSteps(store, {"w": np.tile(weights(0), 16).reshape(256, 256)}, 1)
+        initial = {"w": np.tile(weights(0), 16).reshape(256, 256)}
+        local = kvstore.LocalSteps(store, initial, 1, compression_params="auto,bits=2")
         return local.step({"w": local.start["w"] + weights(1 + store.rank)[:256]})["w"]
 
     np.testing.assert_allclose(*job.parallel(train), atol=1e-6)

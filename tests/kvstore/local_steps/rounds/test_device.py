@@ -96,7 +96,7 @@ def assert_same_as_on_the_cpu(scenario, **settings):
 
 def models_copied_in_a_round(**settings):
     need_counters()
-    with trainer_on("cuda", **settings) as trainer:
+    with trainer_on("cuda", compression_params="auto,bits=2", **settings) as trainer:  # as a large model has
         trainer.train(2 * SYNC_EVERY + 3, zero_rows=False)
         trainer.copied = [0, 0]
         trainer.train(SYNC_EVERY, zero_rows=False)
