@@ -144,7 +144,9 @@ def warns(text):
     yield
     log.removeHandler(handler)
     if text is None:
-        assert all("took over from DDP" in message or "auto_scale for" in message for message in messages), messages
+        assert all("took over from DDP" in message or message.startswith("auto_scale ") for message in messages), (
+            messages
+        )
     else:
         assert (dist.is_initialized() and dist.get_rank()) or any(text in message for message in messages), messages
 
