@@ -11,7 +11,7 @@ secrets:
 envs:
   FIRST: null
 setup: |
-  uv venv --allow-existing --python 3.11 ~/gradkv && uv pip install --python ~/gradkv '.[trl]'
+  uv venv --allow-existing --python 3.14 ~/gradkv && uv pip install --python ~/gradkv '.[trl]'
 run: |
   source ~/gradkv/bin/activate && cd ~/job
   gradkv join "$FIRST" -- trl sft --config sft.yaml

@@ -9,36 +9,36 @@
 #   pip_install ...      installs with the environment's uv if it has one, or else with pip, and shows that it works
 #   find_compiler        exports CXX and CC: the paths of a C++ and a C compiler, without arguments
 #
-# The interpreter is $PYTHON where that is set, else the first usable one of 3.11 or later on PATH.
+# The interpreter is $PYTHON where that is set, else that of .python-version, else python3 if it is 3.14 or later.
 # Installations follow the constraints file $GRADKV_CONSTRAINTS where that is set, as it is under .ci/run.
 
 ROOT="$(cd -- "$(dirname -- "${BASH_SOURCE[0]}")/.." && pwd -P)"
 VENV="${GRADKV_VENV:-$ROOT/.venv}"
-TORCH_VERSION=2.13.0 # a release that does not change under the tests
+TORCH_VERSION=2.16.0 # a release that does not change under the tests
 # For scripts/with-fake-cuda, which needs the headers of the last two.
-CUDA_PACKAGES=(torch==2.14.1 'nvidia-cuda-crt==13.0.*' 'nvidia-cuda-cccl==13.0.*')
+CUDA_PACKAGES=("torch==$TORCH_VERSION" 'nvidia-cuda-crt==13.2.*' 'nvidia-cuda-cccl==13.*')
 # For scripts/with-fake-cupy: CuPy, its dependencies except NumPy, and CUDA's headers. NVRTC comes with the extra `test`.
 # Those without an exact version are dependencies of PyTorch's CUDA build too, so the constraints have them.
 CUPY_PACKAGES=(
     cupy-cuda13x==14.3.0 cuda-core==1.3.1 nvmath-python==1.1.0 'cuda-bindings==13.*' 'cuda-pathfinder==1.*'
-    'nvidia-cuda-runtime==13.0.*' 'nvidia-cuda-crt==13.0.*' 'nvidia-cuda-cccl==13.0.*'
+    'nvidia-cuda-runtime==13.2.*' 'nvidia-cuda-crt==13.2.*' 'nvidia-cuda-cccl==13.*'
 )
 unset PYTHONDONTWRITEBYTECODE # else every process compiles every module anew
 
 # A name on PATH may be a stub that does not run, and Debian ships Pythons without ensurepip: try, do not trust.
 _usable_python() {
-    "$1" -c 'import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1
+    "$1" -c 'import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 14))' >/dev/null 2>&1
 }
 
 _find_python() {
     local candidate
-    for candidate in ${PYTHON:+"$PYTHON"} python3.11 python3.12 python3.13 python3.14 python3; do
+    for candidate in ${PYTHON:+"$PYTHON"} "python$(<"$ROOT/.python-version")" python3; do
         if _usable_python "$candidate"; then
             printf '%s\n' "$candidate"
             return
         fi
     done
-    echo "No Python 3.11 or later with the venv module on PATH. Install one, or set PYTHON=/path/to/python3.12" >&2
+    echo "No Python 3.14 or later with the venv module on PATH. Install one, or set PYTHON=/path/to/python3.14" >&2
     return 1
 }
 
@@ -62,8 +62,8 @@ _has_stamp() {
 
 _make_empty_venv() {
     local python
-    # pip is the last thing that venv makes; python is a link that dangles once its interpreter is removed.
-    if [[ ! -x "$VENV/bin/python" || ! -x "$VENV/bin/pip" ]]; then
+    # pip is the last thing that venv makes. python is a link, whose interpreter may have been removed or be too old.
+    if [[ ! -x "$VENV/bin/pip" ]] || ! _usable_python "$VENV/bin/python"; then
         python="$(_find_python)"
         "$python" -m venv --clear "$VENV"
     fi

@@ -206,8 +206,7 @@ def test_our_folder_does_not_shadow_the_standard_compression_package() -> None:
     code = "import sys, importlib.util as u; s = u.find_spec('compression'); print(s.origin if s else None)"
     origin = run_python(code).strip()
     assert not origin.startswith(str(ROOT))
-    if sys.version_info >= (3, 14):
-        run_python("import compression.zstd")
+    run_python("import compression.zstd")
 
 
 def layer_name(module: str) -> str:

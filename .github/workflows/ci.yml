@@ -23,8 +23,8 @@ jobs:
         id: python
         with:
           python-version: | # the last one is the default
+            3.15
             3.14
-            3.11
       - uses: mamba-org/setup-micromamba@v2 # .ci/run installs SeaweedFS, rclone and a current OpenSSH with it
         with:
           init-shell: none

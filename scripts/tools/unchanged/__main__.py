@@ -18,11 +18,13 @@ def uv(*arguments: str | Path) -> str:
 
 
 def install(tool: Tool, environment: Path) -> Path:
-    """Return the environment's Python. uv finds an interpreter of the tool's version on PATH, or downloads one."""
+    """Install the tool and then gradkv into `environment`, and return its Python."""
     python = environment / "bin" / "python"
     if not python.exists():
-        uv("venv", "--python", tool.python, environment)
-    uv("pip", "install", "--quiet", "--python", python, *tool.packages)
+        uv("venv", "--python", sys.executable, environment)
+    overrides = environment / "overrides.txt"
+    overrides.write_text("\n".join(tool.overrides))
+    uv("pip", "install", "--quiet", "--python", python, "--overrides", overrides, *tool.packages)
     freeze = ("pip", "freeze", "--python", python, "--exclude-editable")
     before = set(uv(*freeze).splitlines())
     uv("pip", "install", "--quiet", "--python", python, "--editable", ROOT)

@@ -22,7 +22,8 @@ class Tool:
     load: str
     prepare: str = "true"
     weights: str = "adapter_model.safetensors"
-    python: str = "3.11"
+    overrides: tuple[str, ...] = ()
+    """Requirements that replace the tool's own, where those have no build for this Python."""
     variables: Mapping[str, str] = field(default_factory=dict)
     is_quantized: bool = False
     """Whether it must train a 4-bit model with an 8-bit optimizer. On a CPU, tools may fall back to full precision."""
@@ -148,7 +149,7 @@ TOOLS = {
     ),
     "axolotl": Tool(
         packages=("axolotl==0.21.0",),
-        python="3.12",
+        overrides=("zstandard>=0.25",),
         files={
             "lora.yaml": _yaml(
                 base_model=PYTHIA,
