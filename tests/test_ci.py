@@ -239,7 +239,7 @@ def test_uv_and_pip_get_the_constraints_and_install_again_after_a_change(tmp_pat
         variables = os.environ | {"GRADKV_VENV": str(tmp_path), "GRADKV_CONSTRAINTS": str(file) if constraints else ""}
         command = ["bash", "-euc", "source scripts/venv.sh; make_venv test"]
         subprocess.run(command, cwd=ROOT, env=variables, check=True, timeout=60)
-        return [f"--constraint {file} " in line for line in log.read_text().splitlines()]
+        return [f"--constraint {file} " in line for line in log.read_text().splitlines() if "install" in line]
 
     assert install("") == [False, False]
     assert install("numpy==1") == [True, True]

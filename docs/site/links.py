@@ -84,7 +84,7 @@ def linkcode_resolve(domain: str, info: dict[str, str]) -> str | None:
     try:
         path = Path(getsourcefile(found) or "").resolve().relative_to(ROOT)
         line = getsourcelines(found)[1]
-    except (TypeError, ValueError, OSError):  # a constant, or of another library
+    except TypeError, ValueError, OSError:  # a constant, or of another library
         return None
     return f"source/{shown(path)}.html#line-{line}"
 
