@@ -18,7 +18,7 @@ from enum import StrEnum
 from functools import cache
 from inspect import isroutine
 from itertools import takewhile
-from typing import Annotated, Any, ClassVar, Literal, TypeAlias
+from typing import Annotated, Any, ClassVar, Literal
 
 import msgspec
 import numpy as np
@@ -28,12 +28,12 @@ from kvstore.shared_types import Key
 from kvstore.units import ELEMENTS
 from kvstore.validation import convert_value, fields_of, wrong_parameter
 
-Array: TypeAlias = Any
+type Array = Any
 """A NumPy or CuPy array, of the same library as the gradient."""
 
-State: TypeAlias = Mapping[str, Any] | None
+type State = Mapping[str, Any] | None
 """A codec's state per (worker, key, chunk): a mapping from names to arrays and numbers, so that it can be saved."""
-Opened: TypeAlias = Any
+type Opened = Any
 """A parsed payload, in a codec-specific form."""
 
 CHUNK_ELEMENTS = 262_144

@@ -309,12 +309,11 @@ def sum_payloads(payloads: Sequence[BucketPayload], elements: Sequence[int]) -> 
         payloads: At least one payload, in rank order. All have passed `is_valid`, and have the same codec.
         elements: The number of elements of each key.
     """
-    total: NDArray[np.float32]
     if payloads[0].codec == _TWO_BIT:
         codes = [np.frombuffer(payload.data, np.uint8) for payload in payloads]
         thresholds = np.array([payload.thresholds for payload in payloads], np.float64)
-        total = kernels_for("concatenated", thresholds).sum_keys(codes, thresholds, elements)
-        return total
+        sums: NDArray[np.float32] = kernels_for("concatenated", thresholds).sum_keys(codes, thresholds, elements)
+        return sums
 
     # Add in rank order. The first operation creates the result, so no received buffer is modified.
     first, *others = [np.frombuffer(payload.data, _WIRE_FLOAT32) for payload in payloads]

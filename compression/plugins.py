@@ -110,7 +110,7 @@ def _as_array(data: Any) -> Array | None:
         return np.frombuffer(data, np.uint8)
     try:
         array = data if hasattr(data, "__array_function__") else np.asarray(data)  # CuPy arrays stay on the device.
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     return None if array.dtype.hasobject or array.dtype.kind in "SU" else array
 
@@ -154,7 +154,7 @@ def _read(method: Callable[[Payload, Context], Any], seed: int, payload: Payload
             if (match := _ARRAY_FORM.fullmatch(str(description))) is None:
                 raise ValueError(description)
             data = data.view(match[1]).reshape(json.loads(match[2]))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise payload_error(
                 ctx, f"the payload's {data.nbytes} bytes do not form an array of {description!r:.60}"
             ) from None
@@ -171,5 +171,5 @@ def _as_made(name: str, value: Any, ctx: Context) -> tuple[str, Any]:
     name = name.removeprefix(_AS_TEXT)
     try:
         return name, from_text(value)
-    except (TypeError, ValueError, OverflowError, RecursionError):
+    except TypeError, ValueError, OverflowError, RecursionError:
         raise payload_error(ctx, f"the payload's {name} cannot be read from {value!r:.60}") from None

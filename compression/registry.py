@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import cache
 from types import MappingProxyType
-from typing import Literal, TypeAlias, cast
+from typing import Literal, cast
 
 import msgspec
 
@@ -24,7 +24,7 @@ from kvstore.validation import canonical, convert_parameters, did_you_mean, fiel
 
 ENTRY_POINTS = "gradkv.codecs"
 
-Setting: TypeAlias = Mapping[str, object] | str
+type Setting = Mapping[str, object] | str
 """A codec and its parameters: {'type': 'topk', 'ratio': 0.01}, the same as JSON, or 'topk,ratio=0.01'."""
 
 _CODECS: dict[str, str | type[Codec]] = {
@@ -217,7 +217,7 @@ def _pairs(text: str) -> list[tuple[str, object]]:
     if text.lstrip().startswith("{"):
         try:
             return list(json.loads(text).items())
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise parameter_error("compression", text, _FORMS) from None
 
     # A space separates too, as in the output of `label`.

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from enum import StrEnum
-from typing import Annotated, TypeAlias
+from typing import Annotated
 from urllib.parse import urlsplit
 
 import msgspec
@@ -28,9 +28,9 @@ from kvstore.validation import canonical, convert_parameters, did_you_mean, read
 log = logging.getLogger("kvstore")
 MAX_POSITIVE_SETTING = 1e9
 """The upper bound of durations in seconds, and of other positive settings."""
-Positive: TypeAlias = Annotated[float, msgspec.Meta(gt=0, le=MAX_POSITIVE_SETTING)]
-Duration: TypeAlias = Annotated[Positive, SECONDS.meta]
-Size: TypeAlias = Annotated[int, msgspec.Meta(ge=1024), BYTES.meta]
+type Positive = Annotated[float, msgspec.Meta(gt=0, le=MAX_POSITIVE_SETTING)]
+type Duration = Annotated[Positive, SECONDS.meta]
+type Size = Annotated[int, msgspec.Meta(ge=1024), BYTES.meta]
 MIN_SECRET_LENGTH = 16
 """The minimum number of characters in a job's secret."""
 DEFAULT_CREDIT = 12 << 20

@@ -18,13 +18,12 @@ import functools
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import TracebackType
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, cast
 
-Fact: TypeAlias = str | int | float | None
+type Fact = str | int | float | None
 log = logging.getLogger("kvstore")
 INTERNAL_PACKAGES = ("kvstore", "contextlib", "threading")
 """The packages whose stack frames `public` removes from tracebacks."""
-C = TypeVar("C", bound=Callable[..., Any])
 
 
 class KVStoreError(Exception):
@@ -449,7 +448,7 @@ def listed_ranks(ranks: Sequence[int], most: int = 10) -> str:
     return f"{shown} and {len(ranks) - most} more"
 
 
-def public(call: C) -> C:
+def public[C: Callable[..., Any]](call: C) -> C:
     """Wrap a function so that tracebacks of `KVStoreError` and KeyboardInterrupt omit gradkv's internal frames.
 
     KVSTORE_LOG=debug keeps all frames. Other exceptions are not affected.

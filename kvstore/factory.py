@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, overload
 from weakref import WeakValueDictionary, ref
 
 from kvstore.base import BaseStore
@@ -56,7 +56,7 @@ ALIASES = MappingProxyType(
 )
 """Other names that MXNet's guide and examples use, each with the name of the store that it selects."""
 
-StoreName: TypeAlias = Literal[
+type StoreName = Literal[
     "local",
     "device",
     "dist_sync",
@@ -72,7 +72,6 @@ StoreName: TypeAlias = Literal[
     "nccl",
 ]
 """The names that editors suggest for `create`. Other strings are validated at run time."""
-_Store = TypeVar("_Store", bound=BaseStore)
 _JOINED: WeakValueDictionary[str, KVStore] = WeakValueDictionary()
 """This process's latest store with servers under each name, for `joined`."""
 _MEMBERSHIPS: list[_Membership] = []
@@ -247,7 +246,7 @@ class _Membership:
             raise JoinError(f"this process {text}: {remedy}", role=str(Role.WORKER), rank=self.rank)
 
 
-def _with_local_rank(store: _Store, config: Config) -> _Store:
+def _with_local_rank[Store: BaseStore](store: Store, config: Config) -> Store:
     """Set the store's local rank, and return the store.
 
     The rank comes from gradkv's launchers, or else from another launcher. Without either, it is the store's rank in a

@@ -24,7 +24,7 @@ import math
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal, TypeAlias
+from typing import Annotated, Any, Literal
 
 import numpy as np
 from msgspec import Meta
@@ -36,13 +36,11 @@ from kvstore.compression.registry import parse_params
 from kvstore.store import KVStore
 from kvstore.validation import convert_value, wrong_parameter
 
-Values: TypeAlias = dict[str, NDArray[Any]]
+type Values = dict[str, NDArray[Any]]
 """One array per parameter, float32 or float64."""
 
-FullGradient: TypeAlias = Callable[[Values], Mapping[str, NDArray[Any]]]
-SampleGradient: TypeAlias = Callable[
-    [Values, Values, int], tuple[Mapping[str, NDArray[Any]], Mapping[str, NDArray[Any]]]
-]
+type FullGradient = Callable[[Values], Mapping[str, NDArray[Any]]]
+type SampleGradient = Callable[[Values, Values, int], tuple[Mapping[str, NDArray[Any]], Mapping[str, NDArray[Any]]]]
 
 _SCALARS = "qsvrg"
 """The key through which the workers sum single numbers, uncompressed."""

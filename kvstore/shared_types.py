@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 import msgspec
 
 from kvstore.errors import Fact, KVStoreError, from_wire, to_wire
 
-Key: TypeAlias = int | str
-Number: TypeAlias = int | float
-Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
-Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=-1e9)]
+type Key = int | str
+type Number = int | float
+type Count = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
+type Seconds = Annotated[float, msgspec.Meta(ge=-1e9)]
 """A duration; the bound refuses NaN, with which a deadline would never pass."""
-Frame: TypeAlias = bytes | bytearray | memoryview
-Rank: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**20)]
-Bound: TypeAlias = Annotated[int, msgspec.Meta(ge=-1, le=2**31)]
+type Frame = bytes | bytearray | memoryview
+type Rank = Annotated[int, msgspec.Meta(ge=0, le=2**20)]
+type Bound = Annotated[int, msgspec.Meta(ge=-1, le=2**31)]
 """A count that may be -1 for none, such as a bound on staleness."""
-Shape: TypeAlias = Annotated[tuple[Count, ...], msgspec.Meta(max_length=32)]
+type Shape = Annotated[tuple[Count, ...], msgspec.Meta(max_length=32)]
 
 MAX_ENTRIES = 1024
 """The maximum number of chunks or keys in one message, well within the receiver's `Limits`."""

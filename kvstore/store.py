@@ -7,7 +7,7 @@ import os
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from os import PathLike
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 from weakref import proxy
 
 from kvstore.base import BaseStore as BaseStore
@@ -31,13 +31,13 @@ if TYPE_CHECKING:  # launcher and scheduler do without NumPy, which takes half o
     from kvstore.optimizer.spec import OptimizerSpec
     from kvstore.values.dtypes import DType
 
-Keys: TypeAlias = Key | Sequence[Key] | Mapping[Any, Any]
+type Keys = Key | Sequence[Key] | Mapping[Any, Any]
 """One key, a list of keys, or a mapping from keys to arrays."""
 
-Array: TypeAlias = Any
+type Array = Any
 """An array of any supported library, or a list of them, one per device."""
 
-Updater: TypeAlias = "Callable[[Key, np.ndarray[Any, Any], np.ndarray[Any, Any]], None]"
+type Updater = "Callable[[Key, np.ndarray[Any, Any], np.ndarray[Any, Any]], None]"
 """A function (key, summed gradient, value) that updates the value in place."""
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from functools import lru_cache
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 import msgspec
 
@@ -17,8 +17,8 @@ PASS_FLOOR_SECONDS = 0.15
 Published times of short passes are 0.10 s for T5-base on an RTX 3090, and 0.13 s and 0.15 s for LoRA on models of 1.8
 and 7 billion parameters on an A100.
 """
-_Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=1e6)]
-_Positive: TypeAlias = Annotated[float, msgspec.Meta(ge=1e-6, le=1e6)]
+type _Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e6)]
+type _Positive = Annotated[float, msgspec.Meta(ge=1e-6, le=1e6)]
 _AtLeastOne = msgspec.Meta(min_length=1)
 
 

@@ -8,16 +8,13 @@ import math
 import re
 from collections.abc import Collection, Iterator, Mapping
 from datetime import timedelta
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import inspect
 
 from kvstore.errors import ParameterError, nearest_first
 from kvstore.units import SECONDS, AmbiguousError, Unit, read_number
-
-S = TypeVar("S", bound=msgspec.Struct)
-T = TypeVar("T")
 
 fields_of = functools.cache(msgspec.structs.fields)
 """Returns the fields of a struct class. Cached, since resolving their types takes milliseconds."""
@@ -40,7 +37,7 @@ _MISSPELT = 0.85
 """The similarity, as `difflib` measures it, above which a name is taken for a misspelling of another."""
 
 
-def convert_parameters(
+def convert_parameters[S: msgspec.Struct](
     struct: type[S],
     parameters: Mapping[str, object],
     owner: str,
@@ -183,7 +180,7 @@ def read_boolean(value: object) -> bool | None:
     return _BOOLEANS.get(str(value).strip().lower()) if isinstance(value, str | int) else None
 
 
-def canonical(name: T, known: Collection[str]) -> T | str:
+def canonical[T](name: T, known: Collection[str]) -> T | str:
     """Return the member of `known` that `name` spells, or else `name` itself.
 
     If several members match, or `name` is not a string, it is returned unchanged.

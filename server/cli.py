@@ -123,7 +123,7 @@ class ErrorReportingGroup(click.Group):
         except KVStoreError as error:
             message = str(error)
             exit_code = 1
-        except (click.ClickException, click.exceptions.Exit, click.Abort):
+        except click.ClickException, click.exceptions.Exit, click.Abort:
             raise
         except KeyboardInterrupt:
             message = "interrupted"

@@ -9,7 +9,7 @@ import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -22,10 +22,8 @@ from kvstore.terminal import FORMAT, always_show_messages
 from kvstore.timings import PASS_FLOOR_SECONDS
 from kvstore.units import ELEMENTS, MILLISECONDS, SECONDS, Unit, read_count, read_number
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def together(*options: Callable[[F], F]) -> Callable[[F], F]:
+def together[F: Callable[..., Any]](*options: Callable[[F], F]) -> Callable[[F], F]:
     """Combine several click option decorators into one, which adds the options in the given order."""
 
     def add(command: F) -> F:

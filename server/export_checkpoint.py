@@ -92,6 +92,6 @@ def _named_tensors(entries: Iterable[NDArray]) -> dict[str, NDArray]:
                 entry = header[reference["tensor"]]
                 values = np.asarray(data[body_start:][slice(*entry["data_offsets"])])
                 tensors.setdefault(name, values.view(TYPES[entry["dtype"]]).reshape(entry["shape"]))
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             continue  # The entry is another kind of state.
     return tensors

@@ -96,7 +96,7 @@ def tune_malloc() -> bool:
         return False
     try:
         mallopt = ctypes.CDLL(None).mallopt
-    except (OSError, AttributeError):  # The C library is not glibc.
+    except OSError, AttributeError:  # The C library is not glibc.
         return False
 
     # Build a list, so that every setting is tried even after one is rejected.

@@ -155,7 +155,7 @@ def _label_of(path: Path) -> _Label | None:
     saved = _header_of(path)
     try:
         return _Label(saved.get("step"), int(saved["hook"]["world_size"] * saved.get("shards", 1)))
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return None
 
 
@@ -169,5 +169,5 @@ def _header_of(path: Path) -> dict[str, Any]:
         with path.open("rb") as file:
             header = file.read(min(int.from_bytes(file.read(8), "little"), MAX_HEADER))
         return dict(json.loads(json.loads(header)["__metadata__"]["plain"])["state"])
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return {}

@@ -141,7 +141,7 @@ def _is_free(directory: Path, may_lock: bool) -> bool:
     descriptor = os.open(path, os.O_CREAT | os.O_WRONLY, 0o666)
     try:
         os.lockf(descriptor, os.F_TLOCK if may_lock else os.F_TEST, 0)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         os.close(descriptor)
         return False
     except OSError:  # This file system has no locks.

@@ -16,7 +16,7 @@ import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from torch import nn
@@ -41,13 +41,12 @@ except ImportError as error:
 
 log = logging.getLogger("kvstore")
 
-Cycle = TypeVar("Cycle", bound=LifeCycle)
 
 _ATTACHED: WeakKeyDictionary[Any, WeakSet[CommunicationCallback[Any]]] = WeakKeyDictionary()
 """For each Trainer, the callbacks that have been attached to it. Copies of either are not listed."""
 
 
-class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[misc]  # transformers is not read by mypy
+class CommunicationCallback[Cycle: LifeCycle](TrainerCallback):  # type: ignore[misc]  # transformers is not read by mypy
     """A Trainer callback that adds the state of a `LifeCycle` to the checkpoints, and its metrics to the logs."""
 
     _loop: TrainingLoop | None = None

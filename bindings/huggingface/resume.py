@@ -129,6 +129,6 @@ def _is_intact(file: Path) -> bool:
     # An index of sharded weights lists its shards under "weight_map". Other JSON files only have to parse.
     try:
         shards = set(json.loads(file.read_bytes()).get("weight_map", {}).values())
-    except (FileNotFoundError, NotADirectoryError, ValueError):
+    except FileNotFoundError, NotADirectoryError, ValueError:
         return False
     return all(_is_intact(file.parent / shard) for shard in shards)

@@ -10,7 +10,7 @@ import os
 import time
 import weakref
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from kvstore.bindings.frameworks.life_cycle import LifeCycle, TrainingRunSpec
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
@@ -27,10 +27,9 @@ VERSION = 1
 The entry is {'version': 1, 'state': a result of `save_dict`}.
 """
 USE_DDP = "use Trainer(strategy='ddp') with several devices or nodes"
-Cycle = TypeVar("Cycle", bound=LifeCycle)
 
 
-class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # Lightning is not read by mypy
+class CommunicationCallback[Cycle: LifeCycle](Callback):  # type: ignore[misc]  # Lightning is not read by mypy
     """A Lightning callback that translates the events of `Trainer.fit` into calls of a `LifeCycle`.
 
     It starts in `on_train_start`. By then Lightning has wrapped the model and restored its optimizers, and the Tuner,

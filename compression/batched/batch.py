@@ -22,7 +22,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -41,7 +41,6 @@ _DECODE_SLAB_FACTOR = 2
 """The size of the slabs in which `decode_sum` decodes, in `SLAB`s. Decoding needs half the scratch memory."""
 _PLANS = 512
 """The number of layouts whose `Batch` is cached. Layers of the same shapes share one entry."""
-_Item = TypeVar("_Item")
 
 
 class EncodedSlots(NamedTuple):
@@ -274,12 +273,12 @@ class Batch:
         return _Slab(chunks, slice(start, start + sum(lengths)), lengths, groups)
 
 
-def slab_runs(items: Sequence[_Item], most: int, elements_of: Callable[[_Item], int]) -> Iterator[list[_Item]]:
+def slab_runs[Item](items: Sequence[Item], most: int, elements_of: Callable[[Item], int]) -> Iterator[list[Item]]:
     """Yield lists of consecutive items with at most `most` elements in total.
 
     A larger item is yielded alone. No items give one empty list.
     """
-    run: list[_Item] = []
+    run: list[Item] = []
     elements = 0
     for item in items:
         if run and elements + elements_of(item) > most:

@@ -22,7 +22,7 @@ from __future__ import annotations
 from enum import StrEnum
 from functools import lru_cache
 from types import ModuleType
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -60,7 +60,7 @@ class Coding(StrEnum):
     AUTO = "auto"
 
 
-Code: TypeAlias = Coding | Literal["gap"]
+type Code = Coding | Literal["gap"]
 """A coding with a codeword per level, or "gap", the code of the gaps in `elias_sparse`."""
 
 BY_LEVEL = tuple(coding for coding in Coding if coding not in (Coding.HUFFMAN, Coding.AUTO))
@@ -167,7 +167,8 @@ def encode(coding: Coding, levels: Levels, s: int) -> tuple[Coding, Bytes, int]:
         large = symbols[np.abs(levels) > huffman.MAX_NIBBLE_LEVEL] if pairs.large else symbols[:0]
         data = np.concatenate([*huffman.write(kernels, pairs), kernels.write(large, words_of(Coding.FIXED, s))[0]])
         return coding, data, 8 * data.size
-    return coding, *kernels.write(symbols, words_of(coding, s))
+    data, bit_count = kernels.write(symbols, words_of(coding, s))
+    return coding, data, bit_count
 
 
 def decode(coding: Coding, data: Bytes, bits: int, m: int, s: int) -> Levels:
@@ -207,7 +208,8 @@ def _write_aligned(levels: Levels, width: int) -> Bytes:
 
     # Read two codes as one uint16. Multiplying by 0x1001 puts both into the upper byte, the first in its high nibble.
     code_pairs = (np.append(codes, np.uint8(0)) if codes.size % 2 else codes).view("<u2")
-    return (code_pairs * np.uint16(0x1001) >> 8).astype(np.uint8)
+    packed: Bytes = (code_pairs * np.uint16(0x1001) >> 8).astype(np.uint8)
+    return packed
 
 
 def _write_sparse(kernels: ModuleType, symbols: NDArray[np.uint16], s: int) -> tuple[Bytes, int]:

@@ -20,7 +20,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cache, cached_property, partial
 from pathlib import Path
-from typing import Annotated, Any, TypeAlias, TypeVar
+from typing import Annotated, Any, TypeVar
 
 from msgspec import Meta
 from threadpoolctl import ThreadpoolController
@@ -29,7 +29,7 @@ from kvstore.errors import ConfigError, ParameterError
 from kvstore.validation import convert_value
 
 T = TypeVar("T")
-RunTasks: TypeAlias = Callable[[Sequence[Callable[[], Any]]], list[Any]]
+type RunTasks = Callable[[Sequence[Callable[[], Any]]], list[Any]]
 
 SETTING = "KVSTORE_THREADS"
 MAX_DEFAULT_THREADS = 4
@@ -38,12 +38,12 @@ _TURN: contextvars.ContextVar[threading.Lock | None] = contextvars.ContextVar("t
 """The lock that the running task holds while it executes Python code, or None outside of parallel tasks."""
 
 
-def in_order(tasks: Sequence[Callable[[], T]]) -> list[T]:
+def in_order[T](tasks: Sequence[Callable[[], T]]) -> list[T]:
     """Run the tasks one after another in this thread, and return their results."""
     return [task() for task in tasks]
 
 
-def in_parallel(tasks: Sequence[Callable[[], T]]) -> list[T]:
+def in_parallel[T](tasks: Sequence[Callable[[], T]]) -> list[T]:
     """Run the tasks in this thread and on idle cores, and return their results in order.
 
     Tasks begin in order. After one has raised, no other begins, and its exception is re-raised once all running tasks
@@ -76,7 +76,7 @@ def in_parallel(tasks: Sequence[Callable[[], T]]) -> list[T]:
     return [results[number] for number in range(len(tasks))]
 
 
-def _work(
+def _work[T](
     tasks: Iterator[tuple[int, Callable[[], T]]],
     turn: threading.Lock,
     results: dict[int, T],
@@ -207,7 +207,7 @@ def _runnable() -> float:
         with _LOAD_FILE.open("rb", buffering=0) as file:
             # The fourth field is "runnable/total".
             return int(file.read(128).split()[3].partition(b"/")[0])
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return os.getloadavg()[0] if hasattr(os, "getloadavg") else 1
 
 
@@ -241,7 +241,7 @@ def _usable_cores() -> int:
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else _host_cores()
     try:
         quota, period = map(int, Path("/sys/fs/cgroup/cpu.max").read_text().split())
-    except (OSError, ValueError):  # There is no quota.
+    except OSError, ValueError:  # There is no quota.
         return cores
     return min(cores, quota // period)
 

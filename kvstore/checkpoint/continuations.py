@@ -45,5 +45,5 @@ def read(folder: Path) -> list[str]:
     """Return the lineage recorded in `folder`, or [] if the file is missing or unreadable."""
     try:
         return msgspec.json.decode((folder / NAME).read_bytes(), type=_Lineage).jobs
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         return []

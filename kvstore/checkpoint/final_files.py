@@ -11,16 +11,16 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
 from kvstore.values.arrays import host_view
 from kvstore.values.dtypes import NDArray
 
-Span: TypeAlias = Any
+type Span = Any
 """A flat NumPy array or tensor of bytes, on any device, or a range of a file. It has a length, and can be sliced."""
-Files: TypeAlias = Mapping[str, Sequence[Span]]
+type Files = Mapping[str, Sequence[Span]]
 """The spans of each file, by its relative path."""
 
 _MAX_SPAN_BYTES = 2**26

@@ -48,7 +48,7 @@ def read_finished(checkpoint: PeriodicCheckpoint) -> Finished | None:
     """Return the `finished` file beside `checkpoint`, or None unless it is readable and lists the checkpoint's job."""
     try:
         finished = msgspec.json.decode((checkpoint.folder / _NAME).read_bytes(), type=Finished)
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         return None
     return finished if checkpoint.job in finished.jobs else None
 

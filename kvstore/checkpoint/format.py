@@ -30,7 +30,7 @@ import weakref
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated, Any, BinaryIO, NoReturn, TypeAlias
+from typing import Annotated, Any, BinaryIO, NoReturn
 
 import msgspec
 import numpy as np
@@ -44,7 +44,7 @@ from kvstore.values.dtypes import DTYPES, accumulator
 from kvstore.values.state import INCREMENTS, MASTER, OPTIMIZER, RESIDUAL, UNSENT, VALUE, Arrays
 from kvstore.values.streamed import Streamed
 
-Array: TypeAlias = NDArray[Any]
+type Array = NDArray[Any]
 
 FORMAT = "gradkv-checkpoint"
 VERSION = 3
@@ -151,7 +151,7 @@ class _Tensor(msgspec.Struct, frozen=True, array_like=True):
         return f"{self.kind}/{self.part}" if self.kind in ("state", "codec") else self.kind
 
 
-_Counts: TypeAlias = list[tuple[int | str, Annotated[int, Meta(ge=0)]]]
+type _Counts = list[tuple[int | str, Annotated[int, Meta(ge=0)]]]
 
 
 class _Manifest(msgspec.Struct, frozen=True):

@@ -9,12 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TypeVar
 
 from kvstore.checkpoint.mounts import mount_of
 from kvstore.config import ENVIRONMENT, Config
-
-T = TypeVar("T")
 
 ASSUMED_RATE = 5.0
 """The upload rate, in MB/s, that is assumed unless the user sets one."""
@@ -44,7 +41,7 @@ def upload_seconds(size: int, rate: float) -> float:
     return START_DELAY + size / 1e6 / rate if rate else 0.0
 
 
-def spared(ages: Mapping[T, float], size: int, rate: float) -> set[T]:
+def spared[T](ages: Mapping[T, float], size: int, rate: float) -> set[T]:
     """Return the checkpoints that must not be deleted: the youngest that counts as uploaded, and the next younger.
 
     A checkpoint counts as uploaded at `UPLOAD_TIME_MARGIN` times its assumed upload time, but not before

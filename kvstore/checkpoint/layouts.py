@@ -16,7 +16,7 @@ from collections.abc import Container, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -180,7 +180,7 @@ class OuterFile(SavedFile):
         return set()
 
 
-Source: TypeAlias = SavedFile | PeriodicCheckpoint
+type Source = SavedFile | PeriodicCheckpoint
 
 
 def staged(path: Path) -> Path:

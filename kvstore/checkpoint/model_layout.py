@@ -58,5 +58,5 @@ def read_layout(folder: Path) -> ModelLayout | None:
     """Return the layout in `folder`, or None if there is no readable one."""
     try:
         return msgspec.json.decode((folder / _NAME).read_bytes(), type=ModelLayout)
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         return None

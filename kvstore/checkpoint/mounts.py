@@ -53,7 +53,7 @@ def mount_of(folder: Path) -> Mount:
     """Return the mount that contains `folder`, after resolving links, or an empty `Mount` if that is unknown."""
     try:
         return mount_in(Path("/proc/self/mounts").read_text(errors="surrogateescape"), Path(os.path.realpath(folder)))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return Mount()
 
 

@@ -13,7 +13,7 @@ import os
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -30,7 +30,7 @@ from kvstore.values.state import MASTER, OPTIMIZER, VALUE, below, prefixed
 
 log = logging.getLogger("kvstore")
 
-Extent: TypeAlias = tuple[tuple[int, ...], DType]
+type Extent = tuple[tuple[int, ...], DType]
 """The shape and the dtype of a key."""
 
 UNEVEN = "uneven"

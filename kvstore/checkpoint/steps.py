@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
-from typing import Any, TypeAlias
+from typing import Any
 
 from kvstore.shared_types import Key
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
 
-GlobalWeights: TypeAlias = Callable[[], Mapping[Key, NDArray]]
+type GlobalWeights = Callable[[], Mapping[Key, NDArray]]
 """A function that returns the servers' values after this worker's last push, or {} if they have not arrived."""
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from msgspec import structs
@@ -255,7 +255,7 @@ class BucketPull(PullPart, kw_only=True):
             key.counters.pulled_bytes += key.nbytes
 
 
-Target: TypeAlias = Destination | BucketDestination
+type Target = Destination | BucketDestination
 
 
 def pull_parts(destinations: Sequence[Target], priority: int) -> list[PullPart]:

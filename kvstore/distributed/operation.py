@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 import numpy as np
@@ -29,7 +29,7 @@ from kvstore.shared_types import Frame
 from kvstore.values.contribution import Contribution
 from kvstore.values.counters import Counters
 
-Answer: TypeAlias = tuple[Any, Sequence[Frame]]
+type Answer = tuple[Any, Sequence[Frame]]
 """The message that a request was answered with, and its frames."""
 UNTIL_DEADLINE = math.inf
 """The `timeout` of a request whose recipient may wait for as long as the operation lasts."""
@@ -277,7 +277,7 @@ class Request:
         return Send(self.to, msgspec.structs.replace(self.message, **changes), self.frames)
 
 
-Part: TypeAlias = PushPart | PullPart | Request
+type Part = PushPart | PullPart | Request
 
 
 def receiver_timeout(left: float) -> float:

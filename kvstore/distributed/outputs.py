@@ -69,7 +69,7 @@ def outputs_of_pull(
         else arrays
     )
     bucket_views, other_positions = plan.divide(candidates)
-    bucket_targets = list(map(BucketDestination, bucket_views, bucket_views.values()))
+    bucket_targets = list(map(BucketDestination, bucket_views, bucket_views.values(), strict=True))
 
     # This is the fast path: all keys are in buckets, whose values are written directly to their arrays.
     if not other_positions:

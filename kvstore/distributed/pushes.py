@@ -9,7 +9,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -40,7 +40,7 @@ with at least a third of its uncompressed size, which accounts for the time to e
 MAX_ABORT_REASON_CHARS = 500
 """The maximum length in characters of the reason for an aborted round, which is sent with each chunk."""
 
-Produced: TypeAlias = tuple[Sequence[Part], int]
+type Produced = tuple[Sequence[Part], int]
 """Parts that are ready to be sent, and the bytes that they count toward a batch."""
 _NO_VALUES = np.empty(0)
 

@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -26,9 +26,9 @@ from kvstore.values.dtypes import DTYPES, NDArray, as_bytes_view, from_bytes, is
 
 MAX_MODEL_BYTES = Limits.frame * (Limits.frames - 1)
 """The maximum size of a model in bytes, which is what the frames of one message can hold."""
-Values: TypeAlias = Mapping[Key, NDArray]
+type Values = Mapping[Key, NDArray]
 """Flat arrays by key."""
-Change: TypeAlias = Mapping[Key, tuple[NDArray, NDArray]]
+type Change = Mapping[Key, tuple[NDArray, NDArray]]
 """The change that an exchange made to a model: by key, the positions and the differences that were added."""
 
 

@@ -21,7 +21,7 @@ import threading
 import time
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import numpy as np
 
@@ -90,7 +90,7 @@ UNSUPPORTED_METHOD_ADVICE = {
 """For each method of `KVStore` that needs servers, the advice that its NotSupportedError gives."""
 NOWHERE: NDArray = np.empty(0, np.int64)
 """An empty array of positions, since `np.concatenate` needs at least one array."""
-Outs: TypeAlias = Sequence[tuple[Key, list[Any]]]
+type Outs = Sequence[tuple[Key, list[Any]]]
 """Each key with its output arrays. An empty list asks for the default output."""
 
 

@@ -18,7 +18,6 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import TypeAlias
 
 from kvstore.config import ALLOW_SAME_BATCHES
 from kvstore.errors import listed_ranks
@@ -26,7 +25,7 @@ from kvstore.shared_types import Key
 from kvstore.validation import convert_value
 from kvstore.wording import remedy, setting
 
-Fingerprints: TypeAlias = dict[str, list[float]]
+type Fingerprints = dict[str, list[float]]
 """One worker's fingerprints, by `push_name`."""
 
 FINGERPRINT_TIMEOUT_SECONDS = 10.0

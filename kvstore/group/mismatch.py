@@ -87,7 +87,7 @@ def differences(settings: Sequence[str]) -> list[str]:
         return list(settings)
     try:
         flattened = [dict(_fields("", json.loads(text))) for text in settings]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return list(settings)
 
     # A field is common if all texts have it with the same value.

@@ -178,7 +178,7 @@ def _lives(pid: int) -> bool:
     try:
         # Field 2, the name, is in parentheses and may contain anything. The state is field 3.
         state = _read(pid, "stat").rpartition(b")")[2].split()[0]
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return False
     return state not in b"ZX"  # These states are zombie and dead.
 
@@ -196,7 +196,7 @@ def _group_lives(group: int) -> bool:
     """Return whether the process group `group` exists and may be signalled, even if it has only zombies."""
     try:
         os.killpg(group, 0)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return False
     return True
 

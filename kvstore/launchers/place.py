@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from kvstore.config import Config
 from kvstore.errors import ConfigError, JoinError
 from kvstore.network.addresses import is_loopback, outward_host, resolve
 
-Job: TypeAlias = dict[str, Any]
+type Job = dict[str, Any]
 """The settings that all processes of a job share, by the names of `Config`."""
 SHARED = ("root_uri", "root_port", "job", "secret", "num_workers", "num_servers", "checkpoint_dir", "resume")
 """The names of the settings in a `Job`."""

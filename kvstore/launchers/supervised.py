@@ -101,7 +101,7 @@ class SupervisorHandle:
         try:
             self._connection.send_bytes(str(rank).encode())
             self._receive()
-        except (OSError, JoinError):
+        except OSError, JoinError:
             return False
         return True
 

@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from os import PathLike
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from kvstore.checkpoint.format import USER_STATE, Checkpoint, new_save
 from kvstore.checkpoint.layouts import find_checkpoint
@@ -56,10 +56,9 @@ if TYPE_CHECKING:
 
 LOCAL = "local"
 DEVICE = "device"
-C = TypeVar("C", bound=Callable[..., Any])
 
 
-def _locked(call: C) -> C:
+def _locked[C: Callable[..., Any]](call: C) -> C:
     """Decorate a method so that it holds the store's lock, and raises ClosedError once the store is closed."""
 
     @functools.wraps(call)

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from enum import Flag, auto
 from functools import cached_property
-from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeAlias, get_type_hints
+from typing import TYPE_CHECKING, Annotated, Any, Literal, get_type_hints
 
 from msgspec import Meta
 
@@ -39,10 +39,10 @@ OUTLIER_FACTOR = 30.0
 Healthy workers' norms differ far less. `scripts/tools/pseudo_gradient_norms.py` measures them.
 """
 
-Delay: TypeAlias = int | Literal["auto"]
-Interval: TypeAlias = int | Literal["auto"]
-AutoScaleSetting: TypeAlias = bool | Literal["diversity"] | None
-_Positive: TypeAlias = Annotated[int, Meta(ge=1)]
+type Delay = int | Literal["auto"]
+type Interval = int | Literal["auto"]
+type AutoScaleSetting = bool | Literal["diversity"] | None
+type _Positive = Annotated[int, Meta(ge=1)]
 
 
 class Interface(Flag):

@@ -250,7 +250,7 @@ def is_on_another_host(advertised: str, config: Config) -> bool:
 
         # If the local end of the route to a host is that host, it is this machine.
         return not is_loopback(host) and _local_address_towards(host, int(port)) != host
-    except (AddressError, OSError):  # The link reports this error later.
+    except AddressError, OSError:  # The link reports this error later.
         return True
 
 

@@ -87,7 +87,7 @@ class Packer:
 
         # Reuse the previous result if the payloads are the very same objects.
         header, *frames = message
-        if len(frames) != len(self._last.frames) or any(map(operator.is_not, frames, self._last.frames)):
+        if len(frames) != len(self._last.frames) or any(map(operator.is_not, frames, self._last.frames, strict=True)):
             self._last = _packed_payloads(frames)
         _, sizes, prefix_bytes, coded, rests = self._last
 
@@ -150,7 +150,7 @@ def _packed_payloads(frames: Sequence[Frame]) -> _Payloads:
     prefixes = [_coded_prefix(view) for view in views]
     lengths = [length for length, _ in prefixes]
     rests = [view[length:] for view, length in zip(views, lengths, strict=True)]
-    sizes = b"".join(map(_SIZES.pack, lengths, map(len, rests)))
+    sizes = b"".join(map(_SIZES.pack, lengths, map(len, rests), strict=True))
     coded = b"".join(blocks for _, blocks in prefixes) + _LAST_BLOCK
     return _Payloads(frames, sizes, sum(lengths), coded, rests)
 

@@ -203,7 +203,7 @@ class SharedTransport(WrappingTransport):
                     return frames
         except OSError as error:
             log.debug("not using shared memory with %s: %s", sender, error)
-        except (msgspec.MsgspecError, LookupError, ValueError, RecursionError):
+        except msgspec.MsgspecError, LookupError, ValueError, RecursionError:
             return frames
         return []
 

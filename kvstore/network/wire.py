@@ -12,7 +12,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import msgpack
 import msgspec
@@ -20,8 +20,6 @@ import msgspec
 from kvstore.errors import ProtocolError
 from kvstore.network.messages import PROTOCOL_VERSION, WITHOUT_JOB, Message
 from kvstore.shared_types import MAX_ENTRIES, Frame, Limits
-
-T = TypeVar("T")
 
 
 class _Envelope(msgspec.Struct, omit_defaults=True):
@@ -107,7 +105,7 @@ class Wire:
             return None
         try:
             envelope = _DECODER.decode(header)
-        except (msgspec.MsgspecError, ValueError, RecursionError):
+        except msgspec.MsgspecError, ValueError, RecursionError:
             return None
         return envelope if envelope.v == PROTOCOL_VERSION else None
 
@@ -171,7 +169,7 @@ def to_frames(value: object) -> list[bytes]:
     return [data[start : start + Limits.frame] for start in range(0, len(data), Limits.frame)]
 
 
-def from_frames(frames: Sequence[Frame], kind: type[T]) -> T:
+def from_frames[T](frames: Sequence[Frame], kind: type[T]) -> T:
     """Decode the result of `to_frames` as a `kind`, or raise ProtocolError."""
     try:
         return msgspec.msgpack.decode(b"".join(frames), type=kind)

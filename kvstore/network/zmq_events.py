@@ -16,11 +16,11 @@ import secrets
 import select
 import struct
 import time
-from typing import Any, TypeAlias
+from typing import Any
 
 import zmq
 
-Socket: TypeAlias = "zmq.Socket[bytes]"
+type Socket = "zmq.Socket[bytes]"
 _EVENTS = int(zmq.EVENTS)
 _READABLE = int(zmq.POLLIN)
 

@@ -10,7 +10,7 @@ clip(rescale_grad * grad, -clip_gradient, clip_gradient) and w the value.
 from __future__ import annotations
 
 from abc import abstractmethod
-from typing import Annotated, Any, NamedTuple, TypeAlias, TypeVar
+from typing import Annotated, Any, NamedTuple, TypeVar
 
 import numpy as np
 from msgspec import Meta
@@ -19,8 +19,8 @@ from kvstore.optimizer.spec import Array, Optimizer, OptimizerParams, State
 from kvstore.shared_types import Key
 
 P = TypeVar("P", bound=OptimizerParams)
-Decay: TypeAlias = Annotated[float, Meta(ge=0, lt=1)]
-Epsilon: TypeAlias = Annotated[float, Meta(ge=1e-37)]
+type Decay = Annotated[float, Meta(ge=0, lt=1)]
+type Epsilon = Annotated[float, Meta(ge=1e-37)]
 """A term for numerical stability. Anything smaller is 0 in float32, and 0 / 0 would follow."""
 
 

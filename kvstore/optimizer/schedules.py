@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -16,10 +16,10 @@ from msgspec import Meta
 from kvstore.errors import ParameterError, UnknownNameError, nearest_first
 from kvstore.validation import canonical, convert_parameters, wrong_parameter
 
-Count: TypeAlias = Annotated[int, Meta(ge=0)]
-Positive: TypeAlias = Annotated[int, Meta(ge=1)]
-Rate: TypeAlias = Annotated[float, Meta(ge=0)]
-Fraction: TypeAlias = Annotated[float, Meta(ge=0, le=1)]
+type Count = Annotated[int, Meta(ge=0)]
+type Positive = Annotated[int, Meta(ge=1)]
+type Rate = Annotated[float, Meta(ge=0)]
+type Fraction = Annotated[float, Meta(ge=0, le=1)]
 
 
 class _Schedule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="name"):
@@ -143,7 +143,7 @@ class Cosine(_UntilMaximum, frozen=True, kw_only=True, tag="cosine"):
         return (1 + math.cos(math.pi * progress)) / 2
 
 
-Schedule: TypeAlias = Constant | Factor | MultiFactor | Poly | Cosine
+type Schedule = Constant | Factor | MultiFactor | Poly | Cosine
 
 SCHEDULES: Mapping[str, type[Schedule]] = {
     str(schedule.__struct_config__.tag): schedule for schedule in (Constant, Factor, MultiFactor, Poly, Cosine)

@@ -22,7 +22,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from fnmatch import fnmatchcase
 from functools import lru_cache
-from typing import Annotated, Any, ClassVar, Generic, TypeAlias, TypeVar
+from typing import Annotated, Any, ClassVar, TypeVar
 
 import msgspec
 import numpy as np
@@ -37,8 +37,8 @@ from kvstore.validation import canonical, convert_parameters, convert_value, did
 from kvstore.values.update_terms import UpdateTerms
 from kvstore.values.work import ChunkPushes
 
-Array: TypeAlias = NDArray[Any]
-State: TypeAlias = dict[str, Array]
+type Array = NDArray[Any]
+type State = dict[str, Array]
 """The arrays that a rule keeps between updates, by name."""
 
 ENTRY_POINT_GROUP = "gradkv.optimizers"
@@ -105,10 +105,7 @@ class OptimizerSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     schedule: Schedule | None = None
 
 
-P = TypeVar("P", bound=OptimizerParams)
-
-
-class Optimizer(ABC, Generic[P]):
+class Optimizer[P: OptimizerParams](ABC):
     """The base class of the update rules that servers apply. A subclass implements `create_state` and `update`.
 
     A rule is immutable: everything that changes between updates is in the state and the step number. A half-precision

@@ -12,7 +12,7 @@ import math
 import threading
 import weakref
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -27,7 +27,7 @@ from kvstore.values.rows import Rows, put_rows, width_of
 from kvstore.values.state import MASTER, OPTIMIZER, VALUE
 from kvstore.values.streamed import PIECE, Streamed, row_range
 
-Selection: TypeAlias = NDArray | slice
+type Selection = NDArray | slice
 """Rows of a table: ascending unique numbers, or a range."""
 
 

@@ -27,7 +27,6 @@ import math
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass, field
 from enum import StrEnum
-from typing import TypeAlias
 
 from msgspec import structs
 
@@ -72,7 +71,7 @@ class MemberState(StrEnum):
 
 JOINING, ACTIVE, LEAVING, LEFT, FAILED = MemberState
 
-Event: TypeAlias = Start | Gone | KVStoreError
+type Event = Start | Gone | KVStoreError
 """News for the state machine that owns a `Member`.
 
 `Start`: this process is in the job, perhaps again. `Gone`: another process is out. KVStoreError: this process is out

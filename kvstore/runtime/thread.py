@@ -13,7 +13,6 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Generic, TypeVar
 
 from kvstore.config import Config
 from kvstore.errors import AddressError, ClosedError, ConfigError, JoinError, KVStoreError
@@ -44,14 +43,13 @@ FLUSH_TIMEOUT_SECONDS = 2.0
 
 Task = Callable[[float], Iterable[Action]]
 OnFailure = Callable[[KVStoreError], None]  # Called with the error of a task that cannot be carried out.
-M = TypeVar("M", bound=MemberStateMachine)
 
 
 def _ignore(error: KVStoreError) -> None:
     """Do nothing. This is the default `on_failure` of a task."""
 
 
-class StateMachineThread(Generic[M]):
+class StateMachineThread[M: MemberStateMachine]:
     """A background thread that runs a member's state machine over its sockets, and executes posted tasks.
 
     Any thread may call its public methods.

@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -53,7 +53,7 @@ class Step(NamedTuple):
     end: float
 
 
-Timer: TypeAlias = Callable[[str, Key, int], AbstractContextManager[None]]
+type Timer = Callable[[str, Key, int], AbstractContextManager[None]]
 """Lets a state machine, which has no clock, time a step: `with timer(name, key, round): ...`."""
 
 

@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import cache, lru_cache
 from importlib import import_module
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -32,7 +32,6 @@ _PROTOCOLS = ("__array_interface__", "__array__", "__cuda_array_interface__", "_
 _DLPACK_CPU = 1
 _DLPACK_HOST = (_DLPACK_CPU, 3, 11, 13)  # Also memory that the host can address: pinned for CUDA or ROCm, and managed.
 _NO_DEVICE = nullcontext()
-_Item = TypeVar("_Item")
 _FAILURES = (TypeError, ValueError, RuntimeError, BufferError, OverflowError)
 """The exceptions that libraries raise for an array that they cannot convert."""
 
@@ -348,7 +347,7 @@ def device_context(flat: Any) -> AbstractContextManager[object]:
     return flat.device if type(flat) is not np.ndarray and is_cupy(flat) else _NO_DEVICE
 
 
-def steps_on(flat: Any, steps: Iterator[_Item]) -> Iterator[_Item]:
+def steps_on[Item](flat: Any, steps: Iterator[Item]) -> Iterator[Item]:
     """Yield the items of `steps`, each computed with the device of `flat` as the current one.
 
     That includes the generator's last step, but not the time between steps.

@@ -8,7 +8,6 @@ is that of a few buckets. Without room for one, its tensors move one by one.
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Iterator, Sequence
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -17,15 +16,13 @@ from torch import Tensor
 from kvstore.values.arrays import is_out_of_memory
 from kvstore.values.chunks import group_by_size
 
-T = TypeVar("T")
-
 BUCKET_BYTES = 1 << 24
 """The maximum size of a bucket."""
 _ALIGNMENT = 64
 """The alignment in bytes of scratch tensors. The rounding of a product may depend on its operands' addresses."""
 
 
-def buckets(items: Iterable[tuple[T, Hashable, int]]) -> Iterator[list[T]]:
+def buckets[T](items: Iterable[tuple[T, Hashable, int]]) -> Iterator[list[T]]:
     """Group (item, kind, bytes) triples into lists of items of one kind, with up to `BUCKET_BYTES` each.
 
     An item is alone in its bucket if it is large, or if its kind is None.
@@ -58,7 +55,7 @@ def unpack(flat: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
     return [part.view(tensor.shape) for part, tensor in zip(parts, like, strict=True)]
 
 
-def moved(items: Iterable[tuple[T, Tensor, torch.device]], pinned: bool = False) -> Iterator[tuple[T, Tensor]]:
+def moved[T](items: Iterable[tuple[T, Tensor, torch.device]], pinned: bool = False) -> Iterator[tuple[T, Tensor]]:
     """Move (label, tensor, device) triples in buckets, and yield each label with its moved tensor, in any order.
 
     The results are detached. Those of one bucket are views of one buffer, and a tensor that is already on its device is
@@ -76,7 +73,7 @@ def moved(items: Iterable[tuple[T, Tensor, torch.device]], pinned: bool = False)
         del arrived  # Free it before the next bucket is allocated.
 
 
-def on_host(items: Iterable[tuple[T, Tensor]], pinned: bool = False) -> Iterator[tuple[T, Tensor]]:
+def on_host[T](items: Iterable[tuple[T, Tensor]], pinned: bool = False) -> Iterator[tuple[T, Tensor]]:
     """Move (label, tensor) pairs to the CPU with `moved`, and yield each label with its tensor, in any order."""
     host = torch.device("cpu")
     return moved(((label, tensor, host) for label, tensor in items), pinned)

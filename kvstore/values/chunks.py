@@ -8,12 +8,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator, Sequence
-from typing import TypeVar
 
 from kvstore.compression.codec import chunk_length
 from kvstore.shared_types import Key
-
-T = TypeVar("T")
 
 
 def chunk_count(elements: int, chunk_elements: int) -> int:
@@ -33,7 +30,7 @@ def chunk_range(chunk: int, elements: int, chunk_elements: int) -> tuple[int, in
     return chunk * length, min((chunk + 1) * length, elements)
 
 
-def group_by_size(items: Iterable[tuple[T, Hashable, int]], max_bytes: int) -> Iterator[list[T]]:
+def group_by_size[T](items: Iterable[tuple[T, Hashable, int]], max_bytes: int) -> Iterator[list[T]]:
     """Group (item, kind, bytes) triples into lists of items of one kind, with up to `max_bytes` each.
 
     Each kind has one open list, which is yielded when the kind's next item would overfill it, or else at the end. An

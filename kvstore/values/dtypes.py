@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import ml_dtypes
 import numpy as np
@@ -12,8 +12,8 @@ import numpy as np
 from kvstore.errors import ArrayError, PayloadError
 from kvstore.shared_types import Frame, Key
 
-NDArray: TypeAlias = np.ndarray[Any, Any]
-DType: TypeAlias = np.dtype[Any]
+type NDArray = np.ndarray[Any, Any]
+type DType = np.dtype[Any]
 
 _NAMES = (
     *("float16", "float32", "float64", "int8", "int16", "int32", "int64"),

@@ -19,7 +19,6 @@ from kvstore.values.arrays import Template, check_match, check_outs, is_array, i
 from kvstore.values.dtypes import NDArray
 from kvstore.values.rows import checked_ids, dense_of, distinct, is_row_sparse, rows_of
 
-T = TypeVar("T")
 MAX_KEY_BYTES = 2048
 """The maximum length of a key, in bytes of UTF-8."""
 MAX_SHOWN_KEY_CHARS = 60
@@ -256,7 +255,7 @@ def _refused(key: object, allowed: str) -> ParameterError:
     return ParameterError(f"{shown} cannot be a key: expected {allowed}", parameter="key", given=shown, allowed=allowed)
 
 
-def known(keys: Mapping[Key, T], wanted: Iterable[Key], what: str, rank: int) -> list[T]:
+def known[T](keys: Mapping[Key, T], wanted: Iterable[Key], what: str, rank: int) -> list[T]:
     """Return the entries of `keys` for the `wanted` names, or raise KeyNotInitializedError if one is missing.
 
     The error has a hint if the key exists with the other type, as '3' for 3.

@@ -7,7 +7,7 @@ import math
 import reprlib
 import threading
 from collections.abc import Mapping
-from typing import Annotated, SupportsFloat, TypeAlias
+from typing import Annotated, SupportsFloat
 
 import msgspec
 
@@ -78,12 +78,12 @@ def _number(name: str, value: SupportsFloat) -> float:
     try:
         # Arrays and tensors are converted by their `item` method. Plain numbers have none.
         return float(getattr(value, "item", lambda: value)())
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         allowed = "a single number, such as the mean"
         raise wrong_parameter("log", name, type(value).__name__, allowed) from None
 
 
-UserState: TypeAlias = dict[str, Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)] | float | str]
+type UserState = dict[str, Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)] | float | str]
 """The type of `KVStore.user_state`."""
 MAX_USER_STATE_BYTES = 4096
 """The maximum size of a user's state as JSON text."""
@@ -145,7 +145,7 @@ def check_user_state(state: object) -> UserState:
             raise ParameterError(f"{given}. {advice}", parameter="user_state") from error
 
     try:
-        checked = msgspec.convert(state, UserState)
+        checked: UserState = msgspec.convert(state, UserState)
         size = len(json.dumps(without_own(checked), allow_nan=False))
     except (msgspec.ValidationError, ValueError) as error:
         raise ParameterError(f"user_state must be {allowed}: {error}", parameter="user_state") from error

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -31,7 +31,7 @@ from kvstore.errors import CheckpointError
 from kvstore.shared_types import Frame, Key
 from kvstore.values.dtypes import from_bytes, named_dtype
 
-Arrays: TypeAlias = dict[str, np.ndarray[Any, Any]]
+type Arrays = dict[str, np.ndarray[Any, Any]]
 
 VALUE = "value"
 MASTER = "master"

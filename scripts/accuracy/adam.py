@@ -17,7 +17,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import click
 import numpy as np
@@ -35,7 +35,7 @@ from scripts.accuracy import both_ways
 from scripts.accuracy.language import language_task
 from scripts.accuracy.optimizers import adamw, muon
 
-Gradients: TypeAlias = Mapping[str, Tensor]
+type Gradients = Mapping[str, Tensor]
 STEPS = {"fine-tune": 60, "scratch": 300, "convolutions": 1500}
 STEPS |= {f"{name}-muon": STEPS[name] for name in ("fine-tune", "scratch")}
 WAYS = ("uncompressed", "servers", "hook")

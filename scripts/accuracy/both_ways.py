@@ -19,7 +19,7 @@ import sysconfig
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import click
 import numpy as np
@@ -36,7 +36,7 @@ from kvstore.compression.registry import codec_fields
 from scripts.accuracy.convolutional import convolutional
 from scripts.training.data import load_images
 
-Examples: TypeAlias = tuple[Tensor, Tensor]
+type Examples = tuple[Tensor, Tensor]
 """Inputs and targets: images and their classes, or sequences of bytes and the bytes that follow."""
 BATCH = 32
 LOCAL_EVERY = 50

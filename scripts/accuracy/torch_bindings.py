@@ -18,7 +18,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import click
 import torch
@@ -36,8 +36,8 @@ SGD = {"lr": 0.2, "momentum": 0.5}
 TWO_BIT = {"type": "2bit", "threshold": 0.05}
 ONE_PROCESS = "one process"
 
-Batches: TypeAlias = list[tuple[Any, Any]]
-Fit: TypeAlias = Callable[[Batches], None]
+type Batches = list[tuple[Any, Any]]
+type Fit = Callable[[Batches], None]
 
 
 class Networks(torch.nn.Module):  # type: ignore[misc]

@@ -84,9 +84,10 @@ def run_demo(
     except OSError as error:
         raise ConfigError(f"--output {output}: {error.strerror}") from error
     settings: dict[str, Any] = {RAW: None, COMPRESSED: params}
+    training: dict[str, Any] = TRAININGS[data] | ({"epochs": epochs} if epochs else {})
     task = Task(
         data=data, split=seed, settings=settings, seeds=list(range(seed, seed + seeds)),
-        **TRAININGS[data] | ({"epochs": epochs} if epochs else {}),
+        **training,
     )  # fmt: skip
     tasks, labels = [task], {RAW: "uncompressed", COMPRESSED: f"compressed ({codec})"}
     job = f"{counted(workers, 'worker')}, {counted(servers, 'server')}"

@@ -18,7 +18,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -31,7 +30,7 @@ from kvstore.server.gossip.speeds import MAX_BYTES_PER_SECOND
 from kvstore.server.gossip.workers import GossipWorkerSlot
 from kvstore.shared_types import Failure, Role
 
-Answer: TypeAlias = tuple[int, Gather | Agreed | Failed]
+type Answer = tuple[int, Gather | Agreed | Failed]
 """A message, with the rank of the worker to send it to."""
 
 

@@ -180,7 +180,8 @@ class Matcher:
         # idled for the longest time.
         needs = np.where(idled == self._last, count**4, 1)
         needs[idled.argmin()] = 0
-        return usable * (needs[:, None] + needs + count**2 * preferred + 1)
+        weights: NDArray[np.int64] = usable * (needs[:, None] + needs + count**2 * preferred + 1)
+        return weights
 
 
 class PairingPlanner:

@@ -391,7 +391,7 @@ class EventLoop:
         self._take_signals()  # The signal that killed the adapter may have been sent to the whole job.
         try:
             rank = int(adapter.recv_bytes())
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self._children.selector.unregister(adapter)
             self._perform(self._supervision.orphaned())
             return

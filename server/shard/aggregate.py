@@ -15,7 +15,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable
 from functools import cached_property
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -36,8 +36,8 @@ from kvstore.values.dtypes import accumulator
 from kvstore.values.update_terms import UpdateTerms
 from kvstore.values.work import Work
 
-Array: TypeAlias = npt.NDArray[Any]
-NewArray: TypeAlias = Callable[[int, np.dtype[Any]], Array]
+type Array = npt.NDArray[Any]
+type NewArray = Callable[[int, np.dtype[Any]], Array]
 """A function that allocates a flat array like `np.empty`.
 
 It may use shared memory, so that a sum reaches the workers without a copy.

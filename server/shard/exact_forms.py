@@ -12,7 +12,6 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
-from typing import TypeAlias
 
 from msgspec import structs
 
@@ -22,7 +21,7 @@ from kvstore.compression.sums import count_non_zeros, encode_sparse, max_sparse_
 from kvstore.network.messages.data import ForwardedEntry, LosslessEntry, LosslessTerms
 from kvstore.shared_types import Frame, Limits
 
-Pushed: TypeAlias = Mapping[int, tuple[str, Payload]]
+type Pushed = Mapping[int, tuple[str, Payload]]
 """The pushes of a round by rank, each with the `wire_name` of its codec."""
 
 

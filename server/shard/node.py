@@ -11,7 +11,6 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import TypeAlias
 
 import numpy as np
 
@@ -49,7 +48,7 @@ from kvstore.server.shard.shard import Shard
 from kvstore.shared_types import Count, Failure, Frame, Key, Role
 
 log = logging.getLogger("kvstore.server")
-Submit: TypeAlias = Callable[[Callable[[], None]], "Future[None]"]
+type Submit = Callable[[Callable[[], None]], "Future[None]"]
 
 
 class ServerStateMachine(MemberStateMachine):

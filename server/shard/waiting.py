@@ -9,7 +9,6 @@ This module is pure: it uses no sockets, threads or clocks.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeAlias
 
 import msgspec
 
@@ -19,7 +18,7 @@ from kvstore.network.wire import batched
 from kvstore.runtime.state_machine import Action, Send
 from kvstore.shared_types import Failure, Frame, PatientRequest
 
-OnTimeout: TypeAlias = Callable[[], KVStoreError]
+type OnTimeout = Callable[[], KVStoreError]
 """A function that builds the error for a request that times out, saying what the request was waiting for."""
 _JOB = "job"
 """The subject of the requests that wait for a change in the job, and not for one chunk."""

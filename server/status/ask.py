@@ -163,7 +163,7 @@ def check_job(config: Config, timeout: float = 5.0) -> list[Finding]:
     return [Finding(Role.SCHEDULER, 0, True, f"reachable; job {job.job!r}"), *findings]
 
 
-def run_in_parallel(seconds: float, calls: Sequence[Callable[[], T]]) -> list[T | KVStoreError]:
+def run_in_parallel[T](seconds: float, calls: Sequence[Callable[[], T]]) -> list[T | KVStoreError]:
     """Run all `calls` on parallel threads for up to `seconds`, and return their results in order.
 
     A call that raises a `KVStoreError` gives that error, and an unfinished one gives an `OperationTimeoutError`. Name

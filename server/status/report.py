@@ -345,7 +345,7 @@ def compression_summary(setting: str | None) -> str:
     try:
         decoded = msgspec.json.decode(setting, type=dict[str, Any])
         params = parse_params(decoded["params"], top_level=False)
-    except (msgspec.DecodeError, KeyError, ConfigError):  # It may come from an older or newer release.
+    except msgspec.DecodeError, KeyError, ConfigError:  # It may come from an older or newer release.
         return setting
     patterns = len(decoded.get("per_key") or ())
     return f"{label(params)} ({patterns} key patterns)" if patterns else label(params)

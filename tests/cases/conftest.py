@@ -23,7 +23,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import psutil
 import pytest
@@ -34,7 +34,7 @@ from kvstore.optimizer import spec
 from kvstore.server.status.ask import ask_status
 from tests.kvstore.conftest import Job as JobOfThreads
 
-Worker: TypeAlias = str | Callable[..., Any]
+type Worker = str | Callable[..., Any]
 
 ENVIRONMENT: Mapping[str, str] = {
     "KVSTORE_TIMEOUT": "40",

@@ -55,7 +55,7 @@ class Job:
     runs: list[Run]
     flags: str = ""
     sizes: tuple[int, ...] = (1, 1)
-    then: "Job | None" = None
+    then: Job | None = None
     timings: dict = field(default_factory=TIMINGS.copy)
 
     @property

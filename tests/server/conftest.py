@@ -58,7 +58,7 @@ from tests.simulator.invariants import check
 from tests.simulator.network import Faults
 from tests.simulator.simulator import Simulator
 
-Program = Generator[Operation, None, None]
+Program = Generator[Operation]
 
 # The scheduler tells its port and ends on a message; a server ends with the scheduler. DRAIN: they never do.
 STAND_IN = """
@@ -107,7 +107,7 @@ def _living(job: str) -> list[psutil.Process]:
         try:
             if process.status() != psutil.STATUS_ZOMBIE and process.environ().get("KVSTORE_JOB") == job:
                 found.append(process)
-        except (psutil.NoSuchProcess, psutil.AccessDenied):
+        except psutil.NoSuchProcess, psutil.AccessDenied:
             continue
     return found
 

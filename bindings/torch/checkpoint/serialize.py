@@ -203,7 +203,7 @@ def other_optimizer(stateful: Any, data: NDArray) -> str | None:
         header = _header(data)
         metadata = header["__metadata__"]
         plain = json.loads(metadata["plain"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None  # Loading the data will report what is wrong.
 
     if "optimizer" in metadata:
@@ -226,7 +226,7 @@ def has_other_processes(stateful: Any, data: NDArray) -> bool:
     try:
         plain = json.loads(_header(data)["__metadata__"]["plain"])
         saved = len(plain["state"]["processes"]) if plain["name"] == "PerProcess" else 1
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return False  # Loading the data will report what is wrong.
     return saved not in (0, stateful.processes if hasattr(stateful, "stands_for") else 1)
 
@@ -286,7 +286,7 @@ def saved_names(path: str | PathLike[str]) -> list[str]:
     try:
         with safe_open(path, "numpy") as file:
             return [str(name) for name in json.loads(file.metadata()["parameters"])]
-    except (OSError, SafetensorError, ValueError, KeyError, TypeError):
+    except OSError, SafetensorError, ValueError, KeyError, TypeError:
         return []
 
 

@@ -8,7 +8,7 @@ Local steps do that once, for the final model. A binding that exchanges gradient
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -19,7 +19,7 @@ from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
 from torch import Tensor, nn
 
-Layers: TypeAlias = dict[str, Any]
+type Layers = dict[str, Any]
 """A model's normalization layers, by name."""
 
 _MOMENTS = ("running_mean", "running_var")
@@ -156,7 +156,7 @@ class PooledStatistics(Piggyback):
         summands = []
         changes = []
         for layer, own, pooled in zip(self.layers.values(), current, self._pooled or current, strict=True):
-            changes.append(not self._pooled or not all(map(np.array_equal, own, pooled)))
+            changes.append(not self._pooled or not all(map(np.array_equal, own, pooled, strict=True)))
             sent = own if own.is_finite() else pooled
             weight = _weight_of_new_batches(layer, int(pooled.batches[0]), int(sent.batches[0]))
             summands.append(summand(sent, pooled.mean, weight))

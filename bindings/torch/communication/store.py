@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 from weakref import WeakKeyDictionary, proxy
 
 import torch
@@ -39,10 +39,10 @@ from kvstore.values.rows import RowSparse
 from kvstore.values.seeded import SeededTable
 from torch import Tensor
 
-Compression: TypeAlias = Mapping[str, Any] | str
+type Compression = Mapping[str, Any] | str
 """Compression settings, as for `KVStore.set_gradient_compression`: {'type': '2bit', 'threshold': 0.5}."""
 
-Store: TypeAlias = str | KVStore | MXNetStore
+type Store = str | KVStore | MXNetStore
 """A store, the name of a store, or a store of `kvstore.bindings.mxnet_like`."""
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Mapping
 from fnmatch import fnmatchcase
-from typing import Any, NoReturn, TypeAlias, TypeVar
+from typing import Any, NoReturn
 
 from kvstore.bindings.torch.ddp.reduce.plan import GradientSpec
 from kvstore.bindings.torch.model.parameters import refused
@@ -14,13 +14,12 @@ from kvstore.errors import ConfigError, NotSupportedError, nearest_first
 from kvstore.values.dtypes import DTYPES
 from torch import Tensor, nn
 
-Hook: TypeAlias = Callable[[Any, Any], Any]
+type Hook = Callable[[Any, Any], Any]
 """A DDP communication hook: (state, torch.distributed.GradBucket) -> a future of the bucket's buffer."""
-Patterns: TypeAlias = str | Iterable[str]
-Factory = TypeVar("Factory", bound=Callable[..., Any])
+type Patterns = str | Iterable[str]
 
 
-def hook_factory(factory: Factory) -> Factory:
+def hook_factory[Factory: Callable[..., Any]](factory: Factory) -> Factory:
     """Make `register_comm_hook` raise a clear error if it is given `factory` itself instead of its result.
 
     This replaces the `__signature__` of `factory`, and returns the same function. DDP looks up the parameter 'bucket'

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from kvstore.bindings.torch.internals import (
@@ -23,10 +23,10 @@ from torch.utils.weak import WeakTensorKeyDictionary
 
 STORED_DTYPES = frozenset(getattr(torch, name) for name in DTYPES)
 
-Source: TypeAlias = nn.Module | Mapping[str, Tensor] | Iterable[Any]
+type Source = nn.Module | Mapping[str, Tensor] | Iterable[Any]
 """A module, a mapping, or an iterable of tensors, of (name, tensor) pairs or of an optimizer's parameter groups."""
 
-Exclude: TypeAlias = Iterable[str | nn.Module | Tensor] | str | nn.Module | Tensor | None
+type Exclude = Iterable[str | nn.Module | Tensor] | str | nn.Module | Tensor | None
 """Selects tensors that stay local to a rank: parameter or submodule names, shell patterns, modules or tensors."""
 
 

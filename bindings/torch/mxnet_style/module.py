@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager, suppress
 from itertools import chain, repeat
 from os import PathLike
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -21,7 +21,7 @@ from kvstore.bindings.torch.mxnet_style.trainer import Optimizer, Trainer
 from kvstore.store import KVStore
 from torch import Tensor, nn
 
-Loss: TypeAlias = Callable[[Tensor, Tensor], Tensor]
+type Loss = Callable[[Tensor, Tensor], Tensor]
 """A function from the outputs and targets of a batch to their mean loss, a single number."""
 
 _SAMPLES = "fit/samples"

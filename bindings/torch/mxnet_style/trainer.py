@@ -6,7 +6,7 @@ import logging
 import statistics
 from collections.abc import Callable, Mapping
 from os import PathLike
-from typing import Annotated, Any, TypeAlias, cast
+from typing import Annotated, Any, cast
 
 from msgspec import Meta, convert
 
@@ -47,7 +47,7 @@ from kvstore.validation import convert_value
 
 log = logging.getLogger("kvstore")
 
-Optimizer: TypeAlias = str | torch.optim.Optimizer | type[torch.optim.Optimizer]
+type Optimizer = str | torch.optim.Optimizer | type[torch.optim.Optimizer]
 
 
 class Trainer:

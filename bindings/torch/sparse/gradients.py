@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeAlias
 
 import torch
 from kvstore.bindings.torch.model.parameters import Parameters, refused
@@ -12,7 +11,7 @@ from kvstore.torch_internals import indices_and_values
 from kvstore.values.rows import RowSparse
 from torch import Tensor, nn
 
-SparseParameters: TypeAlias = Iterable[Tensor | str] | Tensor | str | None
+type SparseParameters = Iterable[Tensor | str] | Tensor | str | None
 """Parameters whose gradients are sparse, or their names."""
 
 

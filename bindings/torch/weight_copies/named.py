@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 from kvstore.bindings.torch.model.parameters import Parameters, refused
 from kvstore.bindings.torch.weight_copies.search import can_be_copy, states_of
 from kvstore.errors import nearest_first
 from torch import Tensor
 
-Names: TypeAlias = str | Mapping[Any, Tensor] | Iterable[str | Mapping[Any, Tensor]] | None
+type Names = str | Mapping[Any, Tensor] | Iterable[str | Mapping[Any, Tensor]] | None
 """The argument's type: names of entries in the optimizers' state, and mappings from a parameter or name to its copy."""
 
 _ARGUMENT = "weight_copies"

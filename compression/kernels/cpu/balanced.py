@@ -10,8 +10,6 @@ of a short row, and a signed index gets a test for wraparound, which prevents ve
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 import numpy as np
 from numpy.typing import NDArray
 
@@ -41,7 +39,7 @@ from kvstore.compression.kernels.reference.eden import MIN_BLOCK_WIDTH, largest_
 from kvstore.compression.kernels.reference.twobit import Floats, Words
 from kvstore.validation import FLOAT32_MAX
 
-Codes: TypeAlias = NDArray[np.uint8]
+type Codes = NDArray[np.uint8]
 
 
 @jit

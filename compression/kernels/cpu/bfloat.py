@@ -6,8 +6,6 @@ as the reference does.
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 import numpy as np
 from ml_dtypes import bfloat16
 from numpy.typing import NDArray
@@ -16,7 +14,7 @@ from kvstore.compression.codec import Array
 from kvstore.compression.kernels.cpu.pointers import add_in_any_order, float32, jit, read, uint32, write
 from kvstore.compression.kernels.reference.twobit import Floats
 
-Bits: TypeAlias = NDArray[np.uint16]
+type Bits = NDArray[np.uint16]
 
 _PIECE = 16384
 """The number of elements that are summed in float32, before their sum is added to the float64 total."""

@@ -179,7 +179,7 @@ def quantise_keys(
         fixed: The threshold of all keys, with MXNet's rule, or 0 to choose one for each key.
         rounds: Each key's round in the whole training. It is read only if `fixed` is 0.
     """
-    addresses = list(map(_residual_address, residuals, elements))
+    addresses = list(map(_residual_address, residuals, elements, strict=False))
     if len(addresses) != len(elements) or 0 in addresses or not (fixed or len(rounds) == len(elements)):
         raise ArrayError(f"kernel input must have a round and a contiguous float32 residual for {len(elements)} keys")
 

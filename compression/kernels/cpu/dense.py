@@ -6,7 +6,7 @@ last one may be shorter.
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,7 +22,7 @@ _PIECE = 512
 _SHRINK = np.float32(SHRINK)
 _GROW = np.float32(1 / SHRINK)
 
-Kind: TypeAlias = tuple[int, int, int, int]
+type Kind = tuple[int, int, int, int]
 """The fields of a `FloatFormat` as a plain tuple: bytes, mantissa bits, exponent bias, and largest finite code."""
 
 

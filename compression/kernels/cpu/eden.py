@@ -8,7 +8,7 @@ decoding, only if they have whole levels. The loops here serve all other blocks,
 from __future__ import annotations
 
 from functools import cache
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,7 +22,7 @@ from kvstore.compression.kernels.reference.eden import LOW, UNIT, largest_scale,
 from kvstore.compression.kernels.reference.twobit import Floats, Words
 from kvstore.validation import FLOAT32_MAX
 
-Doubles: TypeAlias = NDArray[np.float64]
+type Doubles = NDArray[np.float64]
 
 
 @jit

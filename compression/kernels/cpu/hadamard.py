@@ -11,7 +11,7 @@ The functions on `Vector` and `Memory` run at compile time, and emit vector inst
 from __future__ import annotations
 
 from operator import add, sub
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -19,8 +19,6 @@ from kvstore.compression.kernels.cpu.pointers import jit
 from kvstore.compression.kernels.cpu.vectors import LANES, SIGN, Memory, Packed, Scalar, Vector, routine
 from kvstore.compression.kernels.reference.eden import HIGH, LOW, UNIT
 from kvstore.compression.kernels.reference.twobit import Floats, Words
-
-V = TypeVar("V", Vector, Packed)
 
 WIDTH = 4096
 """The number of elements in a block of the fused kernels."""
@@ -39,7 +37,7 @@ def _within(vector: Vector) -> Vector:
     return vector
 
 
-def _across(vectors: list[V]) -> list[V]:
+def _across[V: (Vector, Packed)](vectors: list[V]) -> list[V]:
     """Apply three stages across 8 vectors: for h = 1, 2, 4, vectors k and k + h become their sum and difference."""
     for h in (1, 2, 4):
         vectors = [vectors[k ^ h] - vectors[k] if k & h else vectors[k] + vectors[k + h] for k in range(8)]

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cache
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-Fragments: TypeAlias = list[list[Tensor]]
+type Fragments = list[list[Tensor]]
 """For each chunk, 1-d views that give its bytes or its elements when concatenated. One `cat` then joins all chunks."""
 
 
@@ -31,7 +31,7 @@ def has_float64(device: torch.device) -> bool:
     """Return whether the device computes in float64, by creating such a tensor on it once. Apple's MPS does not."""
     try:
         torch.ones(1, dtype=torch.float64, device=device)
-    except (TypeError, RuntimeError):
+    except TypeError, RuntimeError:
         return False
     return True
 

@@ -8,14 +8,14 @@ checkpoint, since a full disk may get room again. A job that ends before it has 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Literal, TypeAlias, TypeVar
+from typing import Literal, TypeVar
 
 from kvstore.checkpoint.periodic import log_skipped
 from kvstore.errors import CheckpointError, KVStoreError
 from kvstore.shared_types import encodable
 
 T = TypeVar("T")
-Stage: TypeAlias = Literal["copy of the model", "own copy", "own files", "servers"]
+type Stage = Literal["copy of the model", "own copy", "own files", "servers"]
 MAX_FAILURES = 3
 """The number of failures in a row after which a job gives up on a stage that has never succeeded."""
 _MAX_CAUSE_CHARS = 400

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import msgspec
 
@@ -54,7 +54,7 @@ class Withdrawal(msgspec.Struct, tag=True):
     rounds: list[tuple[Key, int]]
 
 
-Notice: TypeAlias = Offers | Vote | Withdrawal
+type Notice = Offers | Vote | Withdrawal
 
 
 class TransferAgreement:

@@ -39,7 +39,7 @@ from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Mapping
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -59,9 +59,9 @@ from kvstore.values.machine_sum import MachineSum
 POLL_SECONDS = 0.2
 """The interval at which a waiting caller checks deadlines and the job's membership."""
 
-Place: TypeAlias = Callable[[Key, NDArray], Any]
+type Place = Callable[[Key, NDArray], Any]
 """A function that returns a machine's sum on the device that is to encode it."""
-Steps: TypeAlias = Generator[set[int], None, None]
+type Steps = Generator[set[int]]
 """A generator of a reduction's steps, which yields whenever it has to wait.
 
 It yields the ranks of the awaited peers, or an empty set if it waits for the store, which has its own deadlines.

@@ -12,7 +12,6 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import repeat
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -48,11 +47,9 @@ MAX_CARRIED = MAX_ENTRIES // 2
 MIN_RECONNECT_SECONDS = 0.2
 """The minimum seconds between two reconnections. A peer that refuses our messages closes each new connection too."""
 
-P = TypeVar("P", PushPart, PullPart)
-
 
 @dataclass
-class _Window(Generic[P]):
+class _Window[P: (PushPart, PullPart)]:
     """The pushes or the pulls of one lane: a priority queue of parts, and the messages in flight.
 
     Attributes:

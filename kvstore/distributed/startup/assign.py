@@ -16,7 +16,7 @@ of all answers until the servers agree. `LocalSteps` enters earlier, at a round 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from msgspec import structs
 
@@ -39,7 +39,7 @@ from kvstore.values.digests import ZEROS, is_zero
 from kvstore.values.dtypes import DType, NDArray, as_bytes_view, named_dtype
 from kvstore.values.rows import initial_value
 
-Supplied: TypeAlias = Mapping[tuple[DistKey, int], str]
+type Supplied = Mapping[tuple[DistKey, int], str]
 """By key and chunk, the digests of values that the servers got from other workers (`distributed/startup/broadcast`)."""
 
 

@@ -17,7 +17,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
-from typing import Any, NamedTuple, TypeAlias, cast
+from typing import Any, NamedTuple, cast
 
 from kvstore.distributed.calls import OperationRunner
 from kvstore.distributed.destination import Destination, finish_all, pull_parts
@@ -53,7 +53,7 @@ ENTRY_ATTEMPTS = 1000
 They agree after two or three, unless the keys are also pushed without an announcement.
 """
 
-Step: TypeAlias = Sequence[Part] | float
+type Step = Sequence[Part] | float
 """One step of catching up: parts to submit and wait for, or seconds to pause."""
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterable, Mapping
-from typing import Annotated, Any, Literal, TypeAlias
+from typing import Annotated, Any, Literal
 
 import numpy as np
 from msgspec import Meta
@@ -25,7 +25,7 @@ from kvstore.shared_types import Key
 from kvstore.validation import wrong_parameter
 from kvstore.values.work import ChunkPushes
 
-Merge: TypeAlias = Literal["scaled", "spectral", "mean"]
+type Merge = Literal["scaled", "spectral", "mean"]
 
 
 class DilocoParams(MomentumParams, frozen=True, kw_only=True):

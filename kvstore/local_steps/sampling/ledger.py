@@ -20,7 +20,7 @@ from collections import deque
 from collections.abc import Callable, Container, Mapping, Sequence
 from functools import cached_property, lru_cache, partial
 from statistics import median_high
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
@@ -40,7 +40,6 @@ _IS_SENT, _IS_KEPT, _OWNER, _CURSOR = 0, 1, 2, 16
 """The lowest bit of each field in a shard's cell. A column for each would make the table four times as large."""
 _STAGES = 64
 """The number of stages in an epoch, which exceeds the number of times that a shard can be halved."""
-T = TypeVar("T")
 
 
 class BatchCount(int):
@@ -74,7 +73,7 @@ class Goal(msgspec.Struct, frozen=True):
     tapering: int
 
 
-def _memoized(method: Callable[[Ledger, int, int], T]) -> cached_property[Callable[[int, int], T]]:
+def _memoized[T](method: Callable[[Ledger, int, int], T]) -> cached_property[Callable[[int, int], T]]:
     """Decorate a `Ledger` method of a shard and a cursor with a cache that all ledgers of a job share.
 
     Each round queries all shards, and few of them have moved. The method may depend only on the ledger's size, goal and
@@ -336,7 +335,7 @@ class _Dealer:
         self._present = list(speeds)
         self._absent = [rank for rank in range(ledger.workers) if rank not in speeds]
         self._typical_supply = ledger.length(0)
-        self._remaining = list(map(ledger.remaining, ledger.shards, ledger.cursors))
+        self._remaining = list(map(ledger.remaining, ledger.shards, ledger.cursors, strict=True))
 
         # With a goal, supply only as many absent ranks as the present ones can spare samples for.
         if ledger.goal is not None and free:
@@ -353,7 +352,7 @@ class _Dealer:
         self._without_shard = set(self._speeds)
 
         # Count the kept shards towards their owners' supply.
-        urgency = list(map(ledger.urgency, ledger.shards, ledger.cursors))
+        urgency = list(map(ledger.urgency, ledger.shards, ledger.cursors, strict=True))
         earliest_stage, *_ = min(urgency)
         for shard in set(ledger.shards).difference(free):
             self._without_shard.discard(ledger.owners[shard])

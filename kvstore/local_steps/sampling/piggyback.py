@@ -410,7 +410,7 @@ class LedgerPiggyback(Piggyback):
 
         # A partial epoch asks for an amount, not for particular samples. The last plan cannot foresee a joiner's
         # repeats.
-        missed = max(sum(map(ledger.missing, ledger.shards, ledger.cursors)), asked - trained)
+        missed = max(sum(map(ledger.missing, ledger.shards, ledger.cursors, strict=True)), asked - trained)
         repeated = max(plan.remaining(ledger, self._planner.epochs) - missed, 0)
         is_stopped = step < end
         return Tally(unit, asked, trained, missed, is_stopped, repeated, is_stopped and self._is_at_limit(step))

@@ -299,7 +299,7 @@ class Planner:
         }
 
         # The goal is near once the missing samples no longer exceed the usual supply of all ranks.
-        missing = list(map(ledger.missing, ledger.shards, ledger.cursors))
+        missing = list(map(ledger.missing, ledger.shards, ledger.cursors, strict=True))
         if sum(missing) > SUPPLY_ROUNDS * sum(speeds.values()):
             return ledger.dealt_by(speeds, free), {}
         ledger, loads = _deal_last_samples(ledger, free, missing, reports)
@@ -386,7 +386,7 @@ def remaining(ledger: Ledger, epochs: float) -> int:
     That is the larger of two numbers: the samples that the shards lack up to the ledger's goal, and the samples of
     `epochs` minus all counted ones. It is never negative.
     """
-    missing = sum(map(ledger.missing, ledger.shards, ledger.cursors))
+    missing = sum(map(ledger.missing, ledger.shards, ledger.cursors, strict=True))
     return max(missing, math.ceil(epochs * ledger.size) - sum(ledger.cursors))
 
 

@@ -7,16 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import TypeAlias
 
 import msgspec
 
 from kvstore.local_steps.sampling.ledger import SUPPLY_ROUNDS, Ledger
 from kvstore.local_steps.sampling.order import shuffled
 
-Sample: TypeAlias = tuple[int, int]
+type Sample = tuple[int, int]
 """A shard, and a value of its cursor."""
-Order: TypeAlias = Callable[[int], Sequence[int]]
+type Order = Callable[[int], Sequence[int]]
 """Returns an epoch's permutation of the dataset."""
 
 
@@ -194,7 +193,7 @@ class SampleReader(msgspec.Struct):
         """
         # Other workers may have advanced the cursors, which can close gaps before this worker's trained samples.
         self.ledger = ledger
-        self.cursors = list(map(max, self.cursors, ledger.cursors))
+        self.cursors = list(map(max, self.cursors, ledger.cursors, strict=True))
         self.ahead = {(shard, cursor) for shard, cursor in self.ahead if cursor >= self.cursors[shard]}
         for shard in {shard for shard, _ in self.ahead}:
             self._close_gap(shard)

@@ -9,8 +9,6 @@ but applied once.
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 from kvstore.network.messages.broadcast import Supply
 from kvstore.network.messages.collectives import AllGather, AllGathered, Barrier, DropParcel, GetPiece, Piece, PutPiece
 from kvstore.network.messages.data import (
@@ -116,7 +114,7 @@ __all__ = [
 
 PROTOCOL_VERSION = 28
 
-Message: TypeAlias = (
+type Message = (
     Register
     | Waiting
     | Start

@@ -36,7 +36,7 @@ once to any worker that may be waiting for one of them. Lost messages are recove
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 from msgspec import Meta
 
@@ -331,7 +331,7 @@ class GossipStatus(Entry, frozen=True):
     partitioned: bool = False
 
 
-GossipMessage: TypeAlias = (
+type GossipMessage = (
     AskSource
     | Unreachable
     | Ready

@@ -7,13 +7,12 @@ import os
 import socket
 import subprocess
 import sys
-from typing import TypeAlias
 
 import msgspec
 
 from kvstore.errors import KVStoreError
 
-Address: TypeAlias = tuple[str, int]
+type Address = tuple[str, int]
 MAX_COMMAND = 1 << 16
 """The maximum size of a datagram on the relay's control socket, in bytes."""
 _EXIT = 2.0
@@ -73,8 +72,8 @@ class Close(msgspec.Struct, tag=True):
     flush: float
 
 
-Command: TypeAlias = RelaySettings | Serve | Route | Dial | Close
-Report: TypeAlias = tuple[Address, str, LinkStatus]
+type Command = RelaySettings | Serve | Route | Dial | Close
+type Report = tuple[Address, str, LinkStatus]
 """A report from the relay: a gateway, a route's name, and the state of the latest stream to that route."""
 
 

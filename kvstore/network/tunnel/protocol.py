@@ -9,7 +9,7 @@ from __future__ import annotations
 import hmac
 import struct
 from enum import IntEnum
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from kvstore.errors import ProtocolError
 
@@ -112,7 +112,7 @@ class StreamAck(NamedTuple):
         return _HEADER.pack(_ACK, self.consumed, len(payload)) + payload
 
 
-Frame: TypeAlias = StreamSegment | StreamAck
+type Frame = StreamSegment | StreamAck
 MAX_RECEIVED = MAX_SEGMENT // 8 - 2
 """The maximum number of segments that one `StreamAck` can list."""
 

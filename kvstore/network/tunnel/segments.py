@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
-from typing import TypeVar
 
 from kvstore.errors import ProtocolError
 from kvstore.network.bandwidth import LinkEstimate, SendRecord
@@ -20,9 +19,6 @@ _MIN_OVERDUE_SECONDS = 0.2
 """The minimum seconds before a segment counts as overdue, so that a busy peer causes no duplicates."""
 _TAIL = 2
 """With at most this many segments in flight, they count as the last ones of a transfer."""
-
-C = TypeVar("C", bound=Hashable)
-"""The type of a connection."""
 
 
 @dataclass(slots=True)
@@ -89,7 +85,7 @@ class SegmentSender:
         self.ended = not data
         return segment
 
-    def resend(self, idle: Iterable[C], now: float) -> tuple[C, StreamSegment] | None:
+    def resend[C](self, idle: Iterable[C], now: float) -> tuple[C, StreamSegment] | None:
         """Return one of the `idle` connections and the next lost segment to send on it, or None.
 
         The segment is then recorded as in flight on that connection, which is never the one that failed to deliver it.

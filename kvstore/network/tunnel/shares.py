@@ -11,7 +11,6 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Collection, Hashable, Iterable, Mapping
-from typing import Generic, TypeVar
 
 SAMPLE = 0.25
 """The seconds between two calls of `Shares.update`."""
@@ -26,11 +25,8 @@ _BUSY = 0.25
 _STEADY = 3
 """After this many bulk samples in a row, a stream may use the shares of the streams that were quiet meanwhile."""
 
-S = TypeVar("S", bound=Hashable)
-"""The type of a stream."""
 
-
-class Shares(Generic[S]):
+class Shares[S: Hashable]:
     """Estimates a link's bandwidth from its streams' throughput, and computes each stream's fair share of it.
 
     All rates are in bytes per second.

@@ -9,10 +9,10 @@ slow or short link gets one connection.
 from __future__ import annotations
 
 import math
-from typing import Generic
+from collections.abc import Hashable
 
 from kvstore.network.tunnel.protocol import MAX_SEGMENT, Frame, StreamAck, StreamSegment
-from kvstore.network.tunnel.segments import C, SegmentReceiver, SegmentSender
+from kvstore.network.tunnel.segments import SegmentReceiver, SegmentSender
 
 MAX_CONNECTIONS = 64
 _BBR_CONNECTIONS = 8
@@ -37,7 +37,7 @@ _ACK_EVERY = 0.005, 0.015
 """The minimum and the maximum seconds between two acknowledgements during a transfer."""
 
 
-class StreamEnd(Generic[C]):
+class StreamEnd[C: Hashable]:
     """The state of one end of a stream: its sender, its receiver, and the liveness of its connections.
 
     The stream survives outages of up to `timeout` seconds.

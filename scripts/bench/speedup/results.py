@@ -78,7 +78,7 @@ def append(path: Path, result: Result) -> None:
 
 def read(path: Path) -> list[Result]:
     """Return the latest result of each case and seed."""
-    results = [Result(**record | {"case": Case(**record["case"])}) for record in read_records(path)]
+    results = [Result(Case(**record.pop("case")), **record) for record in read_records(path)]
     latest = {(result.case, result.seed): result for result in results}
     return [latest[key] for key in sorted(latest)]
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 from collections import Counter
 from pathlib import Path
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import msgspec
 
 FOLDER, MACHINE = "SPOT_FOLDER", "SPOT_MACHINE"
 """The variables that give a training process the folder of these files, and its machine's number."""
-Process: TypeAlias = tuple[int, int, int]
+type Process = tuple[int, int, int]
 
 
 class Gate(msgspec.Struct):

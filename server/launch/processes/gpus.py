@@ -121,7 +121,7 @@ def _nvidia(environment: Mapping[str, str]) -> list[str]:
             timeout=NVIDIA_SMI_TIMEOUT,
             check=False,
         ).stdout
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return []
     return re.findall(r"UUID: (MIG-[^)]+)", listing) or re.findall(r"^GPU (\d+):", listing, re.MULTILINE)
 

@@ -91,4 +91,4 @@ def test_mxnets_other_names_of_stores(alias: str, name: str) -> None:
 
 
 def test_editors_are_offered_every_name() -> None:
-    assert {*get_args(StoreName), "dist_gossip"} == {*STORES, *ALIASES}
+    assert {*get_args(StoreName.__value__), "dist_gossip"} == {*STORES, *ALIASES}

@@ -246,7 +246,7 @@ def test_after_an_error_each_step_counts_once(error: BaseException, delay: int, 
         store.error = error if step == 8 else None
         try:
             local.step(weights)
-        except (KVStoreError, KeyboardInterrupt):
+        except KVStoreError, KeyboardInterrupt:
             failed.append(step)
         assert {key: array.tolist() for key, array in weights.items()} == {"a": [step] * 3, "b": [step] * 3}
     assert failed == [8 + delay]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from typing import TypeAlias
 
 import pytest
 
@@ -13,7 +12,7 @@ from kvstore.network.zmq import ZmqTransport
 
 PATIENCE = 20.0
 CONFIG = Config()
-Make: TypeAlias = Callable[..., ZmqTransport]
+type Make = Callable[..., ZmqTransport]
 
 
 @pytest.fixture

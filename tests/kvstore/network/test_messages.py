@@ -1,7 +1,6 @@
 """Every message of the protocol goes over the wire and comes back equal; values out of range do not."""
 
 import string
-import typing
 from typing import Any
 
 import msgspec
@@ -18,7 +17,7 @@ from kvstore.network.messages.participation import Position
 from kvstore.network.wire import Wire
 from kvstore.shared_types import PatientRequest, Role, Tagged, WorkerRequest
 
-TYPES: tuple[type, ...] = typing.get_args(Message)
+TYPES: tuple[type, ...] = tuple(member.cls for member in msgspec.inspect.type_info(Message).types)
 WIRE = Wire("job")
 
 

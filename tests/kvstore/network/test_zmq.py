@@ -34,12 +34,12 @@ CONFIG = Config(role=Role.SERVER, root_uri="127.0.0.1", root_port=9, num_workers
 
 
 @pytest.fixture
-def raw() -> Iterator[Callable[..., "zmq.Socket[bytes]"]]:
+def raw() -> Iterator[Callable[..., zmq.Socket[bytes]]]:
     """Makes bare ZeroMQ sockets, as a program of this user would that knows its secret and means no good."""
     context = zmq.Context()
     sockets: list[zmq.Socket[bytes]] = []
 
-    def build(endpoint: str, identity: bytes = b"", kind: int = zmq.DEALER) -> "zmq.Socket[bytes]":
+    def build(endpoint: str, identity: bytes = b"", kind: int = zmq.DEALER) -> zmq.Socket[bytes]:
         made = context.socket(kind)
         made.setsockopt(zmq.LINGER, 0)
         if identity:

@@ -49,7 +49,7 @@ while True:
 
 
 @contextlib.contextmanager
-def child(endpoint: str, mode: str) -> Iterator["subprocess.Popen[bytes]"]:
+def child(endpoint: str, mode: str) -> Iterator[subprocess.Popen[bytes]]:
     process = subprocess.Popen([sys.executable, "-c", CHILD, endpoint, mode])
     try:
         yield process

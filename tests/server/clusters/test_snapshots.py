@@ -206,7 +206,7 @@ def test_broken_connections_cost_no_checkpoint_and_no_workers_file(seed, make_cl
             yield worker.pull("w")[0]
 
     cluster.simulator.network.faults = faults
-    cluster.run_programs(list(map(program, cluster.workers, writers)))
+    cluster.run_programs(list(map(program, cluster.workers, writers, strict=True)))
     cluster.simulator.network.faults = Faults()
     cluster.simulator.run(5.0)
     assert not calls[0].errors

@@ -12,7 +12,6 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeAlias
 from unittest import mock
 
 import psutil
@@ -33,8 +32,8 @@ from tests.server.launch.jobs import NOT_STARTED, SCHED, W0, status
 
 pytestmark = pytest.mark.fresh_processes
 
-Planner: TypeAlias = Callable[..., LaunchPlan]
-Living: TypeAlias = Callable[[str], list[psutil.Process]]
+type Planner = Callable[..., LaunchPlan]
+type Living = Callable[[str], list[psutil.Process]]
 
 STUBBORN = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('ready', flush=True); signal.pause()"
 WAITING = "import signal; print('ready', flush=True); signal.pause()"

@@ -9,7 +9,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
-from typing import Any, TypeAlias
+from typing import Any
 
 import psutil
 import pytest
@@ -18,8 +18,8 @@ from kvstore.server.launch.plan import LaunchPlan
 
 pytestmark = [pytest.mark.slow, pytest.mark.fresh_processes]
 
-Planner: TypeAlias = Callable[..., LaunchPlan]
-Living: TypeAlias = Callable[[str], list[psutil.Process]]
+type Planner = Callable[..., LaunchPlan]
+type Living = Callable[[str], list[psutil.Process]]
 
 STUBBORN = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('ready', flush=True); signal.pause()"
 WAITING = "import signal; print('ready', flush=True); signal.pause()"

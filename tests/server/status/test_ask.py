@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any, TypeAlias
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -24,7 +24,7 @@ from kvstore.server.status.ask import Finding, ask_job, ask_status, check_job, r
 from kvstore.shared_types import Failure, Role
 
 KEY = "w"
-Answer: TypeAlias = Callable[[AskStatus], Message]
+type Answer = Callable[[AskStatus], Message]
 
 
 @contextmanager

@@ -18,14 +18,14 @@ from collections import deque
 from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol
 
 from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, Steps
 from kvstore.bindings.torch.ddp.reduce.machine import Machine
 from kvstore.bindings.torch.ddp.reduce.plan import EVERY_RANK, TensorPiece
 from torch import Tensor
 
-Pieces: TypeAlias = Sequence[TensorPiece]
+type Pieces = Sequence[TensorPiece]
 
 _MAX_BYTES_PER_ELEMENT = 8
 """An upper bound on the encoded size of one element, used to reject oversized messages."""

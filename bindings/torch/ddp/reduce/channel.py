@@ -10,7 +10,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
-from typing import Any, ClassVar, TypeAlias, TypeVar
+from typing import Any, ClassVar
 
 import numpy as np
 
@@ -21,8 +21,7 @@ from kvstore.group.group import Gathered, Group
 from kvstore.values.dtypes import NDArray
 from torch import Tensor
 
-T = TypeVar("T")
-Steps: TypeAlias = Generator[Future[Any] | None, None, T]
+type Steps[T] = Generator[Future[Any] | None, None, T]
 """A generator that yields before each wait for other ranks, and finally returns its result.
 
 It yields a future that is done when the wait is over, or None if there is no such future.
@@ -48,7 +47,7 @@ decodes in that time.
 """
 
 
-def finish(steps: Steps[T]) -> T:
+def finish[T](steps: Steps[T]) -> T:
     """Run a `Steps` generator to its end, blocking in each wait, and return its result."""
     try:
         while True:

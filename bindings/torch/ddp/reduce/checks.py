@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Collection, Mapping, Sequence
-from typing import TypeAlias
 
 import numpy as np
 
@@ -18,7 +17,7 @@ from kvstore.group.fingerprints import BLOCKS, as_fingerprint, block_sums
 from kvstore.group.identical_batches import Fingerprints, describe_identical, may_be_identical, may_refuse, push_name
 from torch import Tensor
 
-Settings: TypeAlias = dict[str, dict[str, str]]
+type Settings = dict[str, dict[str, str]]
 """The settings that must be the same on every rank: kind -> name -> value."""
 
 _MAX_FINGERPRINT_EXCHANGES = 16

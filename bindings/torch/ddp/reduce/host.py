@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from functools import cache, partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -49,7 +49,7 @@ class _Label(msgspec.Struct, array_like=True):
     meta: dict[str, int | float | str]
 
 
-_Part: TypeAlias = tuple[_Label, Array]
+type _Part = tuple[_Label, Array]
 """One encoded piece: its label, and the bytes of its payload."""
 _HEADER = msgspec.msgpack.Decoder(list[_Label])
 

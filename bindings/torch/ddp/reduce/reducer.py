@@ -459,7 +459,7 @@ def _raising(error: Exception) -> Steps[Any]:
     raise error
 
 
-def _run_until_waiting(steps: Steps[T]) -> tuple[Future[Any] | None, T | None]:
+def _run_until_waiting[T](steps: Steps[T]) -> tuple[Future[Any] | None, T | None]:
     """Advance `steps`. Return (future, None) at the first unfinished future, or (None, result) at their end."""
     try:
         while True:

@@ -11,12 +11,11 @@ import struct
 from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from kvstore.bindings.torch.ddp.reduce.channel import lost_connection, timed_out, too_large
 from kvstore.errors import KVStoreError
 
-Outcome: TypeAlias = dict[int, bytearray] | KVStoreError
+type Outcome = dict[int, bytearray] | KVStoreError
 """The message of each other rank, or the reason why the exchange has failed."""
 
 HEADER = struct.Struct("<QQ")

@@ -12,7 +12,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from enum import Enum
 from functools import partial
 from pathlib import Path
-from typing import TypeAlias
 
 from kvstore.bindings.torch.local_steps.checkpoint.checkpoint_layout import layout_of
 from kvstore.bindings.torch.local_steps.checkpoint.floor import Contents, as_files, floor_contents, gather_untrained
@@ -38,7 +37,7 @@ from kvstore.errors import KVStoreError
 
 log = logging.getLogger("kvstore")
 
-Save: TypeAlias = Callable[[str], str]
+type Save = Callable[[str], str]
 """Writes the model into a folder, and returns the words with which `gradkv export` describes the files."""
 
 _WEIGHTS = re.compile(r"(adapter_|pytorch_)?model(-.*)?\.(safetensors|bin)")

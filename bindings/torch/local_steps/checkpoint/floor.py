@@ -11,7 +11,7 @@ import json
 import sys
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -38,7 +38,7 @@ from kvstore.values.arrays import describe
 from kvstore.values.dtypes import NDArray
 from torch import Tensor
 
-Contents: TypeAlias = dict[str, str | dict[str, Tensor]]
+type Contents = dict[str, str | dict[str, Tensor]]
 """The text or the tensors of each file, by its relative path."""
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import operator
 import zlib
 from collections import Counter
-from collections.abc import Iterator, Sized
+from collections.abc import Iterable, Iterator, Sized
 from fractions import Fraction
 from functools import lru_cache
 from itertools import chain, cycle, islice, starmap
@@ -152,7 +152,8 @@ class DivisibleBatches(SharedBatches):
 
         filled = (islice(cycle(batch), job_size) for batch in batches)  # An epoch's last batch may be short.
         indices = islice(chain.from_iterable(filled), int(begun * job_size), None)
-        return iter(BatchSampler(indices, self._own_size, drop_last=False))
+        own_batches: Iterable[Any] = BatchSampler(indices, self._own_size, drop_last=False)
+        return iter(own_batches)
 
 
 def _flattened(indices: Any) -> Iterator[int]:

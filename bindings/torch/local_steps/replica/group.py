@@ -126,7 +126,7 @@ class Replica(Group):
         sizes = heads.view(np.int64)[:, 0]
         parts = heads[:, _SIZE_BYTES:]
         if sizes.max() > _HEAD_BYTES:
-            parts = self._all_gather_padded(data, sizes.max())
+            parts = self._all_gather_padded(data, int(sizes.max()))
         return [part[:size] for part, size in zip(parts, sizes, strict=True)]
 
     def _all_gather_padded(self, data: NDArray, length: int) -> NDArray:

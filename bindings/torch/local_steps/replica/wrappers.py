@@ -124,7 +124,7 @@ def ranks_of(ddp: Any) -> list[int]:
     """Return the sorted ranks of a wrapper's process group, or an empty list if the group has been destroyed."""
     try:
         return sorted(dist.get_process_group_ranks(ddp.process_group))
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return []
 
 

@@ -122,7 +122,7 @@ def test_an_interrupted_program_equals_an_uninterrupted_one(kind, seed, tmp_path
     program = Program(seed, kind, tmp_path)
     net = program.weights
     expected, expected_rates = program.run(net, 0, EPOCHS)[0]
-    assert not all(map(torch.equal, expected, net))
+    assert not all(map(torch.equal, expected, net, strict=True))
     for begin, end in pairwise([0, *program.stops, EPOCHS]):
         results = program.run(net, begin, end)
         assert [rates for _, rates in results] == [expected_rates[begin:end]] * program.workers

@@ -127,7 +127,7 @@ def test_streams_give_the_bits_and_the_state_of_collectives(count, setting, monk
             results += [*(flat for flat, _ in jobs), *(job.result().to_dense() for job in sparse)]
         found.append([results, [reducer.state_dict() for reducer in ranks.reducers]])
     (near, near_states), (far, far_states) = found
-    assert all(map(torch.equal, near, far))
+    assert all(map(torch.equal, near, far, strict=True))
     for one, other in zip(near_states, far_states, strict=True):
         assert one["parameters"] == other["parameters"]
         assert one["memory"].keys() == other["memory"].keys()

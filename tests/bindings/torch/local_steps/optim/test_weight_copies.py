@@ -256,7 +256,7 @@ def test_a_resumed_job_ends_as_the_undisturbed_one(make_job, tmp_path, kind):
         (make_job(2), lambda run: run.local.load_checkpoint(tmp_path / "own")),
         (make_job(2), lambda run: run.store.load(tmp_path / "file")),
     ]:
-        assert all(map(torch.equal, job.parallel(lambda store, load=load: loading(store, load)), expected))
+        assert all(map(torch.equal, job.parallel(lambda store, load=load: loading(store, load)), expected, strict=True))
 
 
 @pytest.mark.parametrize("kind", KINDS)
