@@ -17,7 +17,15 @@ from kvstore.network.messages.participation import Position
 from kvstore.network.wire import Wire
 from kvstore.shared_types import PatientRequest, Role, Tagged, WorkerRequest
 
-TYPES: tuple[type, ...] = tuple(member.cls for member in msgspec.inspect.type_info(Message).types)
+
+def structs_in(kind):
+    """Return the classes of a union, including those of the unions within it."""
+    if isinstance(kind, msgspec.inspect.UnionType):
+        return [struct for member in kind.types for struct in structs_in(member)]
+    return [kind.cls]
+
+
+TYPES: tuple[type, ...] = tuple(structs_in(msgspec.inspect.type_info(Message)))
 WIRE = Wire("job")
 
 
