@@ -5,7 +5,7 @@ starts, and has no public way to change that. Our handler replaces it: after SIG
 exits, or after `patience` seconds. The signal is neither blocked nor ignored, because the dataset's child processes
 would inherit that.
 
-From Python 3.14 on, a fork server starts these workers. It imports this module, and has to outlive the signal too,
+By default, a fork server starts these workers. It imports the module `fork_server`, and has to outlive the signal too,
 since PyTorch ends a worker whose parent has died. Workers that are spawned import nothing of ours, and die.
 """
 
@@ -56,7 +56,7 @@ def outlive_parent_if_loader(patience: float) -> None:
 
 @cache
 def prepare_fork_server() -> None:
-    """Make a future fork server import this module, and arrange to notify its children when this process exits.
+    """Make a future fork server call `serve_loaders`, and arrange to notify its children when this process exits.
 
     Call this in a training process. It has no effect without PyTorch's loader, or on a fork server that is already
     running.
@@ -65,7 +65,7 @@ def prepare_fork_server() -> None:
         return
     from multiprocessing.util import Finalize  # PyTorch has already imported it.
 
-    preload_in_fork_server(__name__)
+    preload_in_fork_server("kvstore.runtime.fork_server")
     Finalize(None, _announce_exit, exitpriority=0)
 
 
@@ -87,7 +87,7 @@ def _exit_flag() -> Path | None:
     return Path(folder, "exiting") if folder and Path(folder).is_dir() else None
 
 
-def _serve_loaders() -> None:
+def serve_loaders() -> None:
     """Make this fork server ignore SIGTERM, and give the loader workers that it forks the delaying handler.
 
     The fork server still ends once the training process and all its children have ended.
@@ -178,7 +178,3 @@ def _share_exit() -> None:
 
 
 os.register_at_fork(before=_share_exit)
-
-# Detect whether this module is being imported by a fork server.
-if sys.argv[:1] == ["-c"] and "from multiprocessing.forkserver import main" in sys.orig_argv[-1]:
-    _serve_loaders()
