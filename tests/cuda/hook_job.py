@@ -94,7 +94,11 @@ def check_results(device):
     for name, dtype in cases.items():
         wanted, _ = run("cpu", codec_hook({"type": name}), dtype=dtype)
         assert torch.equal(run(device, codec_hook({"type": name}), dtype=dtype)[0], wanted), name
+    # PyTorch 2.16 binds the default group to a GPU, and then fails to create a group that has no backend for it.
+    world = dist.group.WORLD
+    bound_device, world.bound_device_id = world.bound_device_id, None
     host_only = dist.new_group(backend="cpu:gloo")
+    world.bound_device_id = bound_device
     wanted, _ = run("cpu", codec_hook())
     assert torch.equal(run(device, codec_hook(AUTO, host_only))[0], wanted)
     assert torch.equal(run(device if dist.get_rank() else "cpu", codec_hook(AUTO, host_only))[0], wanted)

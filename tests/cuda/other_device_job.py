@@ -1,6 +1,6 @@
 """The program of test_other_device.py: tensors on the CPU in a job whose process group has only NCCL.
 
-The group has no `device_id`, and only the scenario for FSDP2 sets the current device.
+The group is given no `device_id`, and only the scenario for FSDP2 sets the current device.
 """
 
 import sys
@@ -84,7 +84,8 @@ def assert_resumes(start, moves=False):
 def check_a_group_with_a_device_id_takes_precedence_over_the_current_device():
     cpu, bound = torch.device("cpu"), dist.new_group(device_id=GPU)
     assert sending_device(bound, cpu) == GPU
-    assert sending_device(dist.group.WORLD, cpu) == torch.device("cuda", 0)
+    bound.bound_device_id = None  # Before PyTorch 2.16, a group has none unless it is given one.
+    assert sending_device(bound, cpu) == torch.device("cuda", 0)
 
 
 def check_a_channel_whose_rank_is_not_the_number_of_its_gpu():

@@ -71,7 +71,9 @@ class Library:
 def library(tmp_path_factory: pytest.TempPathFactory) -> Library:
     """libkvstore, built for this interpreter."""
     compiler = find_compiler("CC", ("gcc", "clang", "cc"), "cc")
-    if not Path(sysconfig.get_path("include"), "Python.h").exists() or not sysconfig.get_config_var("Py_ENABLE_SHARED"):
+    # conda's Python is linked statically, but comes with the shared library too.
+    shared_library = Path(sysconfig.get_config_var("LIBDIR"), f"libpython{sysconfig.get_config_var('LDVERSION')}.so")
+    if not Path(sysconfig.get_path("include"), "Python.h").exists() or not shared_library.exists():
         pytest.skip("this Python comes without headers or without a shared library")
     folder = tmp_path_factory.mktemp("c_api")
     printed = output_of(sys.executable, "-m", "kvstore.bindings.c_api.build", str(folder), CC=" ".join(compiler))

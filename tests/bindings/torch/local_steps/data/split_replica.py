@@ -17,8 +17,9 @@ net = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 4))
 optimizer = torch.optim.AdamW(net.parameters(), 0.01)
 local = LocalSteps(net, sync_every=4, balance=True, optimizer=optimizer)
 
-# Only the followers prefetch.
-loader = local.share_data(torch.utils.data.DataLoader(range(480), 6, num_workers=position), epochs=1, divide_batch=True)
+# Only the followers prefetch. Other start methods would run this script again.
+workers = {"num_workers": 1, "multiprocessing_context": "fork"} if position else {}
+loader = local.share_data(torch.utils.data.DataLoader(range(480), 6, **workers), epochs=1, divide_batch=True)
 steps = []
 for batch in loader:
     net(batch[:, None] / 1000).square().mean().backward()
