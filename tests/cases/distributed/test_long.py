@@ -15,7 +15,7 @@ WORKERS, SERVERS, ROUNDS = 16, 4, 1000
 
 
 def train_long(rounds: int) -> Any:
-    """What the job's processes need after a tenth of the rounds, and after all: {name: [bytes, open files]}."""
+    """What the job's processes need after a tenth of the rounds, and twice near the end: {name: [bytes, files]}."""
     import psutil
 
     def needs() -> dict[str, list[int]]:
@@ -33,7 +33,7 @@ def train_long(rounds: int) -> Any:
         found = []
         for number in range(1, rounds + 1):
             kv.pushpull(["a", "b"], gradients)
-            if number in (rounds // 10, rounds):
+            if number in (rounds // 10, rounds - 10, rounds):
                 kv.barrier()
                 found.append(needs() if kv.rank == 0 else {})
                 kv.barrier()
@@ -44,8 +44,9 @@ def test_a_long_job_needs_no_more_than_a_short_one(run_job: Any) -> None:
     env = {"KVSTORE_KERNELS": "auto"}  # the default, which users' long jobs have
     options = ["--dashboard", "off"]
     job = run_job(train_long, WORKERS, SERVERS, env=env, args={"rounds": ROUNDS}, options=options, timeout=900.0)
-    early, late = job.ok()[0]
+    early, almost_late, late = job.ok()[0]
     assert len(early) == len(late) >= WORKERS + SERVERS
     for name, (memory, files) in late.items():
+        files = min(files, almost_late[name][1])  # A process may be reading a file at one of these moments.
         assert files <= early[name][1], f"{name}: {early[name][1]} open files became {files}"
         assert memory < early[name][0] + 4e6, f"{name}: {early[name][0]} bytes became {memory}"

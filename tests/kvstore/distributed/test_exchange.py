@@ -202,7 +202,8 @@ def test_a_switch_after_init_is_refused_with_what_to_do_and_may_be_exempted(make
 def test_with_one_server_a_switch_after_init_works_both_ways(make_job: MakeJob) -> None:
     def work(store: DistStore) -> None:
         store.init("matrix", np.zeros((20, 30), np.float32))
-        for codec in (LOW_RANK, {"type": "2bit", "threshold": "1"}, LOW_RANK):
+        # The threshold is below 1, because the first codec leaves rounding errors of either sign in the residual.
+        for codec in (LOW_RANK, {"type": "2bit", "threshold": "0.99999"}, LOW_RANK):
             store.set_gradient_compression(codec)
             assert np.allclose(store.pushpull("matrix", np.ones((20, 30), np.float32)), 2, rtol=1e-4)
 
