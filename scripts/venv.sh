@@ -62,10 +62,13 @@ _has_stamp() {
 
 _make_empty_venv() {
     local python
-    # pip is the last thing that venv makes. python is a link, whose interpreter may have been removed or be too old.
-    if [[ ! -x "$VENV/bin/pip" ]] || ! _usable_python "$VENV/bin/python"; then
+    # pip is the last thing that venv makes; python is a link that dangles once its interpreter is removed.
+    if [[ ! -x "$VENV/bin/python" || ! -x "$VENV/bin/pip" ]]; then
         python="$(_find_python)"
         "$python" -m venv --clear "$VENV"
+    elif ! _usable_python "$VENV/bin/python"; then # It may hold packages of the user's own, so it is not cleared.
+        echo "$VENV needs Python 3.14 or later. Delete it, or set GRADKV_VENV to a new directory" >&2
+        return 1
     fi
 }
 

@@ -247,6 +247,19 @@ def test_uv_and_pip_get_the_constraints_and_install_again_after_a_change(tmp_pat
     assert install("numpy==2") == [True, True]
 
 
+def test_an_environment_with_an_old_python_is_refused_and_kept(tmp_path: Path) -> None:
+    (tmp_path / "bin").mkdir()
+    for name in ("python", "pip", "own-tool"):
+        (tmp_path / "bin" / name).write_text("#!/bin/sh\nexit 1\n")
+        (tmp_path / "bin" / name).chmod(0o755)
+
+    command = ["bash", "-euc", "source scripts/venv.sh; make_venv test"]
+    variables = os.environ | {"GRADKV_VENV": str(tmp_path)}
+    done = subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 1 and "needs Python 3.14 or later. Delete it" in done.stderr
+    assert (tmp_path / "bin" / "own-tool").exists()
+
+
 def test_the_constraints_pin_every_requirement_that_ci_installs() -> None:
     lines = [line for line in (ROOT / ".ci/constraints.txt").read_text().splitlines() if not line.startswith("#")]
     assert [line for line in lines if not re.fullmatch(r"[a-z0-9-]+==[\w.]+", line)] == []
