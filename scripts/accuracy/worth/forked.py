@@ -8,6 +8,8 @@ from contextlib import ExitStack
 from multiprocessing.connection import Connection, wait
 from typing import Any
 
+import torch
+
 
 def in_processes(functions: Sequence[Callable[[], dict[str, Any]]]) -> list[dict[str, Any]]:
     """Return each function's result. If one fails, the others are killed, since they would wait for it."""
@@ -34,4 +36,6 @@ def in_processes(functions: Sequence[Callable[[], dict[str, Any]]]) -> list[dict
 
 
 def _send_result(function: Callable[[], dict[str, Any]], writer: Connection) -> None:
+    # PyTorch replaces an inherited thread pool on its first use, and aborts if two threads do so at once.
+    torch.set_num_threads(torch.get_num_threads())
     writer.send(function())

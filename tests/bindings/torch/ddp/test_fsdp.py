@@ -167,8 +167,8 @@ def check_a_model_on_the_meta_device_is_refused():
             start(net)
     average_shards(net.to_empty(device="cpu"))
 
-torch.set_num_threads(1)
 rank = sum((1 << bit) * (os.fork() == 0) for bit in range(2))
+torch.set_num_threads(1)  # after the fork: see "Tests" in CONTRIBUTING.md
 os.environ["GROUP_RANK"] = str(rank // 2)
 torch.distributed.init_process_group("gloo", init_method=f"file://{sys.argv[1]}/met", rank=rank, world_size=4)
 mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("machines", "devices"))

@@ -123,8 +123,8 @@ def check_fsdp(rank):
 
 
 def main(folder, check, count):
-    torch.set_num_threads(1)
     rank = next((rank for rank in range(1, count) if os.fork() == 0), 0)
+    torch.set_num_threads(1)  # after the fork: see "Tests" in CONTRIBUTING.md
     dist.init_process_group("gloo", init_method=f"file://{folder}/met", rank=rank, world_size=count)
     globals()[check](rank)
     dist.destroy_process_group()

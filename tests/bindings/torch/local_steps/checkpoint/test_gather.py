@@ -44,8 +44,8 @@ def values(net):
 
 def main(folder):
     dist = torch.distributed
-    torch.set_num_threads(1)
     rank = next((child for child in (1, 2) if os.fork() == 0), 0)
+    torch.set_num_threads(1)  # after the fork: see "Tests" in CONTRIBUTING.md
     dist.init_process_group("gloo", init_method=f"file://{folder}/rendezvous", rank=rank, world_size=3)
     default_group, exchange, sizes = dist.group.WORLD, CollectiveChannel.exchange, []
 

@@ -153,8 +153,8 @@ def check_the_model_is_freed_without_close():
     assert reference() is None
 
 
-torch.set_num_threads(1)
 rank = int(os.fork() == 0)
+torch.set_num_threads(1)  # after the fork: see "Tests" in CONTRIBUTING.md
 dist.init_process_group("gloo", init_method=f"file://{FOLDER}/met", rank=rank, world_size=2)
 os.environ |= {"MASTER_ADDR": "127.0.0.1", "DMLC_NUM_SERVER": "1"}
 
