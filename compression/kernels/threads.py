@@ -35,7 +35,7 @@ SETTING = "KVSTORE_THREADS"
 MAX_DEFAULT_THREADS = 4
 """The maximum number of threads by default. About a quarter of a chunk's time is Python, so more would only wait."""
 _TURN: contextvars.ContextVar[threading.Lock | None] = contextvars.ContextVar("turn", default=None)
-"""The lock that the running task holds while it executes Python code, or None outside of parallel tasks."""
+"""The lock that the running task holds while it executes Python code, or None outside of tasks and in kernels."""
 
 
 def in_order[T](tasks: Sequence[Callable[[], T]]) -> list[T]:
@@ -109,11 +109,14 @@ class _Yielding:
 
     def _call(self, kernel: Callable[..., T], *arguments: Any, **named: Any) -> T:
         """Call `kernel` with the lock released, and reacquire the lock afterwards."""
+        # A kernel that is written in Python may call others, which must not release the lock again.
+        outside = _TURN.set(None)
         try:
             self._turn.release()
             return kernel(*arguments, **named)
         finally:
             self._turn.acquire()
+            _TURN.reset(outside)
 
 
 def yielding(kernels: Any) -> Any:

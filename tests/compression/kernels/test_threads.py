@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from threadpoolctl import ThreadpoolController
 
+import kvstore
 from kvstore.compression.kernels import threads
 from kvstore.compression.kernels.threads import HostLoad, in_parallel, thread_count, threads_for, yielding
 from kvstore.errors import ConfigError
@@ -33,6 +34,17 @@ def test_kernels_run_at_once_and_python_code_in_turns(monkeypatch):
 
     assert in_parallel([partial(task, number) for number in range(6)]) == list(range(6))
     assert yielding(kernels) is kernels
+
+
+def test_a_kernel_may_call_another(monkeypatch):
+    monkeypatch.setenv("KVSTORE_THREADS", "2")
+    inner = SimpleNamespace(double=lambda number: 2 * number)
+    outer = SimpleNamespace(inner_kernels=lambda: yielding(inner))
+
+    def task():
+        return yielding(outer).inner_kernels() is inner, yielding(inner) is inner, yielding(inner).double(3)
+
+    assert in_parallel([task] * 4) == [(True, False, 6)] * 4
 
 
 def test_an_error_is_raised_after_running_tasks_have_ended_and_no_other_begins(monkeypatch):
@@ -99,6 +111,27 @@ def test_results_depend_neither_on_threads_nor_on_servers(make_job, monkeypatch,
     # Whether a thread of the pool gets a task depends on the scheduler.
     owners = [thread for thread in callers if not thread.name.startswith("kvstore-kernels")]
     assert len(owners) >= 3 + 3 + 2, "workers encode and decode, and servers sum, in parallel"
+
+
+@pytest.mark.slow
+def test_local_steps_do_not_depend_on_threads(make_job, monkeypatch):
+    """Their default codec decorrelates, which is a kernel that calls another."""
+
+    def train(store):
+        rng = np.random.default_rng(store.rank)
+        weights = {name: np.zeros((64, 512), np.float32) for name in "abcd"}
+        local = kvstore.LocalSteps(store, weights, sync_every=2)
+        for _ in range(6):
+            for array in weights.values():
+                array += rng.standard_normal(array.shape, np.float32)
+            weights = local.step(weights)
+        return [array.tobytes() for array in local.finish(weights).values()]
+
+    monkeypatch.setattr("tests.kvstore.conftest.ServerStateMachine", partial(ServerStateMachine, run=in_parallel))
+    monkeypatch.setenv("KVSTORE_THREADS", "1")
+    expected = make_job(2).parallel(train)
+    monkeypatch.setenv("KVSTORE_THREADS", "4")
+    assert make_job(2).parallel(train) == expected
 
 
 def test_tasks_run_in_the_calling_thread_when_no_other_can_start(monkeypatch):
