@@ -26,6 +26,7 @@ from kvstore.errors import (
 from kvstore.shared_types import Role
 from kvstore.store import KVStore
 from kvstore.terminal import show_messages
+from kvstore.torch_internals import is_importing_script
 
 if TYPE_CHECKING:
     from kvstore.distributed.store import DistStore
@@ -152,6 +153,13 @@ def create(name: str = "local", *, average: bool = False, **settings: Any) -> Ba
         from kvstore.local.store import LocalStore
 
         return LocalStore(name, average=average)
+
+    # This process would take a slot of the job, and train from the top of the script.
+    if is_importing_script():
+        raise ConfigError(
+            "multiprocessing imports the script again to start a process, such as a DataLoader's worker, and that "
+            "import would join the job: put the script's training under `if __name__ == '__main__':`"
+        )
 
     checkpoint_dir = str(settings.get("checkpoint_dir", os.environ.get(ENVIRONMENT["checkpoint_dir"])) or "")
     if not name.endswith("_sync") and wants_checkpoints(checkpoint_dir):

@@ -12,6 +12,7 @@ It imports nothing of PyTorch: whoever has a tensor or a process group has done 
 | `_utils.signal_handling._set_worker_signal_handlers` | wrapped, if it exists | `worker_init_fn` is the script's |
 | `_forkserver._preload_modules` of `multiprocessing` | read, if it exists | a loader's fork server has only a setter |
 | the `_config` of its processes | read | `get_temp_dir` would create the folder |
+| their `_inheriting` | read, if it exists | nothing else says that a new process is importing the script |
 """
 
 from __future__ import annotations
@@ -114,6 +115,12 @@ def preload_in_fork_server(module: str) -> None:
 
     server = getattr(forkserver, "_forkserver", None)
     forkserver.set_forkserver_preload([*getattr(server, "_preload_modules", ["__main__"]), module])
+
+
+def is_importing_script() -> bool:
+    """Return whether `multiprocessing` is importing the user's script in this process, to start a child of it."""
+    module = sys.modules.get("multiprocessing.process")
+    return module is not None and getattr(module.current_process(), "_inheriting", False)
 
 
 def multiprocessing_folder() -> str | None:

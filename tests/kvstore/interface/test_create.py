@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+import subprocess
+import sys
 from typing import Any, get_args
 
 import pytest
@@ -92,3 +95,25 @@ def test_mxnets_other_names_of_stores(alias: str, name: str) -> None:
 
 def test_editors_are_offered_every_name() -> None:
     assert {*get_args(StoreName.__value__), "dist_gossip"} == {*STORES, *ALIASES}
+
+
+UNGUARDED = """
+import multiprocessing
+import kvstore
+
+kvstore.create("local")
+if __name__ == "__main__":
+    child = multiprocessing.get_context("{method}").Process(target=print)
+    child.start()
+    child.join()
+else:
+    kvstore.create("dist_sync")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["forkserver", "spawn"])
+def test_a_script_that_multiprocessing_imports_again_does_not_join_the_job(tmp_path, method):
+    (script := tmp_path / "train.py").write_text(UNGUARDED.format(method=method))
+    ran = subprocess.run([sys.executable, script], capture_output=True, text=True, timeout=120, check=False)
+    assert re.search(r"ConfigError: multiprocessing imports the script again.*if __name__ == '__main__'", ran.stderr)
