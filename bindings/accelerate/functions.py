@@ -451,7 +451,8 @@ class LocalStepsHandle(FixedSettings):
                 position = shared.position_in(steps * accelerator.num_processes if steps else settings.steps_of(loader))
                 if not shared.ends_by_data:
                     position = partial(_accelerated_position, cycle.local, accelerator.num_processes)
-                cycle.handle.schedules.drive(prepared.scheduler, position)
+                remedy = "create the Accelerator with step_scheduler_with_optimizer=False"
+                cycle.handle.schedules.drive(prepared.scheduler, position, remedy)
 
         self._loader = job_loader = JobLoader(accelerator, shared, self._extension.before_training, cycle)
         internals.replace_skipping(

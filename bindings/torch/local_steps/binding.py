@@ -605,7 +605,7 @@ class LocalSteps(FixedSettings):
             scheduler: The scheduler that steps with each optimizer step, or several. They are registered as by
                 `register_state`, with their optimizers, and are set to the job's progress before each optimizer step.
                 With `epochs`, create them for the steps of `loader` alone, which are `epochs * math.ceil(len(loader) /
-                accumulation_steps)`. Default: ().
+                accumulation_steps)`. A scheduler of epochs is refused: pass it to `register_state`. Default: ().
             accumulation_steps: The number of batches for each call of `step`. Default: 1.
             seed: The seed of the order of samples. It must be the same in all processes. Default: 0.
             divide_accumulation: True lets the machines divide the batches of a step among them, which needs
@@ -677,7 +677,8 @@ class LocalSteps(FixedSettings):
         for lr_scheduler in schedulers:
             for stateful in self._handle.unregistered([lr_scheduler.optimizer, lr_scheduler]):
                 self.register_state(stateful)
-            self._steps.schedules.drive(lr_scheduler, shared.position_in(settings.steps_of(loader)))
+            position = shared.position_in(settings.steps_of(loader))
+            self._steps.schedules.drive(lr_scheduler, position, "pass it to register_state instead of share_data")
 
         # A registered optimizer has already received its checkpoint, so the replicas can agree on its settings.
         if self._steps.has_registered_optimizer:

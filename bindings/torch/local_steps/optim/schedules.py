@@ -15,7 +15,7 @@ import json
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
@@ -33,6 +33,12 @@ from torch.optim import Optimizer
 
 log = logging.getLogger("kvstore")
 
+_OBSERVED_STEPS = 8
+"""A driven scheduler is refused unless the script steps it in at least half of this many first steps.
+
+A script may leave out the steps that its `GradScaler` skips.
+"""
+
 
 @dataclass
 class _Entry:
@@ -41,7 +47,11 @@ class _Entry:
     scheduler: Any
     chain: SchedulerChain
     position: Callable[[], int] | None = None
-    """Returns the position for a scheduler that `Schedules.drive` controls. The other fields are then unused."""
+    """Returns the position for a scheduler that `Schedules.drive` controls."""
+    per_epoch_remedy: str | None = None
+    """The advice for a script that does not step this driven scheduler in every step. None turns the check off."""
+    first_steps: list[bool] = field(default_factory=list)
+    """Whether the script has stepped this driven scheduler, for each of the job's first steps."""
     stride: int = 1
     """How far one call of the script advances the scheduler."""
     steps_later: bool | None = None
@@ -71,6 +81,24 @@ class _Entry:
         self.is_per_step = is_stepped and self.was_stepped is not False
         self.was_stepped = is_stepped
         self.last_position = self.scheduler.last_epoch
+
+    def check_is_per_step(self) -> None:
+        """Note whether the script has stepped this driven scheduler, and raise ConfigError if it rarely does.
+
+        The job would run through a schedule of epochs in as many steps. Call this once in each of the job's first
+        steps, before the scheduler is moved.
+        """
+        if self.per_epoch_remedy is None or len(self.first_steps) == _OBSERVED_STEPS:
+            return
+
+        self.first_steps.append(self.scheduler.last_epoch != self.last_position)
+        self.last_position = self.scheduler.last_epoch
+        if len(self.first_steps) == _OBSERVED_STEPS and 2 * sum(self.first_steps) < _OBSERVED_STEPS:
+            raise ConfigError(
+                f"the job advances this {type(self.scheduler).__name__} with every optimizer step, but the script has "
+                f"stepped it in only {sum(self.first_steps)} of its first {_OBSERVED_STEPS} steps. If it counts "
+                f"epochs, {self.per_epoch_remedy}. Otherwise call its step() after each optimizer step"
+            )
 
     def move_to(self, position: int) -> None:
         """Move the scheduler to `position`, without that counting as a step by the script."""
@@ -125,6 +153,8 @@ class Schedules(StepObserver):
         self._last_jump: int | None = None
         """The step count after the last jump."""
         self._has_stepped = False
+        self._is_from_start = False
+        """Whether this process has trained since the job's step 0, without joining or catching up."""
         self._has_new_step = False
         """Whether `local.step()` was called since the last optimizer step."""
 
@@ -176,15 +206,19 @@ class Schedules(StepObserver):
         entry.stride = stride
         entry.steps_later = steps_later
 
-    def drive(self, scheduler: Any, position: Callable[[], int]) -> None:
+    def drive(self, scheduler: Any, position: Callable[[], int], per_epoch_remedy: str | None = None) -> None:
         """Set `scheduler` to `position()` now and before each step of its optimizer, whatever the script does.
+
+        With `per_epoch_remedy`, the script has to step it in every step too, or an early optimizer step raises
+        `ConfigError` with that advice. A framework that steps the scheduler itself needs no such check.
 
         Raises `ParameterError` if that optimizer is not one of `torch.optim`.
         """
         self._hooks.add(scheduler.optimizer)
         entry = self._entry(scheduler)
         entry.position = position
-        entry.chain.move_to({scheduler: position()})
+        entry.per_epoch_remedy = per_epoch_remedy
+        entry.move_to(position())
 
     def hook(self, optimizer: Optimizer) -> None:
         """Add this object's step hooks to `optimizer` now, even if none of its schedulers is known yet.
@@ -224,6 +258,8 @@ class Schedules(StepObserver):
         link = self._link
         has_jumped = link.status.step_jumps > self._step_jumps or link.steps != steps_before + 1
         self._step_jumps = link.status.step_jumps
+        began_at_start = self._is_from_start if self._has_stepped else steps_before == 0
+        self._is_from_start = began_at_start and not self._step_jumps
         self._has_stepped = self._has_new_step = True
 
         if has_jumped:
@@ -281,6 +317,10 @@ class Schedules(StepObserver):
                     entry.observe()
                     self._catch_up(entry)
 
+            # Only the first steps tell, since a script may stop stepping a scheduler once its warm-up has ended.
+            for entry in self._entries.values() if self._is_from_start else ():
+                entry.check_is_per_step()
+
     def before_step(self, optimizer: Optimizer) -> None:
         """Run `before_update`, and move the schedulers of `optimizer` that `drive` controls to their positions.
 
@@ -297,6 +337,8 @@ class Schedules(StepObserver):
                 chain = entry.chain
         if chain is not None:
             chain.move_to(positions)
+        for scheduler in positions:
+            self._entries[scheduler].last_position = scheduler.last_epoch
 
     def close(self) -> None:
         """Remove the hooks from the optimizers."""

@@ -167,6 +167,14 @@ def test_a_stream_that_prepare_has_sharded_is_refused(in_job, monkeypatch):
         script.local.share_data(loader, steps=4)
 
 
+def test_a_prepared_scheduler_that_the_script_steps_once_per_epoch_is_refused(in_job):
+    script = in_job()
+    loader = script.local.share_data(torch.utils.data.DataLoader(range(20)), epochs=2)
+    script.schedule = mock.Mock()  # the loop does not reach the end of its first epoch
+    with pytest.raises(ConfigError, match=r"ExponentialLR with every optimizer.*step_scheduler_with_optimizer=False"):
+        script.train(loader)
+
+
 def reach_periodic_checkpoint(script):
     """Afterwards the latest one is that of step 4."""
     for _ in range(8):
