@@ -169,6 +169,7 @@ class DistStore(KVStore):
             replaceable=self._member.min_workers > 0,
             grows=config.max_workers > 0,
             begins_incomplete=lambda: not self.replaces and len(self.workers) < self.num_slots,
+            peer_timeout=max(config.peer_timeout or 0.0, config.timeout),
         )
 
         # Give the heartbeats access to this worker's progress and statistics.

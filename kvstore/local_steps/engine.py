@@ -115,6 +115,7 @@ class Engine:
         self._label = label
         self._checkpoints = kv.checkpoints.steps
         self._attached: list[Piggyback] = []  # The caller's piggybacks: small tables that each round sums.
+        self._is_too_late_to_join: Callable[[], bool] | None = None  # Only shared data can run out.
 
         # A run is one training of the script, such as one fold of a cross-validation.
         self._current_run = run or begin_run(kv, settings.run_name)
@@ -345,7 +346,7 @@ class Engine:
 
         # A joiner, or a worker that has missed a deadline, first moves to the job's weights and step count.
         if self._catch_up.is_behind:
-            caught_up = self._enter_rounds(arrays)
+            caught_up = self._enter_rounds(arrays, self._is_too_late_to_join)
             if caught_up is not None:
                 return caught_up
 
@@ -663,11 +664,12 @@ class Engine:
             return arrays
         return self._enter_rounds(arrays) or arrays
 
-    def _enter_rounds(self, arrays: Arrays) -> Arrays | None:
+    def _enter_rounds(self, arrays: Arrays, is_too_late: Callable[[], bool] | None = None) -> Arrays | None:
         """Pull the global weights, move to the job's step count, and return `arrays` with those weights written in.
 
         The worker's own progress and any unwritten periodic checkpoint are discarded. The result is None, and `arrays`
-        is unchanged, if a joiner's first step is still valid because it began at the job's current weights.
+        is unchanged, if a joiner's first step is still valid because it began at the job's current weights. A joiner
+        stays out of the rounds while it `is_too_late`.
         """
         self._validate(arrays)
         self._checkpoints.discard()
@@ -683,7 +685,7 @@ class Engine:
             schedule.time.blocking(clock),
             schedule.time.waiting(clock),
         ):
-            entry = self._catch_up.enter(self.steps, schedule.length_adapts)
+            entry = self._catch_up.enter(self.steps, schedule.length_adapts, is_too_late)
 
             # At its first catch-up, a replacement checks that the job is in the same training run of the script.
             if self.kvstore.replaces and self.catch_ups == 0:

@@ -187,6 +187,7 @@ class LoopEngine(Engine):
 
         self.attach(ledger)
         self._ledger = ledger
+        self._is_too_late_to_join = ledger.is_too_late_to_join
         self._job_runs_loop = job_runs_loop
         self._configure_from_loop()
         return ledger

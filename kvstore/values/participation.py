@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
 
 from kvstore.shared_types import Key
@@ -104,13 +104,18 @@ class Participation:
         """
         return None
 
-    def catch_up(self, outs: Mapping[Key, Any], rounds_adapt: bool = False) -> Entered | None:
+    def catch_up(
+        self, outs: Mapping[Key, Any], rounds_adapt: bool = False, stays_out: Callable[[], bool] | None = None
+    ) -> Entered | None:
         """Pull the keys into `outs` until they are up to date, and take part in their rounds from the next one on.
 
         This base class pulls nothing and returns None. The following describes `DistParticipation`.
 
         With `rounds_adapt`, the rounds will become as long as this worker's link needs, so it enters even if it cannot
         keep up with the current ones.
+
+        While `stays_out` returns True for the values in `outs`, the worker follows the rounds without entering them. It
+        enters anyway once the others finish, or have completed no round for the peer timeout.
 
         Returns:
             The step at which this worker has entered, or None if no worker has taken a step yet.

@@ -3,7 +3,8 @@
 1. It withdraws from the keys' rounds on all servers, since they may have decided differently about it.
 2. It pulls the keys as they are, and gets the compressed updates that it has missed (`server/shard/history`). More
    rounds complete meanwhile, so it repeats that until a pass is short.
-3. It waits until the next round completes, so that it begins its local steps when the others do.
+3. It waits until the next round completes, so that it begins its local steps when the others do. A joiner for which
+   the job has no work waits on, and keeps its values current.
 4. It enters at that position (`startup/assign`), and pulls the values of exactly those rounds. No later round can
    complete without it, unless it is late again.
 
@@ -46,6 +47,8 @@ POLLS_PER_ROUND = 50
 """How many times the servers are polled within the time that a round may take."""
 MIN_POLL_SECONDS = 0.01
 """The minimum seconds between two polls."""
+IDLE_POLL_SECONDS = 0.1
+"""The seconds between two polls of a joiner that stays out of the rounds."""
 
 ENTRY_ATTEMPTS = 1000
 """The most attempts to agree with the servers on the round at which to enter.
@@ -89,6 +92,8 @@ def steps_to_catch_up(
     clock: Callable[[], float],
     optional: bool,
     rounds_adapt: bool = False,
+    stays_out: Callable[[], bool] | None = None,
+    peer_timeout: float = 0.0,
 ) -> Generator[Step, None, Position | None]:
     """Yield the steps that catch a worker up with the job, and return the position at which it has entered.
 
@@ -101,6 +106,8 @@ def steps_to_catch_up(
             the others down.
         rounds_adapt: Rounds lengthen to suit a slow worker, so it enters as soon as its passes stop getting faster. See
             `Participation.catch_up`.
+        stays_out: Says whether the worker should not enter yet, given the current values of `destinations`.
+        peer_timeout: The most seconds that it stays out while no round completes.
     """
     # Withdraw from the rounds, so that the servers stop waiting for this worker.
     keys = [destination.key for destination in destinations]
@@ -143,6 +150,9 @@ def steps_to_catch_up(
         yield max(answers.wait / POLLS_PER_ROUND, MIN_POLL_SECONDS)
         answers = yield from _ask(keys[:1], incarnation)
 
+    if stays_out is not None:
+        answers = yield from _follow(destinations, answers, incarnation, clock, stays_out, peer_timeout)
+
     # Propose the rounds at which to enter, until all servers agree.
     for _ in range(ENTRY_ATTEMPTS):
         own = _latest([own, answers.position])
@@ -164,6 +174,36 @@ def steps_to_catch_up(
         key.receiver.late = False
     yield pull_parts(destinations, 0)
     return own
+
+
+def _follow(
+    destinations: Sequence[Destination],
+    answers: _Answers,
+    incarnation: int,
+    clock: Callable[[], float],
+    stays_out: Callable[[], bool],
+    peer_timeout: float,
+) -> Generator[Step, None, _Answers]:
+    """Yield the steps that pull each new round while the worker `stays_out`, and return the servers' last answers.
+
+    This also ends when the other workers finish, or once their next round is overdue by `peer_timeout` seconds.
+    """
+    keys = [destination.key for destination in destinations]
+    pulled = None
+    deadline = math.inf
+    while not (answers.position is not None and answers.position.final):
+        if pulled != (answers.position, answers.rounds):
+            pulled = answers.position, answers.rounds
+            deadline = clock() + answers.wait + peer_timeout
+            yield pull_parts(destinations, 0)
+            finish_all(destinations)
+
+        # The answer can change without a round, since a worker may be lost.
+        if not stays_out() or clock() >= deadline:
+            break
+        yield IDLE_POLL_SECONDS
+        answers = yield from _ask(keys, incarnation)
+    return answers
 
 
 def _ask(keys: Sequence[DistKey], incarnation: int, **flags: bool) -> Generator[list[Request], None, _Answers]:
@@ -198,6 +238,7 @@ class DistParticipation(Participation):
         replaceable: bool,
         grows: bool,
         begins_incomplete: Callable[[], bool],
+        peer_timeout: float,
     ) -> None:
         """Keep the store's parts, with no position announced yet. A replacement worker starts as behind.
 
@@ -207,6 +248,7 @@ class DistParticipation(Participation):
             replaceable: Whether workers may join the running job.
             grows: Whether they may also join in addition to the workers that the job began with.
             begins_incomplete: Returns whether this worker has begun the job, and some slot has no worker.
+            peer_timeout: The seconds that a worker waits for others that are alive and busy.
         """
         self._calls = calls
         self._assigner = assigner
@@ -216,6 +258,7 @@ class DistParticipation(Participation):
         self._replaceable = replaceable
         self._grows = grows
         self._begins_incomplete = begins_incomplete
+        self._peer_timeout = peer_timeout
         self._skip_checkpoints = skip_checkpoints
         self._behind = incarnation > 0
         self._position: Position | None = None
@@ -272,7 +315,9 @@ class DistParticipation(Participation):
             latest = self._run(steps(), keys)
         return latest.step if latest is not None and latest is not self._position and latest.final else None
 
-    def catch_up(self, outs: Mapping[Key, Any], rounds_adapt: bool = False) -> Entered | None:
+    def catch_up(
+        self, outs: Mapping[Key, Any], rounds_adapt: bool = False, stays_out: Callable[[], bool] | None = None
+    ) -> Entered | None:
         """Catch up with the job, write the keys' current values to `outs`, and enter their rounds.
 
         Return the step at which this worker has entered and whether it is final, or None if the job has announced no
@@ -293,6 +338,8 @@ class DistParticipation(Participation):
                 clock=time.monotonic,
                 optional=optional,
                 rounds_adapt=rounds_adapt,
+                stays_out=stays_out,
+                peer_timeout=self._peer_timeout,
             )
             position = self._run(steps, keys)
 

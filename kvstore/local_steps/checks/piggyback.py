@@ -257,8 +257,8 @@ class JobChecks(Piggyback):
             and tally.trained > (1 + MARKED_EXCESS) * tally.asked + EXCESS_STEPS * samples_per_step
         ):
             self._warnings.append(
-                f"the job has trained more than was asked, so some samples were repeated: {tally}. A machine has "
-                "joined when little data was left: start the machines together, or use fewer of them"
+                f"the job has trained more than was asked, so some samples were repeated: {tally}. Machines were "
+                "lost, late or replaced when little data was left: use shorter rounds"
             )
 
     def take_warnings(self) -> list[str]:

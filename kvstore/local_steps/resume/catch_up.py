@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import logging
 import weakref
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from kvstore.local_steps.resume.step_count import record_round, recorded_step
 from kvstore.local_steps.rounds.fragment import Fragment, pull_targets
@@ -48,6 +50,7 @@ class CatchUp:
         self.is_behind = kv.participation.is_behind(())
         self.has_announced = False
         self.entered_at_finish = False
+        self._has_stayed_out = False
 
     @property
     def _fragments(self) -> Partition:
@@ -83,7 +86,7 @@ class CatchUp:
             self.is_behind = True
             self.has_announced = False
 
-    def enter(self, steps: int, rounds_adapt: bool) -> CatchUpResult:
+    def enter(self, steps: int, rounds_adapt: bool, is_too_late: Callable[[], bool] | None) -> CatchUpResult:
         """Pull the current global weights, drop the pending rounds, and return the step at which this worker continues.
 
         The piggybacks receive the job's latest tables, and the worker logs that it has joined or was late. The caller
@@ -93,6 +96,8 @@ class CatchUp:
             steps: This worker's own step count.
             rounds_adapt: Whether the round length is automatic. The worker then enters even if its link cannot keep up
                 with the current rounds.
+            is_too_late: Says whether the job has too little data left for a joiner, by the piggybacks' pulled tables.
+                Such a joiner enters only when the others finish, or when one of them is lost.
         """
         kv = self._kv
         fragments = self._fragments
@@ -104,9 +109,14 @@ class CatchUp:
         if is_joiner and steps == recorded_step(kv):
             initial_checksum = fragments.checksum()
 
+        # A worker that was late cannot stay out, because the others' collectives wait for it.
+        stays_out = None
+        if is_joiner and is_too_late is not None:
+            stays_out = partial(self._stays_out, is_too_late)
+
         # Wait for the rounds in flight, since the pull overwrites the global weights.
         fragments.join()
-        position = kv.participation.catch_up(pull_targets(fragments), rounds_adapt)
+        position = kv.participation.catch_up(pull_targets(fragments), rounds_adapt, stays_out)
         self.is_behind = False
         self.has_announced = True
 
@@ -134,3 +144,11 @@ class CatchUp:
         keeps_step = initial_checksum is not None and new_steps == steps and initial_checksum == fragments.checksum()
         is_final = position is not None and position.final
         return CatchUpResult(new_steps, is_final, keeps_step and not is_final)
+
+    def _stays_out(self, is_too_late: Callable[[], bool]) -> bool:
+        """Return the answer of `is_too_late`, and tell the user the first time that it is True."""
+        stays_out = is_too_late()
+        if stays_out and not self._has_stayed_out:
+            self._has_stayed_out = True
+            inform("worker %d waits for the final model, because too little data is left to divide", self._kv.rank)
+        return stays_out

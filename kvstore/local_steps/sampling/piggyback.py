@@ -8,6 +8,7 @@ from fractions import Fraction
 from typing import Any, Literal, TypeVar
 
 import msgspec
+import numpy as np
 
 from kvstore.config import ALLOW_MISMATCH
 from kvstore.errors import CheckpointError
@@ -15,6 +16,7 @@ from kvstore.group.description import DATASET_LENGTH, STREAM_SHARDS
 from kvstore.group.mismatch import accepts_mismatch
 from kvstore.local_steps.auto_scale.division import INDIVISIBLE, StepSize, smallest
 from kvstore.local_steps.sampling import plan
+from kvstore.local_steps.sampling.joiners import would_repeat
 from kvstore.local_steps.sampling.ledger import MAX_WORKERS, SHARDS, BatchCount, Goal, Ledger
 from kvstore.local_steps.sampling.plan import Planner, ThroughputReport
 from kvstore.local_steps.sampling.progress import ProgressPlan
@@ -294,14 +296,10 @@ class LedgerPiggyback(Piggyback):
         self._is_alone = len(self._initial_throughputs) == 1
         self.start_division()
 
-        # Report each initial worker's throughput, with the share of the script's step that the first steps have.
         planner = self._planner = self._planner.with_target_of(self.plan, self.reader.ledger.size)
-        reports = {}
         if self.divides:
             planner = planner.with_steps_alone(self.reader.ledger.size, self._first_throughput)
-        for rank, throughput in self._initial_throughputs.items():
-            share = self.share_of(self._initial_script_steps.get(rank, INDIVISIBLE))
-            reports[rank] = self._report_at(self.step, int(throughput * share))
+        reports = self._initial_reports(self.step)
 
         # The reader needs new shards only if the plan has changed the owners.
         ledger = planner.at_start(self._with_goal(self.reader.ledger), reports)
@@ -310,6 +308,14 @@ class LedgerPiggyback(Piggyback):
         self._set_ledger(ledger)
         if self._arrived is not None:
             self._arrived = planner.at_start(self._with_goal(self._arrived), reports)
+
+    def _initial_reports(self, step: int) -> dict[int, ThroughputReport]:
+        """Return a report at `step` for each initial worker, with the share of the script's step that it now takes."""
+        reports = {}
+        for rank, throughput in self._initial_throughputs.items():
+            share = self.share_of(self._initial_script_steps.get(rank, INDIVISIBLE))
+            reports[rank] = self._report_at(step, int(throughput * share))
+        return reports
 
     def continue_run(self, step: int, epoch: float, keeps_order: bool) -> None:
         """Advance the ledger to the `step` and `epoch` that a single machine has reached before this job.
@@ -331,6 +337,29 @@ class LedgerPiggyback(Piggyback):
         ledger = msgspec.structs.replace(self.reader.ledger, keeps_order=keeps_order)
         ledger = self._planner.continuing(ledger, step, epoch, is_shuffled=not isinstance(self._size, BatchCount))
         self.reader = self.reader.new(ledger, self._kv.rank)
+
+    def is_too_late_to_join(self) -> bool:
+        """Return whether this joiner would make the job repeat samples if it entered after the round of `table`.
+
+        It is never too late once a worker that the plan relies on has been lost, or in a job that ends by steps.
+        """
+        if self._planner is None or self._planner.epochs is None:
+            return False
+
+        # Before the first round, the table is empty, and the initial plan holds.
+        ranks = np.flatnonzero(self._is_complete(self.table)).tolist()
+        reports = dict(zip(ranks, self._reports_in(self.table), strict=True))
+        reports = reports or self._initial_reports(self.schedule.steps)
+        if self._kv.rank in reports or not reports.keys() <= set(self._kv.workers):
+            return False
+
+        # A joiner takes the lowest vacant slot, so the lower ranks that the plan lacks are joining too.
+        furthest = max(reports.values(), key=lambda report: report.step)
+        own_report = furthest._replace(throughput=self._divided_throughput)
+        reports = dict.fromkeys(range(self._kv.rank + 1), own_report) | reports
+
+        ledger = self._after(msgspec.structs.replace(self.reader.ledger, version=0), self.table)
+        return would_repeat(self._planner, ledger, reports)
 
     def count_samples(self, count: int) -> None:
         """Add a step of `count` samples to this worker's counters, and update the tally that it reports.
@@ -601,9 +630,12 @@ class LedgerPiggyback(Piggyback):
 
     def _complete_rows(self, table: NDArray) -> list[list[int]]:
         """Return the rows of `table` that have arrived completely."""
+        return list(table[self._is_complete(table)].tolist())
+
+    def _is_complete(self, table: NDArray) -> NDArray:
+        """Return for each rank whether its row of `table` has arrived completely."""
         # No cell of the ledger that was sent is 0.
-        is_complete = table[:, : self._ledger_columns].all(axis=1)
-        return list(table[is_complete].tolist())
+        return np.asarray(table[:, : self._ledger_columns].all(axis=1))
 
     @property
     def _divided_throughput(self) -> int:

@@ -91,6 +91,18 @@ class SampleReader(msgspec.Struct):
             if sample not in self.skip:
                 self.drawn.append(sample)
 
+    def skip_ahead(self, count: int) -> dict[int, int]:
+        """Advance `next` as `count` draws of a new reader would, and return it.
+
+        The samples are not recorded, so the time depends on the stages that are passed, and not on `count`.
+        """
+        while count and self.next:
+            shard = min(self.next, key=self._urgency)
+            taken = min(self.ledger.remaining(shard, self.next[shard]), count)
+            self.next[shard] += taken
+            count -= taken
+        return self.next
+
     def train(self, count: int) -> None:
         """Record a step on the first `count` drawn samples: remove them from `drawn`, and add `count` to `speed`.
 

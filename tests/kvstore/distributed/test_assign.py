@@ -224,3 +224,18 @@ def test_catching_up_ends_if_rounds_keep_completing_without_an_announcement(monk
             elif isinstance(step[0], Request):
                 step[0].answer = Declared(sequence=0, entries=[DeclaredEntry(weights.entry(), weights.round + 1)]), []
     assert pauses == [catch_up.MIN_POLL_SECONDS] * 3
+
+
+def test_a_joiner_stays_out_only_until_no_round_has_completed_for_the_peer_timeout():
+    weights, now = key("w", 4), 0.0
+    steps = catch_up.steps_to_catch_up(
+        [Destination(weights, [])], None, 1, lambda: now, False, stays_out=lambda: True, peer_timeout=30.0
+    )
+    for step in steps:
+        if isinstance(step, float):
+            now += step
+        elif isinstance(step[0], Request):
+            last_round = min(int(now // 20), 2)  # rounds complete after 20 and 40 seconds
+            step[0].answer = Declared(sequence=0, entries=[DeclaredEntry(weights.entry(), last_round)]), []
+    assert (weights.entered, weights.round) == (True, 2)
+    assert now == pytest.approx(40 + 30, abs=0.25)

@@ -15,6 +15,14 @@ class Agreed(dict):
     root = 0
 
 
+class PresentRanks:
+    def __init__(self, job):
+        self.job = job
+
+    def __iter__(self):
+        return iter(self.job.workers)
+
+
 class Worker:
     def __init__(self, job, rank, per_step):
         def all_gather(value, topic, kind):
@@ -23,7 +31,7 @@ class Worker:
         group = SimpleNamespace(check_settings=lambda *_: None, all_gather=all_gather)
         checkpoints = Checkpoints()
         store = SimpleNamespace(rank=rank, num_slots=job.slots, group=group, checkpoints=checkpoints)
-        store.participation = Participation()
+        store.participation, store.workers = Participation(), PresentRanks(job)
         timing = Settings(job.every, delay=job.delay, fragments=1, balance=job.speeds is not None)
         self.job, self.per_step, self.uncounted, self.is_pending = job, per_step, [], False
         self.schedule = Schedule(timing, rank, job.slots, 0.0)
@@ -77,7 +85,7 @@ class Job:
         self.start(per_step)
 
     def start(self, per_step):
-        self.table = None
+        self.table, self.waiting = None, {}
         self.initial_throughputs = {rank: samples * AUTO_PERIOD for rank, samples in per_step.items()}
         self.workers = {rank: Worker(self, rank, samples) for rank, samples in per_step.items()}
 
@@ -86,7 +94,13 @@ class Job:
         return next(iter(self.workers.values())).ledger.plan
 
     def join(self, rank, per_step):
-        self.workers[rank] = Worker(self, rank, per_step)
+        """A joiner that is too late stays in `waiting`, and tries again after each round."""
+        joiner = Worker(self, rank, per_step)
+        if joiner.data.is_too_late_to_join():
+            self.waiting[rank] = per_step
+        else:
+            self.workers[rank] = joiner
+            self.waiting.pop(rank, None)
 
     def run(self, at_round=lambda: None):
         while self.step < self.plan.end:
@@ -99,6 +113,8 @@ class Job:
             self.round()
             assert not is_last or self.plan.end == step, "the last round does not move the end"
             at_round()
+            for rank, per_step in list(self.waiting.items()) if not is_last else ():
+                self.join(rank, per_step)
         return self
 
     def round(self):

@@ -12,6 +12,7 @@ from kvstore.local_steps.sampling.ledger import MAX_WORKERS, Goal, Ledger
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.sampling.plan import Planner, ThroughputReport
 from kvstore.local_steps.sampling.progress import ProgressPlan
+from kvstore.local_steps.sampling.reader import SampleReader
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.values.tally import Tally
@@ -57,10 +58,60 @@ def test_a_straggler_s_throughput_is_not_rounded_up(speed):
 
 def test_joiners_without_a_shard_read_varied_samples_of_their_own():
     job = Job(200, {0: 32}, epochs=3, slots=8, every=3)
-    job.join(1, 32)
-    job.join(2, 32)
-    first, one, other = (set(map(worker.data.reader.index, range(32))) for worker in job.workers.values())
+    workers = job.workers[0], Worker(job, 1, 32), Worker(job, 2, 32)
+    first, one, other = (set(map(worker.data.reader.index, range(32))) for worker in workers)
     assert len(first | one) == len(first | other) == 64 and one != other
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_joiners_repeat_only_a_few_steps_however_late_they_come(seed):
+    rng = random.Random(seed)
+    size, epochs, joiners = rng.randrange(200, 500), rng.choice([0.8, 1, 2]), range(1, rng.choice([2, 4, 6]))
+    job = Job(size, {0: 2}, epochs=epochs, every=20, delay=rng.choice([0, 6]))
+    joined_at = rng.choice(range(0, job.plan.end, 20)[-4:])
+
+    def join():
+        for rank in joiners if job.step == joined_at else ():
+            job.join(rank, 2)
+
+    join()
+    job.run(join)
+    assert len(job.counted) >= min(epochs, 1) * size - 2 * len(job.workers)
+    assert job.counted.total() <= epochs * size + (2 + job.delay) * 2 * len(job.workers)
+
+
+@pytest.mark.parametrize(("joined_at", "trains", "end"), [(0, True, 100), (100, True, 150), (180, False, 200)])
+def test_a_joiner_trains_only_if_it_shortens_the_job(joined_at, trains, end):
+    job = Job(400, {0: 2}, epochs=1, every=20)
+
+    def join():
+        if job.step == joined_at:
+            job.join(1, 2)
+
+    join()
+    job.run(join)
+    assert job.counted == dict.fromkeys(range(400), 1)
+    assert (1 in job.workers, job.step) == (trains, end)
+
+
+def test_a_joiner_that_was_too_late_enters_when_a_worker_is_lost():
+    job = Job(400, {0: 2, 1: 2}, epochs=1, every=40)
+    for worker in job.workers.values():
+        worker.train_until(40)
+    job.step = 40
+    job.round()
+    joiner = Worker(job, 2, 8).data
+    assert joiner.is_too_late_to_join()
+    del job.workers[1]
+    assert not joiner.is_too_late_to_join()
+
+
+@pytest.mark.parametrize("count", [0, 1, 150, 700, 5000])
+def test_skipping_ahead_passes_the_samples_that_draws_would_give(count):
+    job = Job(2000, {0: 4, 1: 4}, epochs=2)
+    drawing, skipping = (SampleReader.new(job.workers[0].ledger, 0) for _ in range(2))
+    drawing.draw_until(count)
+    assert skipping.skip_ahead(count) == drawing.next
 
 
 def test_a_job_that_resumes_with_fewer_workers_takes_over_their_samples_at_once():
@@ -203,9 +254,16 @@ def test_the_tally_counts_what_rounds_have_merged_and_a_joiner_knows_it(size, pr
     assert tallies == {Tally("samples", size, job.counted.total(), missed=0, is_stopped=False)}
 
 
-def test_repeats_of_joiners_in_a_partial_epoch_are_reported_and_do_not_fail_the_job():
+def test_joiners_do_not_displace_the_samples_of_a_partial_epoch():
     job = Job(900, {0: 8}, epochs=0.8, slots=4, every=12, delay=4, prefetch=96)
     job.run(lambda: job.step == 36 and [job.join(rank, 8) for rank in (1, 2)])
+    assert job.counted.total() == len(job.counted) == 720
+
+
+def test_repeats_in_a_partial_epoch_are_reported_and_do_not_fail_the_job():
+    """These workers enter without asking whether they are too late, as those that were late for a round do."""
+    job = Job(900, {0: 8}, epochs=0.8, slots=4, every=12, delay=4, prefetch=96)
+    job.run(lambda: job.step == 36 and job.workers.update({rank: Worker(job, rank, 8) for rank in (1, 2)}))
     tally = job.workers[0].data.tally()
     assert (job.counted.total(), len(job.counted), tally.falls_short) == (792, 720 - 96, False)
     assert str(tally) == "792 samples trained, 720 asked for; repeats took the place of 96 in the partial last epoch"

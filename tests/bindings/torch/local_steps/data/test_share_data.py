@@ -1,14 +1,19 @@
 """`LocalSteps.share_data` in jobs of threads: the samples, the end of the job and the learning rate."""
 
+import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from itertools import groupby, islice
+from unittest.mock import Mock
 
 import pytest
+from msgspec import structs
 
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
+from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError, MismatchError, ParameterError
+from kvstore.local_steps.resume import catch_up
 from kvstore.local_steps.sampling.plan import Planner
 from tests.kvstore.conftest import wait_for_snapshot
 from tests.kvstore.local_steps.resume.test_catch_up import replace
@@ -137,6 +142,62 @@ def test_a_joiner_skips_the_past_epochs_and_has_the_rates_of_the_others(make_job
     assert len(counted) > 30 and counted == pytest.approx({step: first.rates[step] for step in counted})
     assert joiner.epoch_ends == [first.local.steps] * 2
     assert joiner.net.bias.tolist() == first.net.bias.tolist()
+
+
+def late_joiner(make_job, monkeypatch, pool, **settings):
+    """Return the job, its first worker in the last round of an epoch, and a joiner that has begun to wait."""
+    job = make_job(2, max_workers=2, initial_workers=1, min_workers=1, timings={"step": 1}, **settings)
+    first = Script(job.stores[0], epochs=1, every=50).train(until=110)
+    job.stores.append(DistStore("dist_sync", structs.replace(job.config, worker_id=1)))
+    joiner = Script(job.stores[1], epochs=1, every=50)
+
+    is_waiting = threading.Event()
+    monkeypatch.setattr(catch_up, "inform", lambda text, *_: "waits for the final model" in text and is_waiting.set())
+    training = pool.submit(joiner.train)
+    assert is_waiting.wait(60)
+    return job, first, training
+
+
+def test_a_joiner_that_is_too_late_gets_the_final_model_and_repeats_nothing(make_job, monkeypatch):
+    with ThreadPoolExecutor(1) as pool:
+        _, first, training = late_joiner(make_job, monkeypatch, pool)
+        first.train()
+        joiner = training.result()
+    assert len(joiner.seen) == 1, "only the step that catches up"
+    assert joiner.local.kvstore.participation.tally == first.local.kvstore.participation.tally
+    assert first.local.kvstore.participation.tally.trained == SIZE
+    assert (joiner.local.steps, joiner.net.bias.tolist()) == (128, first.net.bias.tolist())
+
+
+def test_a_joiner_that_is_too_late_enters_if_the_other_worker_is_lost(make_job, monkeypatch):
+    with ThreadPoolExecutor(1) as pool:
+        job, _, training = late_joiner(make_job, monkeypatch, pool, heartbeat=0.05)
+        job.stores[0]._leave(failed=True)
+        joiner = training.result()
+    assert set(joiner.seen) >= set(range(100, 128))
+
+
+def test_a_scheduler_of_epochs_is_refused(make_job):
+    def train(store):
+        script = Script(store)
+        script.schedule = Mock()  # so the loop never steps the real one within the epoch
+        with pytest.raises(ConfigError, match=r"LinearLR with every optimizer step.*0 of its first 8.*register_state"):
+            script.train()
+        return script.local.steps
+
+    assert make_job(2).parallel(train) == [8, 8]
+
+
+@pytest.mark.parametrize("stepped", [range(3, 200), range(6)], ids=["after a GradScaler's skips", "in a warm-up"])
+def test_a_script_may_step_its_scheduler_in_only_some_steps(make_job, stepped):
+    def train(store):
+        script = Script(store)
+        step = script.schedule.step
+        script.schedule = Mock(step=lambda: script.local.steps in stepped and step())
+        return script.train()
+
+    for script in make_job(2).parallel(train):
+        assert list(script.rates.values()) == pytest.approx([1 - step / 128 for step in range(128)])
 
 
 def test_a_job_resumes_with_fewer_workers_at_its_rate(make_job, tmp_path):
