@@ -26,10 +26,11 @@ class Loop:
         self.store, self.net, self.seen, self.lengths, self.count = store, torch.nn.Linear(1, 1), Counter(), [], 0
         self.optimizer = torch.optim.SGD(self.net.parameters(), 1.0)
         self.local = LocalSteps(self.net, 4, store, None, optimizer=self.optimizer)
+        self.schedules = [torch.optim.lr_scheduler.LinearLR(self.optimizer, 1.0, 0.0, ALONE)] if has_schedule else []
         self.loader = self.local.share_data(
             torch.utils.data.DataLoader(range(SIZE), 2),
             epochs=EPOCHS,
-            scheduler=torch.optim.lr_scheduler.LinearLR(self.optimizer, 1.0, 0.0, ALONE) if has_schedule else (),
+            scheduler=self.schedules,
             accumulation_steps=accumulation,
         )
         self.length = len(self.loader)
@@ -37,6 +38,8 @@ class Loop:
     def step(self):
         self.net.bias.grad = torch.ones(1)
         self.optimizer.step()
+        for schedule in self.schedules:
+            schedule.step()
         self.local.step()
         self.count += 1
 
