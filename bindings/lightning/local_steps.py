@@ -22,7 +22,7 @@ from kvstore.bindings.lightning.stopping import check_same_end, last_step_of
 from kvstore.bindings.torch.checkpoint.gather import equalize
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps import LocalSteps
-from kvstore.bindings.torch.local_steps.data.fixed_shards import refuse_fixed_shards
+from kvstore.bindings.torch.local_steps.data.fixed_shards import count_shards, refuse_fixed_shards
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.compression.policy import AUTO
@@ -246,7 +246,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         if self._has_separate_replicas and not self._shares_data:
             # Lightning has begun its pass over the loader already, so `LocalSteps` would not see that.
             size = cycle.local.replica_size
-            cycle.handle.in_leader(lambda store: refuse_fixed_shards(trainer.train_dataloader, store, size))
+            shards = count_shards(trainer.train_dataloader)
+            cycle.handle.in_leader(lambda store: refuse_fixed_shards(shards, store, size))
             check_same_end(trainer, cycle)
 
         self._enter_job(trainer)

@@ -21,9 +21,9 @@ def count_shards(source: Any) -> int:
     return max((count_shards(part) for part in parts if part is not None), default=1)
 
 
-def refuse_fixed_shards(source: Any, store: KVStore, replica_size: int) -> None:
-    """Raise ConfigError if the job is elastic, and `source` is sharded over more processes than a replica has."""
-    if not store.checkpoints.elastic or (shards := count_shards(source)) <= replica_size:
+def refuse_fixed_shards(shards: int, store: KVStore, replica_size: int) -> None:
+    """Raise ConfigError if the job is elastic, and the data has more `shards` than a replica has processes."""
+    if not store.checkpoints.elastic or shards <= replica_size:
         return
 
     advice = remedy(

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from kvstore.bindings.torch.edits.hooks import StepHooks, StepObserver
 from kvstore.bindings.torch.internals import local_part
-from kvstore.bindings.torch.local_steps.data.fixed_shards import refuse_fixed_shards
+from kvstore.bindings.torch.local_steps.data.fixed_shards import count_shards, refuse_fixed_shards
 from kvstore.bindings.torch.local_steps.data.loader_internals import observe_passes, stop_observing_passes
 from kvstore.group.fingerprints import DISTINCT
 from kvstore.local_steps.checks.same_batches import SameBatchCheck, some_arrays, some_elements
@@ -27,8 +27,8 @@ class OwnDataChecks(SameBatchCheck, StepObserver):
     def __init__(self, store: KVStore) -> None:
         """Create an empty table. In an elastic job, begin to note the loaders that this process iterates over."""
         super().__init__(store)
-        self._sources: dict[int, Any] = {}
-        """The loaders and samplers that have begun a pass before the first step, by `id`."""
+        self._shards = 1
+        """The most fixed shards in any loader or sampler that has begun a pass before the first step."""
         self._hooks: StepHooks | None = None
 
         if store.checkpoints.elastic:
@@ -37,12 +37,10 @@ class OwnDataChecks(SameBatchCheck, StepObserver):
     def at_first_step(self, optimizers: Iterable[Optimizer], replica_size: int, is_shared: bool) -> None:
         """Unless the data `is_shared`, raise ConfigError for fixed shards, and begin to observe the gradients."""
         stop_observing_passes(self._note_source)
-        sources, self._sources = self._sources, {}
         if is_shared:
             return
 
-        for source in sources.values():
-            refuse_fixed_shards(source, self._store, replica_size)
+        refuse_fixed_shards(self._shards, self._store, replica_size)
 
         if self.wants_sample:
             self._hooks = StepHooks(self)
@@ -72,4 +70,5 @@ class OwnDataChecks(SameBatchCheck, StepObserver):
         return [sample.cpu().numpy() for sample in self._samples]
 
     def _note_source(self, source: Any) -> None:
-        self._sources[id(source)] = source
+        """Note the shards of a loader or sampler, but not the object, which could keep another model in memory."""
+        self._shards = max(self._shards, count_shards(source))

@@ -1,5 +1,7 @@
 """A script that divides the data itself is refused if that would drop samples or train them twice."""
 
+import weakref
+
 import pytest
 
 from kvstore.config import ALLOW_SAME_BATCHES
@@ -130,3 +132,17 @@ def test_a_fixed_set_of_workers_may_shard_by_rank(make_job):
         return train(store, DataLoader(DATA, 4, sampler=DistributedSampler(DATA, 2, store.rank)))
 
     assert make_job(2).parallel(work) == [32, 32]
+
+
+def test_an_elastic_worker_keeps_no_loader_before_its_first_step(make_job):
+    """A loader may refer to a whole model, and a worker that only evaluates never takes a step."""
+    [store] = make_job(8, 1, **ELASTIC).stores
+    net = torch.nn.Linear(16, 4)
+    local = LocalSteps(net, kvstore=store, optimizer=torch.optim.AdamW(net.parameters()))
+    loader = DataLoader(DATA, 4)
+    assert len(list(loader)) == 16
+
+    watched = weakref.ref(loader)
+    del loader
+    assert watched() is None
+    local.finish()
