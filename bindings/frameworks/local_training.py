@@ -221,6 +221,11 @@ class LocalTraining(LifeCycle):
         return self.loader
 
     @property
+    def speaks_for_job(self) -> bool:
+        """Whether this is the one process that prints what concerns the whole job at its start."""
+        return self.local.replica == 0 and self.handle.replica_group.position == 0 and not self.local.kvstore.replaces
+
+    @property
     def continues_job(self) -> bool:
         """Whether this process has the job's state already, so that no checkpoint of the framework may replace it.
 

@@ -19,11 +19,11 @@ from kvstore.bindings.accelerate.internals import unprepared_loader
 from kvstore.bindings.accelerate.shared_data import check_shared_data
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.patches import Patches, require_version
-from kvstore.bindings.frameworks.step_limit import interpret_max_steps
 from kvstore.bindings.huggingface import internals
 from kvstore.bindings.huggingface.accumulation import JobAccumulation, may_divide
 from kvstore.bindings.huggingface.known_losses import may_split
 from kvstore.bindings.huggingface.prompts import prompt_loader
+from kvstore.bindings.huggingface.step_limit import interpret_max_steps
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps.data.batches import InOrder
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader, loader_like

@@ -11,6 +11,7 @@ from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.torch.local_steps import LocalSteps
+from kvstore.bindings.torch.local_steps.binding import handle_of
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 
 
@@ -44,6 +45,12 @@ def align_intervals_with_data(patches: Patches, trainer: Any, local: LocalSteps,
 
         With `is_common`, no straggler skips such a step.
         """
+        # In a job that takes all of the script's steps, they count as they do on one machine.
+        if not loader.ends_by_data:
+            if is_common:
+                handle_of(local).visit_multiples(steps)
+            return lambda step: step % steps
+
         share = loader.share_of(steps)
         loader.count_intervals(share, is_common)
         return lambda step: int(not loader.ends_interval(step, share))

@@ -53,9 +53,9 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             its own data. Default: None, which means True if the job has several workers with a Trainer each, as under
             `gradkv launch`.
         divide_accumulation: True lets the machines divide `accumulate_grad_batches` among them. It needs
-            `share_data=True`. With False, every machine takes whole steps, and all `max_steps` of them. Otherwise
-            `max_steps` stands for the samples that the first machine alone would read in that many steps. Default:
-            None, which means True with shared data and `sync_every="auto"`.
+            `share_data=True`. `max_steps` then stands for the samples that the first machine alone would read in that
+            many steps, so the job may take fewer. With False, every machine takes whole steps. Default: None, which
+            divides them if the job has shared data and `auto_scale`, but takes all `max_steps`.
         divide_batch: True states that the loss is a sum or a mean over a batch's samples, so that the machines may also
             take smaller batches. It implies `divide_accumulation=True`. Default: None, which keeps whole batches.
         replica_size: The number of processes in a replica. Default: None, which makes each machine a replica, or each
@@ -285,7 +285,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         cycle.register(stateful_objects(trainer))
         if self._shares_data:
             with explain_default(cycle.settings.share_data is None):
-                shared_data.share(cycle, trainer, self._patches, batch_steps(trainer), loaded and loaded["state"])
+                shared_data.share(cycle, trainer, self._patches, batch_steps(trainer))
 
         # A periodic checkpoint has this callback's state already.
         saved_state = cycle.include_framework_state(partial(internals.without_callback, self, save_state, trainer))

@@ -25,7 +25,10 @@ END = {"epochs": COMMAND.epochs} if COMMAND.epochs else {"steps": COMMAND.steps_
 ROUNDS = PINNED if COMMAND.is_pinned else {"sync_every": "auto"}
 DIVISION = {"divide_accumulation": True} if COMMAND.divides else {}
 if COMMAND.loop in ("trainer", "lightning") and not (COMMAND.epochs or COMMAND.is_pinned):
-    DIVISION = {} if COMMAND.divides else {"divide_accumulation": False}  # by default, `max_steps` stands for data
+    if not COMMAND.divides:
+        DIVISION = {"divide_accumulation": False}
+    elif COMMAND.loop == "trainer":
+        DIVISION = {}  # by default, its `max_steps` stands for data
 LOAD = COMMAND.load if COMMAND.load and Path(COMMAND.load).exists() else None
 ROWS = [{"index": index} for index in range(COMMAND.size)]
 

@@ -37,6 +37,7 @@ class FrameworkHandle:
         closing: Closes the `LocalSteps` later, without keeping its model alive until then.
         steps_measure_data: Whether the `steps` of `LocalSteps.share_data` stand for the data that the first machine
             alone would read in them, even without `divide_accumulation=True`. A binding sets it before that call.
+        divides_fixed_steps: Whether the machines may divide each of those `steps` although their number stays fixed.
     """
 
     def __init__(
@@ -56,6 +57,7 @@ class FrameworkHandle:
         self.final_model = final_model
         self.closing = closing
         self.steps_measure_data = False
+        self.divides_fixed_steps = False
 
         self._link = link
         self._steps = steps

@@ -251,10 +251,11 @@ class LedgerPiggyback(Piggyback):
         """Allow the job to divide this worker's step into the units of `script_step`.
 
         The value is stored here and in `schedule.auto`, without communication. That also gets `keeps_steps`, which is
-        True if the planner ends the job by steps.
+        True if the planner ends the job by steps, and those are not divided.
         """
         self.script_step = self.schedule.auto.script_step = script_step
-        self.schedule.auto.keeps_steps = self._planner is not None and self._planner.epochs is None
+        ends_by_steps = self._planner is not None and self._planner.epochs is None
+        self.schedule.auto.keeps_steps = ends_by_steps and not self.divides
 
     @property
     def divides(self) -> bool:
@@ -297,7 +298,7 @@ class LedgerPiggyback(Piggyback):
         self.start_division()
 
         planner = self._planner = self._planner.with_target_of(self.plan, self.reader.ledger.size)
-        if self.divides:
+        if self.divides and planner.epochs is not None:
             planner = planner.with_steps_alone(self.reader.ledger.size, self._first_throughput)
         reports = self._initial_reports(self.step)
 

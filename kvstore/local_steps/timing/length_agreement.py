@@ -65,8 +65,8 @@ class AgreementPiggyback(Piggyback):
         costs: The costs behind the last decision, for each rank that trains. Empty before the first decision.
         balancer, auto_scale, direction: The piggybacks that have to be updated before this one, if the job has them.
         script_step: The script's step on this worker, as far as the job may divide it.
-        keeps_steps: Whether the job takes the script's number of steps on any number of machines. It then has no
-            missing steps to compensate for.
+        keeps_steps: Whether each machine takes all of the script's steps, undivided. The job then has no missing steps
+            to compensate for.
         split: How this worker would split its arrays into fragments.
     """
 

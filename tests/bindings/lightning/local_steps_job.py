@@ -381,8 +381,7 @@ def check_shared_data_continues_a_checkpoint_without_its_state():
     with warns("local steps begin with worker 0's model"):
         run = fit_shared(max_steps=20, ckpt_path=FOLDER / "foreign" / "10.ckpt")
     check_one_trained_model(run)
-    # The two replicas share the samples of the remaining ten steps.
-    assert run.net.rates == pytest.approx([0.01 * (1 - step / 20) for step in range(10, 20, 2)])
+    assert run.net.rates == pytest.approx([0.01 * (1 - step / 20) for step in range(10, 20)])
 
 
 def check_a_sharded_stream_is_shared():

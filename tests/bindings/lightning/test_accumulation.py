@@ -65,7 +65,9 @@ def fit(pl, folder, callback, end):  # noqa: F811
     return steps, events
 
 
-@pytest.mark.parametrize(("end", "divides"), [({"max_epochs": 1}, None), ({"max_steps": 70}, True)])
+@pytest.mark.parametrize(
+    ("end", "divides"), [({"max_epochs": 1}, None), ({"max_steps": 70}, None), ({"max_steps": 70}, True)]
+)
 @pytest.mark.costly
 def test_everything_happens_at_the_same_share_of_the_data(pl, make_job, tmp_path, monkeypatch, end, divides):  # noqa: F811
     from kvstore.bindings.lightning import LocalStepsCallback
@@ -87,15 +89,23 @@ def test_everything_happens_at_the_same_share_of_the_data(pl, make_job, tmp_path
         assert [3 * own for own in events[event]] == pytest.approx(samples, abs=12), event
 
 
-def test_max_steps_stands_for_the_samples_of_one_machine(pl, make_job, tmp_path, monkeypatch, caplog):  # noqa: F811
+@pytest.mark.parametrize(
+    ("machines", "divides", "batches", "is_told"),
+    [(2, None, [3] * 8, False), (4, None, [2] * 8, False), (7, None, [1] * 8, True), (4, True, [2] * 6, False)],
+    ids=["even shares", "uneven shares", "more machines than batches", "told to end by data"],
+)
+def test_the_job_takes_all_of_max_steps_unless_it_is_told_to_divide(
+    pl, make_job, tmp_path, monkeypatch, caplog, machines, divides, batches, is_told  # noqa: F811
+):  # fmt: skip
+    """A module may compute its learning rate from `global_step` and its own copy of `max_steps`."""
     from kvstore.bindings.lightning import LocalStepsCallback
 
     def machine(store):
-        callback = LocalStepsCallback("auto", share_data=True)
+        callback = LocalStepsCallback("auto", share_data=True, divide_accumulation=divides)
         callback._cycle.settings = dataclasses.replace(callback._cycle.settings, kvstore=store)
-        return fit(pl, tmp_path / str(store.rank), callback, {"max_steps": 4})[0]
+        return fit(pl, tmp_path / str(store.rank), callback, {"max_steps": 8})[0]
 
-    stores = make_job(2, timings={"step": 1}).stores
+    stores = make_job(machines, timings={"step": 1}).stores
     monkeypatch.setenv(ENVIRONMENT["root_uri"], "127.0.0.1")
-    assert list(in_threads(machine, stores)) == [[3] * 4] * 2
-    assert caplog.text.count("max_steps=4 stands for the samples that one machine reads") == 1
+    assert list(in_threads(machine, stores)) == [batches] * machines
+    assert caplog.text.count("each machine beyond 6 adds data and saves no time") == is_told

@@ -3,6 +3,7 @@
 import copy
 import dataclasses
 import pickle
+from collections import Counter
 from types import SimpleNamespace
 
 import pytest
@@ -92,10 +93,22 @@ def test_the_estimates_follow_a_leave_and_a_resume(fit, tmp_path, divides):
 
 @pytest.mark.parametrize("divides", [None, True])
 @pytest.mark.costly
-def test_max_steps_that_stand_for_one_machines_data(fit, divides):
+def test_two_machines_that_divide_each_step_take_all_of_max_steps(fit, divides):
     rows = fit(2, divides, max_steps=STEPS_ALONE)
     assert rows[-1].total == STEPS_ALONE
     assert_ends_with_the_job(rows)
+
+
+@pytest.mark.costly
+def test_max_steps_stays_fixed_while_the_division_follows_a_leave_and_a_resume(fit, tmp_path):
+    after_leave = fit(2, None, leaves_at=22, max_steps=STEPS_ALONE)
+    resumed = fit(1, None, ckpt_path=tmp_path / "0" / "epoch=0.ckpt", max_steps=STEPS_ALONE)
+    for rows, first_batches in ((after_leave, ACCUMULATION // 2), (resumed, ACCUMULATION)):
+        assert {row.total for row in rows} == {STEPS_ALONE}
+        assert [row.position for row in rows] == [row.step for row in rows]
+        batches = Counter(row.step for row in rows)
+        assert list(batches) == list(range(rows[0].step, STEPS_ALONE))
+        assert (batches[rows[0].step], batches[STEPS_ALONE - 1]) == (first_batches, ACCUMULATION)
 
 
 def test_a_script_can_copy_and_save_an_overridden_scheduler():

@@ -157,7 +157,7 @@ def test_manual_optimization_and_weight_averaging_resume_on_a_machine_without_a_
 
 @pytest.mark.parametrize("share_data", [True, False])
 def test_a_periodic_checkpoint_resumes(job, share_data):
-    options = {"callback": {"share_data": share_data}, "trainer": {"max_steps": 80 if share_data else 40}}
+    options = {"callback": {"share_data": share_data}, "trainer": {"max_steps": 40}}
     flags = f"{TWO} --checkpoint-dir saved --checkpoint-every 1"
     job.launch(flags, 1, fails_at=25, **options)
     job.join(1, **options)

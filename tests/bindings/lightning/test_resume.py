@@ -145,6 +145,6 @@ def test_by_default_a_resumed_job_reads_its_data_as_it_did(fit, make_job, share_
 
 
 def test_max_steps_that_stand_for_data_still_do_after_a_resume(fit, make_job):
-    in_threads(lambda store: fit(store, action=fail_at(3), divides=None), make_job(2).stores)
-    first, second = in_threads(lambda store: fit(store, divides=None), make_job(2).stores)
+    in_threads(lambda store: fit(store, action=fail_at(3), divides=True), make_job(2).stores)
+    first, second = in_threads(lambda store: fit(store, divides=True), make_job(2).stores)
     assert first == second and first[0] == list(range(2, STEPS // 2))

@@ -79,6 +79,8 @@ class DataSettings:
     batch_units: int = 1
     steps_measure_data: bool = False
     """Whether a framework has asked that `steps` stand for an amount of data, as they do if `divides` is True."""
+    divides_fixed_steps: bool = False
+    """Whether a framework has asked that the machines divide each step, although they take all `steps`."""
 
     @classmethod
     def checked(
@@ -133,8 +135,8 @@ class DataSettings:
 
     @property
     def may_divide(self) -> bool:
-        """Whether the machines may divide the gradient accumulation: the job ends by data, and allows it."""
-        return self.ends_by_data and self.divides is not False
+        """Whether the machines may divide the gradient accumulation."""
+        return (self.ends_by_data or self.divides_fixed_steps) and self.divides is not False
 
     def steps_of(self, loader: Sized) -> int:
         """Return the number of optimizer steps that a script would take on `loader` without sharing its data.

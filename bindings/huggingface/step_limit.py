@@ -1,4 +1,4 @@
-"""Decides what a framework's `max_steps` means in a job with shared data, and tells the user.
+"""Decides what the Trainer's `max_steps` means in a job with shared data, and tells the user.
 
 It stands for the samples that the first machine alone would read in that many steps, so more machines end sooner.
 Where that cannot work, it counts optimizer steps, all of which every machine takes.
@@ -20,7 +20,7 @@ from kvstore.wording import setting
 
 
 def interpret_max_steps(
-    cycle: LocalTraining, max_steps: int, loader: Any, checkpoint: Path | None, obstacle: str | None = None
+    cycle: LocalTraining, max_steps: int, loader: Any, checkpoint: Path | None, obstacle: str | None
 ) -> None:
     """Have the next `share_data` take its `steps` for an amount of data if it can, and print which meaning holds.
 
@@ -28,10 +28,10 @@ def interpret_max_steps(
 
     Args:
         cycle: The started life cycle.
-        max_steps: The framework's setting, which is not positive in a run of epochs.
+        max_steps: The Trainer's setting, which is not positive in a run of epochs.
         loader: The loader whose data will be shared.
-        checkpoint: The directory of the framework's checkpoint that this worker resumes from, if any.
-        obstacle: The framework's own reason why `max_steps` has to count optimizer steps, if any.
+        checkpoint: The directory of the Trainer's checkpoint that this worker resumes from, if any.
+        obstacle: The Trainer's own reason why `max_steps` has to count optimizer steps, if any.
     """
 
     def has_counted_steps(store: KVStore) -> bool:
@@ -52,9 +52,7 @@ def interpret_max_steps(
         return
     cycle.handle.steps_measure_data = obstacle is None
 
-    local = cycle.local
-    speaks_for_job = local.replica == 0 and cycle.handle.replica_group.position == 0 and not local.kvstore.replaces
-    if local.num_slots == 1 or not speaks_for_job:
+    if cycle.local.num_slots == 1 or not cycle.speaks_for_job:
         return
 
     if obstacle is None:
