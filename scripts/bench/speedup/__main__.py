@@ -103,7 +103,8 @@ def print_report(folder: Path, tasks: tuple[str, ...], profiles: tuple[str, ...]
         found = [
             result
             for result in everything
-            if (result.case.task, result.case.step_time) == (task, step_time or default_step_time(result.case.machines))
+            if result.case.task == task
+            and result.case.step_time == (step_time or default_step_time(result.case.machines, task))
         ]
         if not found:
             raise click.UsageError(f"{folder} has no results of {task} with this --step-time: run without --report")
@@ -119,7 +120,7 @@ def print_report(folder: Path, tasks: tuple[str, ...], profiles: tuple[str, ...]
 @click.option("--profile", "profiles", type=click.Choice(LINKS), multiple=True, default=["ocean", "home"])
 @click.option("--machines", "counts", type=click.IntRange(1), multiple=True, default=[1, 2, 4, 8])
 @click.option("--seed", "seeds", type=click.IntRange(0), multiple=True, default=[0])
-@click.option("--step-time", type=POSITIVE, help="Seconds to which steps are padded.  [default: 1, or machines / 4]")
+@click.option("--step-time", type=POSITIVE, help="Seconds to which steps are padded.  [default: by task and machines]")
 @click.option("--results", "folder", type=click.Path(file_okay=False, path_type=Path), default="build/speedup")
 @click.option("--losses-only", is_flag=True, help="Only download the model, and cache the untimed runs.")
 @click.option("--smoke-test", is_flag=True, help="Only run short, unrecorded gradkv jobs. They fill the kernel cache.")
@@ -146,14 +147,14 @@ def main(
             print_losses(cache, Run(task, seed), counts if "ddp" in methods else ())
     elif smoke_test:
         for task, seed, profile, count in product(tasks, seeds, profiles, counts):
-            case = Case("gradkv", profile, count, step_time or default_step_time(count), task)
+            case = Case("gradkv", profile, count, step_time or default_step_time(count, task), task)
             epochs = SMOKE_TEST_EPOCHS_PER_MACHINE * count
             click.echo(job.measure(case, seed, epochs, new_log_folder(case, seed, folder)))
     else:
         click.echo(report.HEADER)
         for task, seed, method, profile, count in product(tasks, seeds, methods, profiles, counts):
             if count > 1 or profile == profiles[0]:  # one machine uses no link
-                case = Case(method, profile, count, step_time or default_step_time(count), task)
+                case = Case(method, profile, count, step_time or default_step_time(count, task), task)
                 result = measure(case, seed, cache, folder)
                 result = replace(result, alone=losses.full_run(cache, Run(task, seed)))
                 results.append(folder / TIMES, result)

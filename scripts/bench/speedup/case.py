@@ -25,9 +25,13 @@ MEETING_MBITS = 1000
 LINKS = ("ocean", "home", f"home{MEETING}")
 
 
-def default_step_time(machines: int) -> float:
-    """The machines of a job then need about one core in all."""
-    return max(machines / 4, 1.0)
+def default_step_time(machines: int, task: str) -> float:
+    """Return the seconds of a step with which the machines of a job need about one core in all.
+
+    The machines split the batch of `answers`, and a pass over two samples costs nearly as much as one over all.
+    """
+    seconds_per_machine = 0.5 if task == "answers" else 0.25
+    return max(machines * seconds_per_machine, 1.0)
 
 
 @dataclass(frozen=True, order=True)
