@@ -13,7 +13,7 @@ from torch.utils.data import IterableDataset
 
 from kvstore.bindings.frameworks.data_default import first_workers_answer, resumed_state
 from kvstore.bindings.frameworks.local_training import LocalTraining
-from kvstore.local_steps.sampling.piggyback import ends_by_data
+from kvstore.local_steps.sampling.saved import ends_by_data
 from kvstore.store import KVStore
 from kvstore.terminal import inform
 from kvstore.wording import setting

@@ -7,5 +7,7 @@
 | `reader` | one worker's draws between two rounds |
 | `stream` | the ledger and the reader for shards of unknown length |
 | `plan`, `progress` | decide at which step the job ends, and measure its progress until then |
-| `piggyback` | sends the ledger with the rounds, and keeps it in checkpoints |
+| `joiners` | decides whether a late joiner still helps |
+| `piggyback` | sends the ledger with the rounds |
+| `saved` | the stored form of the ledger and a reader |
 """

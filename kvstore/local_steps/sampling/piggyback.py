@@ -21,6 +21,7 @@ from kvstore.local_steps.sampling.ledger import MAX_WORKERS, SHARDS, BatchCount,
 from kvstore.local_steps.sampling.plan import Planner, ThroughputReport
 from kvstore.local_steps.sampling.progress import ProgressPlan
 from kvstore.local_steps.sampling.reader import SampleReader
+from kvstore.local_steps.sampling.saved import SavedPosition, decode_position
 from kvstore.local_steps.sampling.stream import ShardCount, StreamLedger, StreamReader
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.piggyback import Piggyback
@@ -34,36 +35,6 @@ from kvstore.values.throughput import StepKind, ThroughputMeter
 from kvstore.wording import remedy
 
 T = TypeVar("T")
-
-
-class _Saved(msgspec.Struct, omit_defaults=True):
-    """The shared data's state as checkpoints store it, in JSON.
-
-    Attributes:
-        format: In format 2 the ledgers have a plan. Format 3 is that of a stream. In format 4 the ledgers have a goal
-            too, and in format 5 they have `keeps_order`.
-        reader: One worker's reader. Only that worker's own state has it.
-        arrived: The ledger of a round whose result has arrived but has not been applied yet.
-    """
-
-    format: Literal[1, 2, 3, 4, 5]
-    ledger: Ledger
-    reader: SampleReader | None = None
-    arrived: Ledger | None = None
-
-
-class _SavedStream(_Saved):
-    """The saved state of a stream (format 3), whose fields are decoded as the stream's types."""
-
-    ledger: StreamLedger
-    reader: StreamReader | None = None
-    arrived: StreamLedger | None = None
-
-
-class _Format(msgspec.Struct):
-    """Only the format number of a saved state, which is decoded first to choose the type of the rest."""
-
-    format: int
 
 
 def data_settings(size: int, seed: int) -> dict[str, int]:
@@ -554,10 +525,10 @@ class LedgerPiggyback(Piggyback):
 
     def state(self, round_arrived: bool) -> str:
         """Return the ledger and this worker's reader as JSON, with the next ledger too if `round_arrived`."""
-        saved = _saved(self.reader.ledger, self.reader)
+        saved = SavedPosition.of(self.reader.ledger, self.reader)
         if round_arrived:
             saved.arrived = self._next_ledger()
-        return _encode(saved)
+        return saved.encode()
 
     def load_state(self, state: str | None) -> None:
         """Restore the reader and the ledger from `state`, or else from the ledger in the store's checkpoint.
@@ -573,7 +544,7 @@ class LedgerPiggyback(Piggyback):
         self._meter = ThroughputMeter()
 
         # Fit the saved ledger to this job's data and workers.
-        saved = _decode(state or kv.checkpoints.library_state.ledger)
+        saved = decode_position(state or kv.checkpoints.library_state.ledger)
         is_meant = kv.checkpoints.is_named or accepts_mismatch()
         if saved is not None and self._counted_samples(saved.ledger):
             ledger = saved.arrived or saved.ledger
@@ -583,7 +554,7 @@ class LedgerPiggyback(Piggyback):
                     f"the current epoch are left: use the earlier loader, or set {ALLOW_MISMATCH}=1 to continue at the "
                     "same fraction of the epoch"
                 )
-            saved = _saved(ledger.resized(current.size))
+            saved = SavedPosition.of(ledger.resized(current.size))
         if saved is None or _data_of(saved.ledger) != _data_of(current):
             data = f"{current.size} samples and seed {current.seed}"
             if isinstance(current, StreamLedger):
@@ -595,9 +566,9 @@ class LedgerPiggyback(Piggyback):
                     "data and its epochs from the beginning"
                 )
             inform("the data and its epochs start from the beginning: the checkpoint has no state for %s", data)
-            saved = _saved(current.new(current.size, current.seed, kv.num_slots))
+            saved = SavedPosition.of(current.new(current.size, current.seed, kv.num_slots))
         if saved.ledger.workers != kv.num_slots:
-            saved = _saved((saved.arrived or saved.ledger).dealt_evenly(kv.num_slots))
+            saved = SavedPosition.of((saved.arrived or saved.ledger).dealt_evenly(kv.num_slots))
 
         # Another rank's reader is of no use here, so a new one starts from the newest ledger.
         if saved.reader is not None and saved.reader.rank == kv.rank:
@@ -729,7 +700,7 @@ class LedgerPiggyback(Piggyback):
                 balancer.ends_epoch = ledger.ends_epoch
                 balancer.intervals_at = ledger.plan.intervals_at
 
-        self._kv.checkpoints.library_state.ledger = _encode(_saved(ledger))
+        self._kv.checkpoints.library_state.ledger = SavedPosition.of(ledger).encode()
         tally = self.tally()
         self._kv.participation.tally = tally if tally is not None and tally.is_stopped else None
 
@@ -761,43 +732,6 @@ class LedgerPiggyback(Piggyback):
         return self._planner.after_round(merged, table[:, self._ledger_columns :].tolist())
 
 
-def ends_by_data(saved_text: str) -> bool:
-    """Return whether a checkpoint's ledger, given as its text, is that of a job that ends after an amount of data."""
-    saved = _decode(saved_text)
-    return saved is not None and saved.ledger.goal is not None
-
-
 def _data_of(ledger: Ledger) -> tuple[type, int, int]:
     """Return the values that identify a ledger's data: its type, size and seed."""
     return type(ledger), ledger.size, ledger.seed
-
-
-def _saved(ledger: Ledger, reader: SampleReader | None = None) -> _Saved:
-    """Wrap `ledger` and `reader` for a checkpoint, in the lowest format that has the ledger's features."""
-    if isinstance(ledger, StreamLedger):
-        return _Saved(3, ledger, reader)
-    if ledger.keeps_order:
-        return _Saved(5, ledger, reader)
-    if ledger.goal is not None:
-        return _Saved(4, ledger, reader)
-    if ledger.plan is None:
-        return _Saved(1, ledger, reader)
-    return _Saved(2, ledger, reader)
-
-
-def _encode(saved: _Saved) -> str:
-    """Return the saved state as JSON text."""
-    return msgspec.json.encode(saved).decode()
-
-
-def _decode(text: str) -> _Saved | None:
-    """Parse a saved state from JSON, or return None for empty text. Invalid text raises `CheckpointError`."""
-    if not text:
-        return None
-    try:
-        # Format 3 is that of a stream.
-        if msgspec.json.decode(text, type=_Format).format == 3:
-            return msgspec.json.decode(text, type=_SavedStream)
-        return msgspec.json.decode(text, type=_Saved)
-    except msgspec.DecodeError as error:
-        raise CheckpointError(f"the checkpoint's position in the data cannot be read: {error}") from error
