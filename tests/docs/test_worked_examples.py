@@ -22,7 +22,7 @@ RULES = " ".join((DOCS / "project/rules.md").read_text().split())
 def test_the_factors_at_which_the_gain_settles(parts):
     gains, measured = [1.0] * 3, [-0.25, 0, 0.5]
     for _ in range(100):
-        gains = [next_gain(gain, 8, parts, one, may_raise=True) for gain, one in zip(gains, measured, strict=True)]
+        gains = [next_gain(gain, 8, one, may_raise=True) for gain, one in zip(gains, measured, strict=True)]
     factors = (scaling_for(8, 6, parts, gain).lr_factor for gain in gains)
     assert f"| m = {parts} | {' | '.join(f'{factor:.2f}' for factor in factors)} |" in RULES
 

@@ -1,9 +1,9 @@
 """The scaling rule: the factors by which `auto_scale` adapts a job's optimizers to its N machines.
 
 A machine that takes one of m parts of the script's step has noisier gradients than one machine alone. So its learning
-rate is divided by the cube root of m, and the outer momentum, which acts on the less noisy mean, lengthens a steady
-step by the cube root of N. Adam's beta1 is raised to the power N, so that it averages over as many of the job's samples
-as on one machine.
+rate is divided by the square root of m, which is Adam's usual rule for smaller batches. The outer momentum acts on the
+less noisy mean, and lengthens a steady step by the cube root of N. Adam's beta1 is raised to the power N, so that it
+averages over as many of the job's samples as on one machine.
 
 No constant factor suits both a low and a high learning rate. So the rate is also multiplied by the *gain*, which rises
 while the rounds' mean updates keep their direction, and falls while they reverse it.
@@ -19,8 +19,8 @@ import math
 from collections.abc import Collection
 from typing import NamedTuple
 
-EXPONENT = 1 / 3
-"""The power of the parts that divides the learning rate, and of the machines by which momentum lengthens a step."""
+MOMENTUM_EXPONENT = 1 / 3
+"""The power of the machines by which the outer momentum lengthens a steady step. Their square root overshoots."""
 GAIN_MEMORY = 0.9
 """The power to which each round raises the gain, so that it returns to 1 unless the updates keep it away."""
 SHORT_ROUND = 6
@@ -69,12 +69,12 @@ def scaling_for(machines: float, sync_every: int, parts: float = 1.0, gain: floa
         parts: The number of optimizer steps into which each machine divides the script's step.
         gain: The factor of the learning rate that follows the updates. It is limited to the range for these machines.
     """
-    gain = limited_gain(gain, machines, parts)
-    lr_factor = gain / math.pow(parts, EXPONENT)
+    gain = limited_gain(gain, machines)
+    lr_factor = gain / math.sqrt(parts)
 
     # A gain below 1 also reduces the momentum. Workers that converge within a round go as far at a lower rate, so that
     # alone would not end the overshooting.
-    lengthening = max(math.pow(machines, EXPONENT) * min(gain, 1.0), 1.0)
+    lengthening = max(math.pow(machines, MOMENTUM_EXPONENT) * min(gain, 1.0), 1.0)
 
     # A momentum of 1 - 1/x lengthens a steady step x times. In long rounds, it decays per step instead of per round.
     momentum = 1 - 1 / lengthening
@@ -83,15 +83,14 @@ def scaling_for(machines: float, sync_every: int, parts: float = 1.0, gain: floa
     return Scaling(machines, lr_factor, round(machines), faded_momentum)
 
 
-def limited_gain(gain: float, machines: float, parts: float) -> float:
+def limited_gain(gain: float, machines: float) -> float:
     """Clamp `gain` to the range in which it may move. For one machine, that is 1.
 
-    The lowest gain leaves no outer momentum. With the highest, the learning rate and the momentum together lengthen a
-    step `machines / sqrt(parts)` times. Noisy updates then go as far as one machine's, even if the merge adds nothing.
+    The lowest gain leaves no outer momentum. With the highest, the gain and the momentum together lengthen a step
+    `machines` times. Noisy updates then go as far as one machine's, even if the merge adds nothing.
     """
-    momentum_factor = math.pow(machines, EXPONENT)
-    highest = machines / math.sqrt(parts) / momentum_factor * math.pow(parts, EXPONENT)
-    return max(min(gain, highest), 1 / momentum_factor)
+    momentum_factor = math.pow(machines, MOMENTUM_EXPONENT)
+    return max(min(gain, machines / momentum_factor), 1 / momentum_factor)
 
 
 def persistence(cosine: float, beta1: float, length: int) -> float:
@@ -106,13 +105,12 @@ def persistence(cosine: float, beta1: float, length: int) -> float:
     return (cosine - carried) / (1 - carried)
 
 
-def next_gain(gain: float, machines: float, parts: float, persists: float, may_raise: bool) -> float:
+def next_gain(gain: float, machines: float, persists: float, may_raise: bool) -> float:
     """Return the gain for the next round, which rises if the last update has kept its direction, and otherwise falls.
 
     Args:
         gain: The gain so far.
         machines: N, the sum of the machines' speeds.
-        parts: The number of parts of the script's step.
         persists: The round's `persistence`.
         may_raise: Whether the gain may exceed 1. It must not during a warm-up, whose low rate is intended.
     """
@@ -121,7 +119,7 @@ def next_gain(gain: float, machines: float, parts: float, persists: float, may_r
     # to 1 / (1 - share) of one.
     share = math.copysign(persists**2, persists)
     wanted = math.pow(gain, GAIN_MEMORY) / (1 - share) if share < 1 else math.inf
-    return limited_gain(wanted if may_raise else min(wanted, 1.0), machines, parts)
+    return limited_gain(wanted if may_raise else min(wanted, 1.0), machines)
 
 
 def count_machines(steps: Collection[int]) -> float:

@@ -12,7 +12,6 @@ import msgspec
 from kvstore.errors import CheckpointError
 from kvstore.local_steps.auto_scale.coordinates import COORDINATES
 from kvstore.local_steps.auto_scale.division import StepSize
-from kvstore.local_steps.auto_scale.rule import EXPONENT
 from kvstore.local_steps.timing.agreement import (
     FIELDS,
     FIXED_POINT,
@@ -89,6 +88,6 @@ def decode_checkpoint(text: str) -> tuple[Agreement, bytes | None]:
 
     # Convert the gain of format 4, so that the job continues with the same factor of its learning rate.
     if saved.format == 4:
-        gain = agreement.gain * math.pow(agreement.parts_after, EXPONENT - _FORMAT_4_EXPONENT)
+        gain = agreement.gain * math.sqrt(agreement.parts_after) / math.pow(agreement.parts_after, _FORMAT_4_EXPONENT)
         agreement = replace(agreement, gain=quantize(gain))
     return agreement, saved.direction

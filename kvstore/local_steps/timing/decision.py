@@ -110,7 +110,7 @@ def _with_next_gain(agreement: Agreement, reports: RoundReports, updates: Update
 
     # A rising learning rate is a warm-up, which must not be mistaken for a rate that is too low.
     may_raise = 0 < learning_rate <= agreement.learning_rate
-    gain = next_gain(agreement.gain, updates.machines, agreement.parts_before, persists, may_raise)
+    gain = next_gain(agreement.gain, updates.machines, persists, may_raise)
     return replace(agreement, gain=quantize(gain), learning_rate=learning_rate)
 
 

@@ -25,7 +25,7 @@ from tests.kvstore.local_steps.auto_scale.test_division import AUTO, Job
     ],
 )
 def test_the_next_gain(gain, persists, following):
-    assert next_gain(gain, 8, 1, persists, may_raise=True) == pytest.approx(following, abs=0.01)
+    assert next_gain(gain, 8, persists, may_raise=True) == pytest.approx(following, abs=0.01)
 
 
 @pytest.mark.parametrize("gain", [0.5, 4])
@@ -102,7 +102,7 @@ def test_a_low_rate_is_raised_except_while_the_script_raises_it():
 
 
 def test_a_job_that_keeps_the_scripts_steps_has_a_lower_rate_and_a_lower_limit():
-    assert factors(Job(8, 8), [1e-4] * 2) == [0.5, 1.41]
+    assert factors(Job(8, 8), [1e-4] * 2) == [0.35, 1.41]
 
 
 def test_a_job_that_overshoots_lowers_its_rate_also_in_a_warm_up():

@@ -73,7 +73,7 @@ def test_a_low_rate_is_raised_only_once_two_rounds_can_be_compared(text):
 )
 def test_a_job_that_divides_its_accumulation_gets_the_factors_of_its_parts(text):
     job = resumed(text, accumulation=8)
-    assert factors(job) == (0.5, 8, 0.5)
+    assert factors(job) == (0.354, 8, 0.5)
     assert job.round(agree=True) == (8, 9)
     assert server_momentum(job) == pytest.approx(0.5)
 

@@ -13,7 +13,7 @@ from kvstore.values.work import ChunkPushes, Work
 def test_the_factors():
     assert scaling_for(1, 3) == Scaling()
     assert scaling_for(8, 3) == pytest.approx(Scaling(8, 1, 8, 0.5))
-    assert scaling_for(8, 3, parts=8) == pytest.approx(Scaling(8, 0.5, 8, 0.5))
+    assert scaling_for(8, 3, parts=8) == pytest.approx(Scaling(8, 8**-0.5, 8, 0.5))
 
 
 @pytest.mark.parametrize("parts", [1, 8])

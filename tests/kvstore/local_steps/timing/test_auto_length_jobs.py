@@ -225,7 +225,7 @@ def test_format_4_of_the_saved_state_is_read(tmp_path):
     text = '{"format":4,"agreement":[36,3,6,0,0,0,1,3,1500,1000,2000,2000,17,2900,961656599,1],"direction":"%s"}'
     agreement = loaded(text % ("f4EA" * 341 + "fw=="), tmp_path / "store")._engine.schedule.auto.agreement
     assert (agreement.length_after, agreement.parts_after, agreement.fragment_seed) == (6, 2, 17)
-    assert agreement.gain == 2.411 and agreement.learning_rate == np.float32(2e-4)
+    assert agreement.gain == 2.706 and agreement.learning_rate == np.float32(2e-4)
 
 
 def test_format_5_of_the_saved_state_is_read(tmp_path):

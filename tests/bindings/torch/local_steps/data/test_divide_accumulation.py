@@ -75,8 +75,8 @@ def assert_one_epoch(loops):
 @pytest.mark.parametrize("noise", [0, 100])
 def test_the_accumulation_is_divided_whatever_the_machines_agreement(make_job, caplog, noise, rounds):
     loops = make_job(4, 1, timings=TIMINGS).parallel(lambda store: Loop(store, noise, rounds=rounds).train())
-    # Pure noise raises the gain to about 1.5 in rounds of 6 steps, and a steady gradient to its limit of 2.
-    factor = pytest.approx(4 ** (-1 / 3) * (1.5 if noise else 2), rel=0.15 if noise else 1e-6)
+    # Pure noise raises the gain to about 1.5 in rounds of 6 steps, and a steady gradient to its limit of 2.52.
+    factor = pytest.approx((1.5 if noise else 4 ** (2 / 3)) / 2, rel=0.15 if noise else 1e-6)
     assert loops[0].local.scaling.lr_factor == factor
     assert ("set sync_every=6, delay=2\n" in caplog.text) == (rounds is ADAPTIVE), "the settings that pin the choice"
     assert [loop.batches for loop in loops] == [[1]] * 4
