@@ -34,7 +34,7 @@ AUTO_BALANCED = {"settings": AUTOMATIC | {"balance": True}, "steps": 48}
 ADAPTING = {"settings": AUTOMATIC, "steps": 48, "adapts": True}
 STANDING_BY = {"settings": AUTOMATIC, "steps": 48, "standby": True, "adam": True}
 SLOW_FIRST = {"step": [50, 1], "exchange": 1.5}
-SCALING = {"settings": AUTOMATIC | {"balance": False}, "adam": True, "factors": [1, round(2**-0.5, 3)]}
+SCALING = {"settings": AUTOMATIC | {"balance": False}, "adam": True, "factors": [1, round(2 ** (-1 / 3), 3)]}
 """The learning rate falls to its limit, because each round reverses the last. The gain is in thousandths."""
 LATE = {"settings": {"round_deadline": 0.2}, "late": True}
 TOPK = {"type": "topk", "ratio": 0.1}
