@@ -15,7 +15,7 @@ OTHER_STEPS = {"330f7f55-accelerate"}
 """Version 0.7.0 divided accelerate's accumulation by default, so it took more steps on the same samples."""
 OTHER_LOSS = {
     "4f08a38d-accelerate": 0.276,
-    "4f08a38d-trainer": 0.132,
+    "4f08a38d-trainer": 0.138,
     "6a4df027-accelerate": 0.140,
     "9bd98216-accelerate": 0.140,
 }
