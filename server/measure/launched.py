@@ -179,6 +179,8 @@ def launch_verdict(job: PlannedJob, name: str, push: CodecCost, pull: CodecCost)
         f" sync_every='auto' chooses rounds of about {length} steps{divided}. Each joined machine then sends "
         f"{gigabytes_per_hour(4 * job.elements * push.share, way.period(job))}, and the first one {way.traffic(job)}."
     )
+    if _agreement(job, seconds).split_at:
+        text += " The model travels in fragments, so its exchange may fill a whole round."
 
     # Compare the steps with the shortest ones that any number of machines could have.
     shortest = job.part_seconds(whole.units)

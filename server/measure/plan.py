@@ -202,7 +202,7 @@ def verdict(found: Sequence[Method], job: PlannedJob) -> str:
     """Return the paragraph that recommends a method and says how to switch it on.
 
     For a method that exchanges in every step, it adds the utilization and the speed-up. For local steps, it says why
-    such a method would be worse.
+    such a method would be worse. It recommends one machine if that is estimated to be faster than local steps.
     """
     way = recommended(found, job)
     if isinstance(way, EveryStepMethod):
@@ -213,6 +213,9 @@ def verdict(found: Sequence[Method], job: PlannedJob) -> str:
         if way.speedup(job) < 1:
             text += " So one machine alone is faster."
         return f"{text} Use local steps, described below, only if machines may come and go."
+
+    if way.speedup(job) < 1:
+        return f"Recommended: one machine, which is estimated to be faster. If you need several, use {way.code}."
 
     text = f"Recommended: local steps: {way.code}."
     fastest = _best_for_every_step(found, job)

@@ -136,10 +136,12 @@ def _describe_division(own: StepSize, script: StepSize) -> str:
     if own.batch_units == script.batch_units:
         return (
             f"they divide the accumulation of {script.batches} batches, and each takes an optimizer step after "
-            f"{own.batches}. Keep the settings that suit one machine, or set {setting('divide_accumulation', False)}"
+            f"{own.batches} of them. The job adapts the learning rate, so keep the settings that suit one machine, or "
+            f"set {setting('divide_accumulation', False)}"
         )
     return (
         f"they divide the step of {script.batches} x {script.batch_units} samples (accumulation x batch size), and "
-        f"each takes an optimizer step after {own.batches} x {own.batch_units}. Keep the settings that suit one "
-        f"machine. If the samples of a batch must stay together, set {setting('divide_batch', False)}"
+        f"each takes an optimizer step after {own.batches} x {own.batch_units}. The job adapts the learning rate, so "
+        "keep the settings that suit one machine. If the samples of a batch must stay together, set "
+        f"{setting('divide_batch', False)}"
     )

@@ -92,7 +92,7 @@ class Advisor:
         if replace(given, sync_every=length).outer.params["momentum"] != given.outer.params["momentum"]:
             pins["outer_momentum"] = 0  # A long fixed round would turn it on.
 
-        return f"'auto' depends on timing, so runs can differ. To repeat a run bit for bit, set {settings(**pins)}"
+        return f"'auto' depends on timing. For later runs that equal each other bit for bit, set {settings(**pins)}"
 
     def scaling_message(self) -> str | None:
         """Return a description of the factors of `auto_scale` if they are new or have changed much.

@@ -110,6 +110,19 @@ def test_the_estimate_is_counted_against_the_whole_step(run_plan, options, highe
     assert f"would not shorten the steps, because {reason}" in output if reason else "would not shorten" not in output
 
 
+@pytest.mark.parametrize(("step", "recommended"), [("0.2s", "one machine"), ("2s", "local steps")])
+def test_one_machine_is_recommended_if_it_is_faster(run_plan, step, recommended):
+    output = run_plan(f"--workers 8 --batch-size 8 --step-time {step} --params 1M --latency 100ms")
+    assert f"Recommended: {recommended}" in output
+    assert (sum(estimate(output)) / 2 < 1) == (recommended == "one machine")
+
+
+@pytest.mark.parametrize(("parameters", "has_fragments"), [("1M", False), ("40M", True)])
+def test_it_says_if_the_model_travels_in_fragments(run_plan, parameters, has_fragments):
+    output = run_plan(f"--workers 8 --params {parameters} --step-time 12s --accumulation 8 {LINKS['`ocean`']}")
+    assert ("travels in fragments" in output) == has_fragments
+
+
 def test_the_gpus_of_a_machine_count_as_one(run_plan):
     assert "1.4 to 2.0 on 2 equally fast machines" in run_plan(f"{EMULATED_JOB} --workers 8 --gpus-per-machine 4")
 
