@@ -31,6 +31,9 @@ _MODEL_TABLES = (
 )
 """The tables in transformers of the models that have a loss for each token or sample."""
 
+_COLLATOR_LIBRARIES = ("torch", "transformers", "trl")
+"""The packages whose collators only pad, mask, stack or concatenate the samples."""
+
 _LOSS_TYPES = {
     *("nll", "dft", "chunked_nll"),
     *("sigmoid", "sigmoid_norm", "hinge", "ipo", "exo_pair", "nca_pair", "robust", "bco_pair", "sppo_hard"),
@@ -60,7 +63,17 @@ def may_split(trainer: Any, has_prompts: bool, asked: bool | None) -> bool | Non
         raise ConfigError(f"{obstacle}, so the job cannot split a batch: remove {setting('divide_batch', True)}")
     if asked is not None:
         return asked
-    return None if not obstacle and _has_known_step(trainer) and _has_known_loss(trainer.model) else False
+    is_sum = _has_known_step(trainer) and _has_known_loss(trainer.model) and _is_known_collator(trainer.data_collator)
+    return None if is_sum and not obstacle else False
+
+
+def _is_known_collator(collator: Any) -> bool:
+    """Return whether the collator, a function or an object, is defined in one of `_COLLATOR_LIBRARIES`.
+
+    A script's own collator may combine the samples of a batch, as for mixup or for negatives from the same batch.
+    """
+    module: str = getattr(collator, "__module__", None) or ""
+    return module.partition(".")[0] in _COLLATOR_LIBRARIES
 
 
 def _has_known_step(trainer: Any) -> bool:

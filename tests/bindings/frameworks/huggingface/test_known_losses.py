@@ -90,6 +90,23 @@ def test_a_loss_of_trl_that_compares_samples_keeps_whole_batches(tmp_path, loss_
     assert may_split(trainer, False, None) is splits
 
 
+class OwnPadding(transformers.DataCollatorWithPadding):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("collator", "splits"),
+    [
+        (torch.utils.data.default_collate, None),
+        (transformers.DataCollatorWithFlattening(), None),
+        (lambda samples: samples[1:] + samples[:1], False),
+        (OwnPadding(None), False),
+    ],
+)
+def test_a_collator_of_the_script_keeps_whole_batches(tmp_path, collator, splits):
+    assert may_split(trainer_of(tmp_path, llama(), data_collator=collator), False, None) is splits
+
+
 def test_the_setting_is_refused_where_it_cannot_apply(tmp_path):
     with pytest.raises(ConfigError, match=r"number of prompts.*remove divide_batch=True"):
         may_split(trainer_of(tmp_path, llama()), True, True)
