@@ -45,33 +45,21 @@ def shares_by_default(store: KVStore, checkpoint: Path | None = None) -> bool:
     if store in _DECIDED:
         return _DECIDED[store]
 
-    # Only a training with shared data has a ledger.
-    state = resumed_state(store, checkpoint)
-    _DECIDED[store] = first_workers_answer(store, state is None or bool(state.ledger), _TOPIC)
-    return _DECIDED[store]
-
-
-def resumed_state(store: KVStore, checkpoint: Path | None) -> LibraryState | None:
-    """Return the saved state of the training that this worker continues, or None if no such state has any progress.
-
-    The store's own checkpoint takes precedence over `checkpoint`, the directory of the framework's.
-    """
     saved = []
     if (store.replaces or store.checkpoints.resuming) and not has_trained(store):
         saved.append(store.checkpoints.library_state)
     if checkpoint is not None:
         for replica in replicas_in(checkpoint, position=0)[:1]:
             saved += [LibraryState(file.metadata.user_state) for file in saved_versions(checkpoint, replica, 0)[:1]]
-    return next((state for state in saved if state.last_round or state.ledger), None)
+    # The first of these states decides. Only a training with shared data has a ledger.
+    shares = next((bool(state.ledger) for state in saved if state.last_round or state.ledger), True)
 
-
-def first_workers_answer(store: KVStore, answer: bool, question: str) -> bool:
-    """Return the first worker's `answer` to the `question`, also in a worker that joins later. All workers call it."""
     # A worker that joins later has missed the first call. The scheduler repeats agreed settings to it.
-    for topic in (question, SETTINGS_TOPIC + question):
-        if answers := store.group.all_gather(answer, topic, bool):
-            answer = answers[answers.root]
-    return answer
+    for topic in (_TOPIC, SETTINGS_TOPIC + _TOPIC):
+        if answers := store.group.all_gather(shares, topic, bool):
+            shares = answers[answers.root]
+    _DECIDED[store] = shares
+    return shares
 
 
 @contextlib.contextmanager

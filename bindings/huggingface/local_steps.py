@@ -75,16 +75,17 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         sync_every: The number of optimizer steps between rounds, or "auto" for the shortest round whose communication
             can overlap with training. Default: None, which means 100.
         share_data: True divides the training data among the processes that are present, and ends the job and its
-            schedule when they have seen it `num_train_epochs` times, or the samples that the first machine alone would
-            read in `max_steps` steps. Give every Trainer the whole dataset. With False, the Trainer shards the data
-            over its own process group only. Default: None, which means True if the job has several workers with a
-            Trainer each, as under `gradkv launch`.
+            schedule when they have seen it `num_train_epochs` times, or at `max_steps`. Give every Trainer the whole
+            dataset. With False, the Trainer shards the data over its own process group only. Default: None, which
+            means True if the job has several workers with a Trainer each, as under `gradkv launch`.
         divide_accumulation: True lets the machines divide `gradient_accumulation_steps` among them. It needs
-            `share_data=True`. With False, every machine takes whole steps, and all `max_steps` of them. Default: None,
-            which means True with shared data and `sync_every="auto"`.
+            `share_data=True`. `max_steps` then stands for the samples that the first machine alone would read in that
+            many steps, so the job may take fewer. With False, every machine takes whole steps. Default: None, which
+            divides them if the job has shared data and `auto_scale`, but takes all `max_steps`.
         divide_batch: True states that the loss is a sum or a mean over a batch's samples, so that the machines may also
             take smaller batches. False keeps whole batches. Default: None, which splits batches for the language
-            modelling and classification losses of transformers and TRL, if the job divides the accumulation.
+            modelling and classification losses of transformers and TRL, with those libraries' collators, if the job
+            divides the accumulation.
         gather_within_replica: True limits all of the accelerator's collectives within a training step to the replica.
             That is wrong for code that needs the values of all ranks, for example to index them by its rank. Default:
             False, which limits only the methods of TRL's SFT, DPO, KTO and reward trainers.
@@ -317,7 +318,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         if self._data is None:
             cycle.register(filter(None, [scheduler]))
         else:
-            self._data.start(cycle, run.resumed_from)
+            self._data.start(cycle)
 
         # The state comes either from the Trainer's checkpoint or from the job's periodic checkpoint.
         checkpoint = None if run.resumed_from is None else str(run.resumed_from)

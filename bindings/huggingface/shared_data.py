@@ -9,21 +9,19 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sized
 from functools import lru_cache, partial
-from pathlib import Path
 from typing import Any
 
-from torch.optim.lr_scheduler import ReduceLROnPlateau
-from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
+from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler
 
 from kvstore.bindings.accelerate.internals import unprepared_loader
 from kvstore.bindings.accelerate.shared_data import check_shared_data
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.patches import Patches, require_version
+from kvstore.bindings.frameworks.step_limit import report_surplus_machines
 from kvstore.bindings.huggingface import internals
 from kvstore.bindings.huggingface.accumulation import JobAccumulation, may_divide
 from kvstore.bindings.huggingface.known_losses import may_split
 from kvstore.bindings.huggingface.prompts import prompt_loader
-from kvstore.bindings.huggingface.step_limit import interpret_max_steps
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps.data.batches import InOrder
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader, loader_like
@@ -113,11 +111,11 @@ class SharedData:
             state.num_train_epochs = math.ceil(self._epochs)
             state.compute_steps(args, state.max_steps)
 
-    def start(self, cycle: LocalTraining, checkpoint: Path | None) -> None:
+    def start(self, cycle: LocalTraining) -> None:
         """Create `loader`, which divides the Trainer's dataset among the job's workers.
 
-        Where the Trainer would shuffle with a seed, the job uses the same order. `checkpoint` is the directory that
-        the Trainer resumes from, if any. Raises the errors of `LocalSteps.share_data`.
+        Where the Trainer would shuffle with a seed, the job uses the same order. Raises the errors of
+        `LocalSteps.share_data`.
         """
         args = self._trainer.args
         seed = args.seed
@@ -125,7 +123,7 @@ class SharedData:
             seed = args.data_seed
 
         divides = self._divides if self._has_prompts else may_divide(self._trainer, self._original, self._divides)
-        interpret_max_steps(cycle, args.max_steps, self._original, checkpoint, _schedule_obstacle(self._trainer))
+        cycle.handle.divides_fixed_steps = not isinstance(getattr(self._original, "dataset", None), IterableDataset)
         self.loader = cycle.share_data(
             self._original,
             epochs=self._epochs,
@@ -136,6 +134,7 @@ class SharedData:
             divide_accumulation=divides,
         )
         self.dataset = self.loader.dataset
+        report_surplus_machines(cycle, self.loader, args.max_steps)
 
         # If the Trainer would use a plain seeded shuffle, give the job that order for each epoch.
         sampler = self._original.sampler
@@ -201,11 +200,12 @@ class SharedData:
             control.should_epoch_stop = True
 
     def correct_summary(self, logs: dict[str, Any]) -> None:
-        """Recompute `train_samples_per_second` in the final logs, if the run's length is given in epochs.
+        """Recompute `train_samples_per_second` in the final logs, if the job has changed the steps' number or size.
 
-        The Trainer derives its number of samples from the `max_steps` that it was given in place of epochs.
+        The Trainer derives its number of samples from whole steps, and from the `max_steps` that it was given in place
+        of epochs.
         """
-        if self.loader.ends_by_data and "train_steps_per_second" in logs:
+        if (self.loader.ends_by_data or self.loader.divides_accumulation) and "train_steps_per_second" in logs:
             args = self._trainer.args
             script_samples = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
             samples_per_step = script_samples * self.loader.mean_share_of_step
@@ -285,16 +285,6 @@ def _is_layer_wise(trainer: Any) -> bool:
     That is so if `args.optim` ends in "layerwise", or if the Trainer's optimizer wraps other ones.
     """
     return bool(internals.optimizers_of(trainer) != [trainer.optimizer] or trainer.args.optim.endswith("layerwise"))
-
-
-def _schedule_obstacle(trainer: Any) -> str | None:
-    """Return the reason why the Trainer's learning rate cannot follow the job's progress in the data, or None."""
-    scheduler = trainer.lr_scheduler
-    if _is_layer_wise(trainer):
-        return "a layer-wise optimizer counts its own steps"
-    if not (is_schedule(scheduler) or isinstance(scheduler, ReduceLROnPlateau)):
-        return f"the job cannot set a {type(scheduler).__name__} to its progress"
-    return None
 
 
 def _check_single_scheduler(trainer: Any) -> None:

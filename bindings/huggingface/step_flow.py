@@ -17,8 +17,8 @@ class StepFlow:
     """Makes the Trainer log, evaluate, save and stop by the job's step and progress instead of its own.
 
     The Trainer's `DefaultFlowCallback` still decides. In a job whose length is given in epochs, an interval that is a
-    fraction of the run is not a fixed number of steps. Nor is any interval in a job that divides its accumulation,
-    where the interval counts the steps of one machine.
+    fraction of the run is not a fixed number of steps. Nor is any interval in a job that divides its steps and ends
+    after an amount of data, where the interval counts the steps of one machine.
     """
 
     def __init__(self, run: TrainerRun, cycle: LocalTraining, data: SharedData | None, callback: Any) -> None:
@@ -55,7 +55,7 @@ class StepFlow:
             is_common = kind != "logging"  # A log is not worth making the job wait for a straggler's step.
             if data is not None and data.loader.ends_by_data and 0 < getattr(args, name) < 1:
                 self._counters[name] = data.loader.count_intervals(getattr(args, name), is_common)
-            elif data is not None and data.loader.divides_accumulation:
+            elif data is not None and data.loader.ends_by_data and data.loader.divides_accumulation:
                 share = data.loader.share_of(int(getattr(state, name)))
                 self._counters[name] = data.loader.count_intervals(share, is_common)
             elif is_common:

@@ -16,6 +16,7 @@ from kvstore.bindings.frameworks.data_default import shares_by_default
 from kvstore.bindings.frameworks.intervals import counted_from
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.patches import Patches
+from kvstore.bindings.frameworks.step_limit import report_surplus_machines
 from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
@@ -24,8 +25,6 @@ from kvstore.bindings.torch.communication.store import open_store
 from kvstore.bindings.torch.local_steps.checkpoint.file_names import file_of
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.errors import ConfigError
-from kvstore.terminal import inform
-from kvstore.wording import setting
 
 
 class Fetcher:
@@ -161,8 +160,6 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
             remedy = "use a scheduler of torch.optim.lr_scheduler, which the job can set to its progress"
             raise _refused(type(config.scheduler).__name__, remedy)
 
-    # A module may compare `global_step` with any number of its own. So the job takes all of `max_steps`, unless the
-    # script has asked for a division.
     cycle.handle.divides_fixed_steps = not isinstance(loader.dataset, IterableDataset)
     run_length: dict[str, int] = {"epochs": trainer.max_epochs}
     if trainer.max_steps >= 0:
@@ -175,8 +172,7 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
         divide_accumulation=cycle.settings.divide_accumulation,
         **run_length,
     )
-    if not shared.ends_by_data:
-        _report_fixed_steps(cycle, trainer, accumulation if shared.divides_accumulation else 1)
+    report_surplus_machines(cycle, shared, trainer.max_steps)
 
     patches.callback(internals.set_accumulation, trainer, accumulation)  # The fetcher may change it.
     internals.replace_fetcher(patches, trainer, Fetcher(shared, trainer))
@@ -184,20 +180,6 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
     # A float interval can only be 1.0 here, which means after each epoch's last batch.
     if isinstance(trainer.val_check_interval, float):
         internals.validate_every(trainer, math.inf)
-
-
-def _report_fixed_steps(cycle: LocalTraining, trainer: Any, batches: int) -> None:
-    """Say once per job that it saves no time with more machines than the `batches` that they can divide in a step."""
-    local = cycle.local
-    may_end_sooner = cycle.handle.divides_fixed_steps and cycle.settings.divide_accumulation is None
-    if may_end_sooner and local.num_slots > batches and cycle.speaks_for_job:
-        inform(
-            "the job takes all of max_steps=%d, so each machine beyond %d adds data and saves no time. If your "
-            "module compares global_step with no fixed number, set %s to end after one machine's samples",
-            trainer.max_steps,
-            batches,
-            setting("divide_accumulation", True),
-        )
 
 
 def _refused(what: str, remedy: str) -> ConfigError:

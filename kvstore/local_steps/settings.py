@@ -202,7 +202,7 @@ class Settings:
     divide_accumulation: bool | None = _setting(
         None,
         "[divides the gradient accumulation](scaling.md#dividing-the-accumulation). `None` means on with "
-        "`share_data` and `auto_scale`. `False` gives each machine all `max_steps`",
+        "`share_data` and `auto_scale`. With `True`, `max_steps` stands for samples",
         Interface.CALLBACKS | Interface.LAUNCH,
     )
     divide_batch: bool | None = _setting(

@@ -42,7 +42,7 @@ def main(sync_every: str, samples: int, steps: int) -> None:
     model = torch.nn.Linear(WIDTH, WIDTH)
     data = [{"input": torch.arange(1.0, WIDTH + 1).mul(number).sin()} for number in range(samples)]
     length = int(sync_every) if sync_every.isdecimal() else sync_every
-    # A recorded job counts steps, as every job up to 0.10.0 did by default. A resumed one has to find that out.
+    # A recorded job takes whole steps, as every job up to 0.10.0 did by default. A resumed one has the defaults.
     divides = None if steps else False
     callback = LocalStepsCallback(
         length, share_data=True, divide_accumulation=divides, balance=False, compression_params=None

@@ -24,11 +24,8 @@ COMMAND = msgspec.convert(GATE.settings, Command)
 END = {"epochs": COMMAND.epochs} if COMMAND.epochs else {"steps": COMMAND.steps_alone}
 ROUNDS = PINNED if COMMAND.is_pinned else {"sync_every": "auto"}
 DIVISION = {"divide_accumulation": True} if COMMAND.divides else {}
-if COMMAND.loop in ("trainer", "lightning") and not (COMMAND.epochs or COMMAND.is_pinned):
-    if not COMMAND.divides:
-        DIVISION = {"divide_accumulation": False}
-    elif COMMAND.loop == "trainer":
-        DIVISION = {}  # by default, its `max_steps` stands for data
+if COMMAND.loop in ("trainer", "lightning") and not (COMMAND.epochs or COMMAND.is_pinned or COMMAND.divides):
+    DIVISION = {"divide_accumulation": False}
 LOAD = COMMAND.load if COMMAND.load and Path(COMMAND.load).exists() else None
 ROWS = [{"index": index} for index in range(COMMAND.size)]
 

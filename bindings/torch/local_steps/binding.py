@@ -651,11 +651,7 @@ class LocalSteps(FixedSettings):
         """
         # Validate the arguments, and compare them within the replica.
         settings = DataSettings.checked(epochs, steps, accumulation_steps, seed, divide_accumulation, divide_batch)
-        settings = replace(
-            settings,
-            steps_measure_data=self._handle.steps_measure_data,
-            divides_fixed_steps=self._handle.divides_fixed_steps,
-        )
+        settings = replace(settings, divides_fixed_steps=self._handle.divides_fixed_steps)
         if self._layout.job_per_shard:
             if settings.divides:
                 raise refused("divide_accumulation", True, f"False {SHARDS_REASON}")

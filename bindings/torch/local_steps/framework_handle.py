@@ -35,9 +35,8 @@ class FrameworkHandle:
         schedules: Keeps the learning-rate schedulers at the job's step.
         final_model: Uploads the model to the first machine in `finish`.
         closing: Closes the `LocalSteps` later, without keeping its model alive until then.
-        steps_measure_data: Whether the `steps` of `LocalSteps.share_data` stand for the data that the first machine
-            alone would read in them, even without `divide_accumulation=True`. A binding sets it before that call.
-        divides_fixed_steps: Whether the machines may divide each of those `steps` although their number stays fixed.
+        divides_fixed_steps: Whether the machines may divide each of the `steps` of `LocalSteps.share_data`, although
+            their number stays fixed. A binding sets it before that call.
     """
 
     def __init__(
@@ -56,7 +55,6 @@ class FrameworkHandle:
         self.schedules = steps.schedules
         self.final_model = final_model
         self.closing = closing
-        self.steps_measure_data = False
         self.divides_fixed_steps = False
 
         self._link = link

@@ -71,9 +71,3 @@ def decode_position(text: str) -> SavedPosition | None:
         return msgspec.json.decode(text, type=_SavedStream if is_stream else SavedPosition)
     except msgspec.DecodeError as error:
         raise CheckpointError(f"the checkpoint's position in the data cannot be read: {error}") from error
-
-
-def ends_by_data(text: str) -> bool:
-    """Return whether a checkpoint's ledger, given as its text, is that of a job that ends after an amount of data."""
-    saved = decode_position(text)
-    return saved is not None and saved.ledger.goal is not None

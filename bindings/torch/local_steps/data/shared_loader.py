@@ -77,8 +77,6 @@ class DataSettings:
     divides: bool | None = False
     splits: bool | None = False
     batch_units: int = 1
-    steps_measure_data: bool = False
-    """Whether a framework has asked that `steps` stand for an amount of data, as they do if `divides` is True."""
     divides_fixed_steps: bool = False
     """Whether a framework has asked that the machines divide each step, although they take all `steps`."""
 
@@ -131,7 +129,7 @@ class DataSettings:
     @property
     def ends_by_data(self) -> bool:
         """Whether the job ends after a fixed amount of data: `epochs` is set, or `steps` stand for data."""
-        return self.epochs is not None or self.divides is True or self.steps_measure_data
+        return self.epochs is not None or self.divides is True
 
     @property
     def may_divide(self) -> bool:
@@ -254,6 +252,16 @@ class SharedLoader:
     def divides_accumulation(self) -> bool:
         """Whether `accumulation_steps` and `batch_size` follow the job."""
         return self._samples.divides
+
+    @property
+    def may_divide(self) -> bool:
+        """Whether the settings and the data allow the job to divide a step, for the framework bindings."""
+        return self._settings.may_divide
+
+    @property
+    def max_parts(self) -> int:
+        """The most parts into which the job can divide a step of the script, for the framework bindings."""
+        return self._settings.script_step.units if self.divides_accumulation else 1
 
     @property
     def steps_taken(self) -> int:

@@ -126,7 +126,7 @@ def check_a_worker_leaves_an_output_directory_to_the_one_that_has_it():
 
 
 def check_max_steps_ends_the_trainer_within_an_epoch():
-    trainer, events = shared(max_steps=30)  # two replicas read these samples in half of the steps
+    trainer, events = shared(max_steps=15)
     assert events.epoch_ends == [(12, 1), (15, 1.25)]
     assert list(events.rates.values()) == pytest.approx([0.01 * (1 - step / 15) for step in range(15)])
     assert counts(trainer.model.seen).total() == 60 and len(counts(trainer.model.seen)) == SIZE

@@ -72,7 +72,7 @@ def train(job, trainers):
         {"kind": "RLOO"},
         {"shuffle_dataset": False},
         {"max_steps": 6, "divides": False},
-        {"max_steps": 12},
+        {"max_steps": 6},
         {"max_steps": 12, "divides": True},
     ],
     ids=str,

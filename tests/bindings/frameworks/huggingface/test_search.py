@@ -318,7 +318,7 @@ def space(trial):
 
 def make_trainer(name):
     folder = os.path.join(sys.argv[1], name + os.environ["DMLC_WORKER_ID"])
-    args = transformers.TrainingArguments(folder, max_steps=8, use_cpu=True, disable_tqdm=True)  # half on each machine
+    args = transformers.TrainingArguments(folder, max_steps=4, use_cpu=True, disable_tqdm=True)
     data = [{"x": torch.tensor([number / 64])} for number in range(64)]
     return transformers.Trainer(None, args, None, data, data, model_init=lambda: Model(1, 1))
 

@@ -1,4 +1,4 @@
-"""With shared data, `max_steps` stands for the samples that one machine reads in that many steps."""
+"""With shared data, a job takes all of `max_steps`. With `divide_accumulation=True`, they stand for samples."""
 
 import pytest
 
@@ -15,8 +15,7 @@ from tests.bindings.frameworks.huggingface.test_accumulation import (  # noqa: E
 
 pytestmark = [pytest.mark.slow, pytest.mark.costly]
 
-SHARED = "max_steps=12 stands for the samples that one machine reads in that many steps"
-NO_SOONER = "with max_steps=12, more machines train on more data and end no sooner, because "
+NO_SOONER = "the job takes all of max_steps=12, so each machine beyond %d adds data and saves no time"
 LIMITED = {"max_steps": 12, "gradient_accumulation_steps": 3, "warmup_steps": 0, "learning_rate": 1.0, "save_steps": 2}
 RATES = [1 - step / 12 for step in range(12)]
 
@@ -89,13 +88,18 @@ def train(make_job, tmp_path):
 
 def test_machines_that_divide_the_step_take_the_scripts_steps_on_its_schedule(train, told):
     watch = train()
+    assert (watch.batches, watch.rates, watch.last_steps, told()) == ([1] * 12, pytest.approx(RATES), [12], [])
+
+
+def test_machines_beyond_the_parts_of_a_step_take_all_steps_too(train, told):
+    watch = train(arguments={"gradient_accumulation_steps": 2})
     assert (watch.batches, watch.rates, watch.last_steps) == ([1] * 12, pytest.approx(RATES), [12])
-    assert [text.partition(".")[0] for text in told()] == [SHARED]
+    assert told() == [NO_SOONER % 2]
 
 
 @pytest.mark.parametrize("machines", [1, 3])
 def test_epochs_that_end_with_a_short_step_do_not_shorten_the_run(train, machines):
-    watch = train(machines, arguments={"per_device_train_batch_size": 100})  # an epoch has 3.2 steps
+    watch = train(machines, arguments={"per_device_train_batch_size": 100}, divide_accumulation=True)  # 3.2 steps
     assert (watch.rates, watch.last_steps) == (pytest.approx(RATES), [12])
 
 
@@ -104,14 +108,20 @@ def test_epochs_that_end_with_a_short_step_do_not_shorten_the_run(train, machine
     [{"arguments": {"optim": "sgd"}}, {"auto_scale": False, "kind": OwnSchedule}, {"outer_lr": 0.5}],
     ids=["sgd", "own schedule", "outer_lr"],
 )
-def test_machines_that_keep_whole_steps_train_on_the_scripts_samples_in_fewer_steps(train, told, settings):
+def test_machines_that_keep_whole_steps_take_all_of_them(train, told, settings):
     watch = train(**settings)
-    assert (watch.batches, watch.rates, watch.last_steps) == ([3] * 4, pytest.approx(RATES[::3]), [4])
-    assert [text.partition(".")[0] for text in told()] == [SHARED]
+    assert (watch.batches, watch.rates, watch.last_steps) == ([3] * 12, pytest.approx(RATES), [12])
+    assert told() == [NO_SOONER % 1]
 
 
-def test_so_does_a_trainer_that_cuts_up_its_own_batches(train):
-    assert train(kind=Generating).batches == [3] * 4
+@pytest.mark.parametrize("kind", [transformers.Trainer, OwnSchedule])
+def test_on_request_they_train_on_the_scripts_samples_in_fewer_steps(train, told, kind):
+    watch = train(divide_accumulation=True, kind=kind, arguments={"optim": "sgd"})
+    assert (watch.batches, watch.rates, watch.last_steps, told()) == ([3] * 4, pytest.approx(RATES[::3]), [4], [])
+
+
+def test_a_trainer_that_cuts_up_its_own_batches_takes_all_steps(train):
+    assert train(kind=Generating).batches == [3] * 12
 
 
 def test_without_the_division_every_machine_takes_all_steps(train, told):
@@ -119,9 +129,8 @@ def test_without_the_division_every_machine_takes_all_steps(train, told):
     assert (watch.batches, watch.rates, told()) == ([3] * 12, pytest.approx(RATES), [])
 
 
-def test_a_scheduler_that_the_job_cannot_set_gets_all_steps(train, told):
-    assert train(kind=HandWrittenSchedule).batches == [3] * 12
-    assert told() == [NO_SOONER + "the job cannot set a Scheduler to its progress"]
+def test_a_scheduler_that_the_job_cannot_set_gets_all_steps(train):
+    assert train(kind=HandWrittenSchedule).batches == [1] * 12
 
 
 def test_epochs_and_a_single_machine_get_no_line(train, told):
@@ -130,18 +139,17 @@ def test_epochs_and_a_single_machine_get_no_line(train, told):
     assert told() == []
 
 
-def test_a_job_that_has_counted_steps_resumes_in_that_way(train, told):
+def test_a_job_that_began_with_whole_steps_divides_the_remaining_ones(train):
     """Its checkpoint has trained on twice the samples of one machine's 12 steps."""
     train(divide_accumulation=False)
     watch = train(resume_at=8)
-    assert (watch.batches, watch.rates) == ([3] * 4, pytest.approx(RATES[8:]))
-    assert told() == [NO_SOONER + "the job's checkpoint was trained in that way"]
+    assert (watch.batches, watch.rates) == ([1] * 4, pytest.approx(RATES[8:]))
 
 
 @pytest.mark.parametrize("machines", [0, 3], ids=["without gradkv", "in a job"])
 def test_the_samples_stay_those_of_the_checkpoint_if_the_first_machine_has_a_smaller_batch(train, machines):
-    train(machines)
-    watch = train(resume_at=8, arguments={"per_device_train_batch_size": 1})
+    train(machines, divide_accumulation=True)
+    watch = train(resume_at=8, arguments={"per_device_train_batch_size": 1}, divide_accumulation=True)
     assert watch.batches == [1] * 8
     assert watch.rates == pytest.approx([1 - (8 + step / 2) / 12 for step in range(8)], abs=0.51 / 12)
 
