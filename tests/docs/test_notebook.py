@@ -36,7 +36,8 @@ def test_two_machines_share_the_work_of_a_notebook_with_magics(tmp_path):
         folder.mkdir()
         (folder / "train.ipynb").write_text(v4.writes(notebook))
     outputs = run_printed_job("tools.md", "Run a notebook", folders, IPYTHONDIR=str(tmp_path), **TIMINGS)
-    assert "192 samples trained, 192 asked for" in outputs[0] and "worker 1 on 50 %" in outputs[0], outputs[0]
+    assert "24 steps trained, 24 asked for" in outputs[0] and "worker 1 on 50 %" in outputs[0], outputs[0]
+    assert f"'epoch': '{192 / 249:.4f}'" in outputs[0], "one machine's 192 samples"
     assert all("attached LocalStepsCallback" in output for output in outputs)
     assert all((folder / "pip.txt").read_text().startswith("pip ") for folder in folders)
     assert (first / "out/model.safetensors").read_bytes() == (other / "out/model.safetensors").read_bytes()
