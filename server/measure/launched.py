@@ -180,7 +180,7 @@ def launch_verdict(job: PlannedJob, name: str, push: CodecCost, pull: CodecCost)
         f"{gigabytes_per_hour(4 * job.elements * push.share, way.period(job))}, and the first one {way.traffic(job)}."
     )
     if _agreement(job, seconds).split_at:
-        text += " The model travels in fragments, so its exchange may fill a whole round."
+        text += " The model is sent in fragments, so its exchange may fill a whole round."
 
     # Compare the steps with the shortest ones that any number of machines could have.
     shortest = job.part_seconds(whole.units)

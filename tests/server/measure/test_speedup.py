@@ -118,9 +118,9 @@ def test_one_machine_is_recommended_if_it_is_faster(run_plan, step, recommended)
 
 
 @pytest.mark.parametrize(("parameters", "has_fragments"), [("1M", False), ("40M", True)])
-def test_it_says_if_the_model_travels_in_fragments(run_plan, parameters, has_fragments):
+def test_it_says_if_the_model_is_sent_in_fragments(run_plan, parameters, has_fragments):
     output = run_plan(f"--workers 8 --params {parameters} --step-time 12s --accumulation 8 {LINKS['`ocean`']}")
-    assert ("travels in fragments" in output) == has_fragments
+    assert ("is sent in fragments" in output) == has_fragments
 
 
 def test_the_gpus_of_a_machine_count_as_one(run_plan):
