@@ -12,7 +12,7 @@ import math
 from kvstore.local_steps.timing.auto_length_rule import LengthRule
 from kvstore.local_steps.timing.speeds import worth_of
 
-GAIN = 0.8
+GAIN = 0.75
 """The fraction of a machine that each added one contributes in the shortest rounds, if each has a part of the
 script's step.
 """

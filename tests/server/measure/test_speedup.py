@@ -27,7 +27,8 @@ def rows(header):
     return [[cell.strip(" *") for cell in line.split("|")[1:-1]] for line in lines]
 
 
-FITTED = [  # link, machines, predicted steps per round, and the speed-ups of 0.7.0 and 0.8.0 that set the constants
+TIMED = [  # link, machines, predicted steps per round, and speed-ups: of 0.11.0 on a fast CPU, then of 0.7.0 and 0.8.0
+    ("`ocean`", 8, 6, [5.81, 5.53, 5.15]),
     ("`ocean`", 2, 3, [1.70]),
     ("`ocean`", 4, 3, [2.75]),
     ("`ocean`", 8, 6, [4.67, 5.06, 5.87, 6.25]),
@@ -49,8 +50,8 @@ def run_plan(monkeypatch):
     return lambda options: " ".join(CliRunner().invoke(cli, f"plan {options}", catch_exceptions=False).output.split())
 
 
-@pytest.mark.parametrize(("link", "machines", "length", "measured"), FITTED)
-def test_each_fitted_run_is_in_a_narrow_range(run_plan, link, machines, length, measured):
+@pytest.mark.parametrize(("link", "machines", "length", "measured"), TIMED)
+def test_each_timed_run_is_in_a_narrow_range(run_plan, link, machines, length, measured):
     output = run_plan(f"{EMULATED_JOB} --workers {machines} {LINKS[link]}")
     low, high = estimate(output)
     assert low <= min(measured) and max(measured) <= high <= min(1.7 * low, machines)
@@ -58,9 +59,9 @@ def test_each_fitted_run_is_in_a_narrow_range(run_plan, link, machines, length, 
     assert f"rounds of about {length} steps" in output
 
 
-@pytest.mark.parametrize(("task", "accumulation"), [("`answers`", 1), ("`lora_2048`", 8)])
-def test_each_published_run_is_in_the_published_range(run_plan, task, accumulation):
-    output = run_plan(f"{EMULATED_JOB} --accumulation {accumulation} --workers 8 {LINKS['`ocean`']}")
+@pytest.mark.parametrize(("task", "step"), [("`answers`", "--accumulation 1 --batch-size 16"), ("`lora_2048`", "")])
+def test_each_published_run_is_in_the_published_range(run_plan, task, step):
+    output = run_plan(f"{EMULATED_JOB} {step} --workers 8 {LINKS['`ocean`']}")
     low, high = estimate(output)
     (measured,) = (row[-1] for row in rows("| task | method |") if row[:2] == [task, "gradkv"])
     assert all(low <= float(speedup) <= high for speedup in measured.split(","))
@@ -124,7 +125,7 @@ def test_it_says_if_the_model_is_sent_in_fragments(run_plan, parameters, has_fra
 
 
 def test_the_gpus_of_a_machine_count_as_one(run_plan):
-    assert "1.4 to 2.0 on 2 equally fast machines" in run_plan(f"{EMULATED_JOB} --workers 8 --gpus-per-machine 4")
+    assert "1.3 to 2.0 on 2 equally fast machines" in run_plan(f"{EMULATED_JOB} --workers 8 --gpus-per-machine 4")
 
 
 def test_another_codec_gets_its_option_and_no_estimate(run_plan):
@@ -140,15 +141,15 @@ def test_the_table_and_the_text_describe_one_job(run_plan, options):
     assert mark == ">" and f"workers compute {use} of the time" in output and f"the first one {traffic}" in output
 
 
-@pytest.mark.parametrize(("machines", "worst"), [(4, 1.1), (8, 1.4)])
-def test_without_accumulation_the_range_includes_the_worst_job_and_the_best(machines, worst):
+@pytest.mark.parametrize(("machines", "worst", "best"), [(4, 1.1, 4), (8, 1.4, 7.8125)])
+def test_without_accumulation_the_range_includes_the_worst_job_and_the_best(machines, worst, best):
     low, high = speedup_range(machines, 3, parts=1)
-    assert 0.8 * worst < low < worst and high == machines
+    assert 0.8 * worst < low < worst and high == best
 
 
-@pytest.mark.parametrize(("parts", "low"), [(1, 1.16), (2, 1.85), (4, 3.0), (6, 4.02), (8, 4.95)])
+@pytest.mark.parametrize(("parts", "low"), [(1, 1.13), (2, 1.78), (4, 2.86), (6, 3.81), (8, 4.69)])
 def test_accumulation_narrows_the_range(parts, low):
-    assert speedup_range(8, 3, parts) == pytest.approx((low, 8), abs=0.005)
+    assert speedup_range(8, 3, parts) == pytest.approx((low, 7.81), abs=0.005)
     text = describe_speedup(8, 3, parts)
     assert ("best learning rate" in text) == ("narrows the range" in text) == (parts < 8)
 
