@@ -57,24 +57,6 @@ def test_the_servers_success_does_not_hide_a_workers_failure():
     assert failures.worst() == (2, "full")
 
 
-OVERSHOOTS = """
-import numpy as np, kvstore
-local = kvstore.LocalSteps(kvstore.create("dist_sync"), {"w": np.zeros(64, np.float32)}, 3, auto_scale="diversity")
-weights = local.start
-for step in range(18):
-    weights = local.step({"w": weights["w"] + (-1) ** (step // 3)})
-local.finish(weights)
-"""
-
-
-@pytest.mark.slow
-def test_a_job_that_could_not_make_up_for_its_steps_says_so():
-    with Commands() as commands:
-        command = [sys.executable, "-c", OVERSHOOTS]
-        output = commands.start_launcher(["-n", 3], command, KVSTORE_TIMINGS='{"step": 12}').finish()
-    assert re.search(r"has succeeded.*But the model may be worse .* let them divide a step", output), output
-
-
 SPLITS_BATCHES = """
 import torch
 from kvstore.bindings.torch import LocalSteps
@@ -88,6 +70,17 @@ for batch in local.share_data(torch.utils.data.DataLoader(torch.ones(160, 1), 4)
     local.step()
 local.finish()
 """
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("run", "warns"), [("epochs=1", True), ("steps=12", False)])
+def test_a_job_that_takes_far_fewer_steps_says_so(run, warns):
+    pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
+    with Commands() as commands:
+        command = [sys.executable, "-c", SPLITS_BATCHES.replace("epochs=1, divide_batch=True", run)]
+        output = commands.start_launcher(["-n", 3], command, KVSTORE_TIMINGS='{"step": 12}').finish()
+    closing = r"has succeeded.*But the model may be worse .* 33 % as many .* let them divide a step"
+    assert bool(re.search(closing, output)) == ("may be worse" in output) == warns, output
 
 
 @pytest.mark.slow

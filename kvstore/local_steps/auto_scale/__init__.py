@@ -8,6 +8,6 @@ without them.
 | `rule` | the factors for the learning rate, Adam's beta1 and the outer momentum, and the gain that adapts the first |
 | `machine_count` | the piggyback that counts the machines by speed |
 | `direction`, `coordinates` | measures on a sample of the weights whether the updates keep their direction |
-| `shortfall` | the warning for a job that cannot compensate for taking fewer steps than one machine |
+| `shortfall` | the warning for a job that takes far fewer steps than one machine |
 | `division` | the rule that divides the script's step, for `divide_accumulation` and `divide_batch` |
 """

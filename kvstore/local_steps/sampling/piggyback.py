@@ -221,11 +221,12 @@ class LedgerPiggyback(Piggyback):
     def offer_step(self, script_step: StepSize) -> None:
         """Allow the job to divide this worker's step into the units of `script_step`.
 
-        The value is stored here and in `schedule.auto`, without communication. That also gets `keeps_steps`, which is
-        True if the planner ends the job by steps, and those are not divided.
+        The value is stored here and in `schedule.auto`, without communication. That also learns how the job ends: its
+        `ends_by_data` and `keeps_steps`.
         """
         self.script_step = self.schedule.auto.script_step = script_step
         ends_by_steps = self._planner is not None and self._planner.epochs is None
+        self.schedule.auto.ends_by_data = self._planner is not None and not ends_by_steps
         self.schedule.auto.keeps_steps = ends_by_steps and not self.divides
 
     @property

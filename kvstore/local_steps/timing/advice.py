@@ -9,7 +9,7 @@ from collections import deque
 from dataclasses import replace
 
 from kvstore.errors import listed_ranks
-from kvstore.local_steps.auto_scale.shortfall import Shortfall, reach
+from kvstore.local_steps.auto_scale.shortfall import Shortfall, share_of_steps
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.local_steps.timing.slow_links import harmful_links
@@ -57,7 +57,7 @@ class Advisor:
 
         It is about too few rounds, or about steps that fall short. `workers` is the current number of workers.
         """
-        self._note_reach()
+        self._count_steps()
         few_rounds = None if self.last_step is None else self.too_few_rounds(self.last_step, workers)
         return few_rounds or self._early_shortfall()
 
@@ -180,16 +180,18 @@ class Advisor:
             f"synchronize only every {length}. {remedy}"
         )
 
-    def _note_reach(self) -> None:
-        """Record how far this round moves the weights compared with one machine, for the warning of `shortfall`."""
+    def _count_steps(self) -> None:
+        """Compare this round's steps with one machine's, for the warning of `shortfall`.
+
+        Only a job that ends after an amount of shared data is known to take fewer.
+        """
         schedule = self._schedule
-        if schedule.auto_scale is not None:
-            machines = schedule.auto_scale.machines
-            parts = schedule.parts_at(schedule.steps)
-            self._shortfall.note_round(schedule.length, reach(schedule.scaling, machines, parts))
+        if schedule.auto_scale is not None and schedule.auto.ends_by_data:
+            share = share_of_steps(schedule.auto_scale.machines, schedule.parts_at(schedule.steps))
+            self._shortfall.note_round(schedule.length, share)
 
     def shortfall(self, remaining_steps: int = 0) -> str | None:
-        """Return a warning if the job cannot compensate for taking fewer steps than one machine would, or else None.
+        """Return a warning if the job takes far fewer steps than one machine would, or else None.
 
         This warning is returned on every call, not just once. It needs `auto_scale`, and `WARN_AFTER_SECONDS` of
         training.

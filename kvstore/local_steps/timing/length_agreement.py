@@ -65,6 +65,7 @@ class AgreementPiggyback(Piggyback):
         costs: The costs behind the last decision, for each rank that trains. Empty before the first decision.
         balancer, auto_scale, direction: The piggybacks that have to be updated before this one, if the job has them.
         script_step: The script's step on this worker, as far as the job may divide it.
+        ends_by_data: Whether the job ends after an amount of shared data, so that more machines may take fewer steps.
         keeps_steps: Whether each machine takes all of the script's steps, undivided. The job then has no missing steps
             to compensate for.
         split: How this worker would split its arrays into fragments.
@@ -88,6 +89,7 @@ class AgreementPiggyback(Piggyback):
         self.auto_scale: MachineCounter | None = None
         self.direction: Direction | None = None
         self.script_step = INDIVISIBLE
+        self.ends_by_data = False
         self.keeps_steps = False
         self.split = Split()
 

@@ -132,10 +132,11 @@ def test_joiners_get_the_gain_and_the_direction():
     assert factors(job, [1e-4]) == [4]
 
 
-def warnings(job, rounds, agree=True, turns=False):
+def warnings(job, rounds, agree=True, turns=False, ends_by_data=True):
     """Return the rounds after which the job warns, and its warning at the end."""
     advisor, found = Advisor(job.schedules[0], AUTO), []
     advisor.last_step = 3 * rounds
+    job.schedules[0].auto.ends_by_data = ends_by_data
     for number in range(rounds):
         job.round(agree, sign=(-1) ** (number * turns), rate=1e-4)
         if "may be worse" in (advisor.after_round(8) or ""):
@@ -143,14 +144,15 @@ def warnings(job, rounds, agree=True, turns=False):
     return found, advisor.shortfall()
 
 
-def test_a_job_that_overshoots_warns_once_it_cannot_catch_up():
-    rounds, closing = warnings(Job(8, 1), 30, turns=True)
-    assert rounds == [9]
-    assert "only 19 % of the size that would compensate" in closing and "divide_batch=True" in closing
+@pytest.mark.parametrize(("agree", "turns"), [(True, True), (True, False), (False, False)])
+def test_a_job_with_whole_steps_warns_once_it_cannot_catch_up_whatever_its_gain(agree, turns):
+    rounds, closing = warnings(Job(8, 1), 30, agree, turns)
+    assert rounds == [8]
+    assert "only about 12 % as many optimizer steps" in closing and "divide_batch=True" in closing
 
 
 def test_a_short_run_warns():
-    assert "may be worse" in warnings(Job(8, 1), 2, turns=True)[1]
+    assert "may be worse" in warnings(Job(8, 1), 2)[1]
 
 
 def test_another_optimizer_warns_in_the_first_round():
@@ -161,6 +163,6 @@ def test_another_optimizer_warns_in_the_first_round():
     assert rounds == [0] and closing.endswith("let auto_scale apply: the inner optimizer is SGD")
 
 
-@pytest.mark.parametrize(("accumulation", "agree", "turns"), [(1, True, False), (1, False, False), (8, True, True)])
-def test_a_job_that_makes_up_for_its_steps_is_silent(accumulation, agree, turns):
-    assert warnings(Job(8, accumulation), 30, agree, turns) == ([], None)
+@pytest.mark.parametrize(("machines", "accumulation", "ends_by_data"), [(8, 8, True), (2, 1, True), (8, 1, False)])
+def test_a_job_that_lacks_few_steps_or_none_is_silent(machines, accumulation, ends_by_data):
+    assert warnings(Job(machines, accumulation), 30, turns=True, ends_by_data=ends_by_data) == ([], None)
