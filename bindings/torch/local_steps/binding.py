@@ -309,7 +309,7 @@ class LocalSteps(FixedSettings):
         )
         of_export = self._final_model.weights, self._final_model
         self._adoption = OptimizerAdoption(self._parameters, self._optimizers, self._adopt)
-        of_optimizers = self._adoption, self._optimizers, self._steps.inner_scaling, self._steps.schedules
+        of_optimizers = self._adoption, self._optimizers, self._steps.inner_scaling
         closing = LocalStepsCloser(
             layout, self._link.worker, [*of_export, self._link, *of_optimizers, self._wrapper_check]
         )

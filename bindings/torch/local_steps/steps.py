@@ -12,7 +12,7 @@ from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpo
 from kvstore.bindings.torch.local_steps.collectives import CollectiveWatch
 from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.optim.inner_scaling import InnerScaling
+from kvstore.bindings.torch.local_steps.optim.inner_scaling import InnerScaling, is_adam
 from kvstore.bindings.torch.local_steps.optim.optimizer_settings import OptimizerSettings
 from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.optim.schedules import Schedules
@@ -49,7 +49,7 @@ class ReplicaSteps:
         If `auto_scale` is on, this also hooks the optimizers so that they apply its factors.
         """
         self.samples: Samples | None = None
-        self.schedules = Schedules(layout, link)
+        self.schedules = Schedules(layout, link, optimizers.hooks)
         self.hyperparameters = Hyperparameters()
         self.hyperparameters.add(optimizers.given)
         self.settings = OptimizerSettings(layout.replica, link, self.schedules)
@@ -71,13 +71,15 @@ class ReplicaSteps:
         self.collective_watch = CollectiveWatch(layout.near_ranks)
         self.has_stepped = self.has_finished = self.just_resumed = False
 
-        self.inner_scaling = InnerScaling(lambda: link.status.scaling or Scaling(), self.schedules.hook)
+        self.inner_scaling = InnerScaling(lambda: link.status.scaling or Scaling(), optimizers.hooks)
         self.scale_optimizers()
 
     def scale_optimizers(self) -> None:
         """Hook the given optimizers so that they apply the factors of `auto_scale`, unless that is off."""
         if self._link.status.scaling is not None:
             self.inner_scaling.add(self._optimizers.given)
+            for optimizer in filter(is_adam, self._optimizers.given):
+                self.schedules.observe(optimizer)
 
     def note_obstacle(self) -> None:
         """Tell the worker's engine why `auto_scale` cannot be applied to the optimizers known so far, or that it can.
@@ -97,7 +99,7 @@ class ReplicaSteps:
 
         # The script and the code below must see the optimizers' own settings, without the factors of `auto_scale`.
         self.inner_scaling.restore()
-        self.inner_scaling.order_hooks()
+        self._optimizers.hooks.keep_innermost()
         self.note_obstacle()
 
         worker = self._link.worker
@@ -263,8 +265,7 @@ class ReplicaSteps:
                 recover(self._parameters, self._optimizers)
 
     def _end_round(self, began: float) -> None:
-        """Restore the order of the optimizers' hooks, and add the time since `began` to `wait_seconds`."""
-        self.inner_scaling.order_hooks()  # A periodic checkpoint hooks the next optimizer step.
+        """Add the time since `began` to `wait_seconds`."""
         self.wait_seconds += self.clock() - began
 
     def _average_within_replica(self) -> None:

@@ -13,7 +13,8 @@ from kvstore.bindings.torch.checkpoint.registered import RegisteredState
 from kvstore.bindings.torch.checkpoint.schedulers import is_scheduler
 from kvstore.bindings.torch.checkpoint.serialize import represented, serialize
 from kvstore.bindings.torch.edits import checksums
-from kvstore.bindings.torch.edits.hooks import StepHooks, StepObserver
+from kvstore.bindings.torch.edits.hooks import StepObserver
+from kvstore.bindings.torch.local_steps.optim.hooks import Action, OptimizerHooks
 from kvstore.bindings.torch.model.parameters import as_stored, has_elements
 from kvstore.errors import KVStoreError, ParameterError
 from torch import Tensor
@@ -27,12 +28,12 @@ class LateChanges(StepObserver):
     modified frozen parameter, or a registered module that no optimizer trains.
     """
 
-    def __init__(self, state: RegisteredState, frozen: FrozenState) -> None:
-        """Start without watching. No optimizer is hooked until `watch`."""
+    def __init__(self, state: RegisteredState, frozen: FrozenState, hooks: OptimizerHooks) -> None:
+        """Start without watching. No optimizer is observed until `watch`."""
         self._state = state
         self._frozen = frozen
         self.is_watching = False
-        self._hooks = StepHooks(self)
+        self._hooks = hooks
         self._has_compared = False  # Whether `before_step` has run since `watch`.
         self._copied_schedulers: list[bytes] = []
         self._copied_teachers: list[int] = []
@@ -41,20 +42,19 @@ class LateChanges(StepObserver):
         """Whether the teachers changed late at the previous checkpoint, or None before the first."""
 
     def watch(self) -> None:
-        """Record the state of the schedulers and teachers, and hook the optimizers to compare it at their next step.
+        """Record the state of the schedulers and teachers, and compare it at the optimizers' next step.
 
-        It keeps the schedulers' serialized states and the teachers' checksums. No hook is added if there are neither.
+        It keeps the schedulers' serialized states and the teachers' checksums. Without either, it observes no step.
         """
         self._has_compared = self._are_teachers_late = False
         self._copied_schedulers = self._schedulers()
         self._copied_teachers = self._teacher_checksums()
         self.is_watching = True
 
-        # Hooks are needed only if there is something to compare.
         if self._copied_schedulers or self._copied_teachers:
             for stateful in map(represented, self._state.objects):
                 with contextlib.suppress(ParameterError):  # The object has no optimizer with hooks.
-                    self._hooks.add(stateful)
+                    self._hooks.observe(Action.LATE_CHANGES, self, stateful)
 
     def are_expected(self, steps: int) -> bool:
         """Return whether the script may still change the state that belongs to the checkpoint at step count `steps`.
@@ -103,9 +103,9 @@ class LateChanges(StepObserver):
             self._copied_teachers = self._teacher_checksums()
 
     def close(self) -> None:
-        """Stop watching: remove the hooks, and copy any teachers that have changed late into the checkpoint."""
+        """Stop watching, and copy any teachers that have changed late into the checkpoint."""
         if self.is_watching:
-            self._hooks.close()
+            self._hooks.stop(Action.LATE_CHANGES)
             self.is_watching = False
             self._were_teachers_late = self._are_teachers_late
             self._copy_late_teachers()

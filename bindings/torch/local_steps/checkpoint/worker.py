@@ -14,6 +14,7 @@ from kvstore.bindings.torch.checkpoint.registered import NamedTensors, Registere
 from kvstore.bindings.torch.communication.store import BindingKeys
 from kvstore.bindings.torch.local_steps.checkpoint.completeness import CheckpointCheck
 from kvstore.bindings.torch.local_steps.checkpoint.late_changes import LateChanges
+from kvstore.bindings.torch.local_steps.optim.hooks import OptimizerHooks
 from kvstore.bindings.torch.local_steps.worker.untrained_state import UntrainedState
 from kvstore.bindings.torch.model.outside import OUTSIDE
 from kvstore.bindings.torch.model.parameters import Parameters, trained_tensors
@@ -53,6 +54,7 @@ class WorkerCheckpoints:
         untrained: UntrainedState,
         facts: RoundFacts,
         written: set[str],
+        hooks: OptimizerHooks,
     ) -> None:
         """Add the worker's progress to the store's saves, and restore the checkpoint that the job resumes from, if any.
 
@@ -72,7 +74,7 @@ class WorkerCheckpoints:
         excluded_keys.prefix = "kept state of excluded/"
         self._excluded = RegisteredState(excluded_keys, parameters, replicated=False)
 
-        self.late_changes = LateChanges(registered, untrained.frozen)
+        self.late_changes = LateChanges(registered, untrained.frozen, hooks)
         self.completeness = CheckpointCheck(store, facts)
         self.has_loaded_state = bool(store.joined_at)
 

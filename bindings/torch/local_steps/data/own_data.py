@@ -6,10 +6,11 @@ from collections.abc import Iterable
 from typing import Any
 
 import torch
-from kvstore.bindings.torch.edits.hooks import StepHooks, StepObserver
+from kvstore.bindings.torch.edits.hooks import StepObserver
 from kvstore.bindings.torch.internals import local_part
 from kvstore.bindings.torch.local_steps.data.fixed_shards import count_shards, refuse_fixed_shards
 from kvstore.bindings.torch.local_steps.data.loader_internals import observe_passes, stop_observing_passes
+from kvstore.bindings.torch.local_steps.optim.hooks import Action, OptimizerHooks
 from kvstore.group.fingerprints import DISTINCT
 from kvstore.local_steps.checks.same_batches import SameBatchCheck, some_arrays, some_elements
 from kvstore.store import KVStore
@@ -24,12 +25,12 @@ class OwnDataChecks(SameBatchCheck, StepObserver):
     the next gradients for `SameBatchCheck`. The samples stay on the device until a round.
     """
 
-    def __init__(self, store: KVStore) -> None:
+    def __init__(self, store: KVStore, hooks: OptimizerHooks) -> None:
         """Create an empty table. In an elastic job, begin to note the loaders that this process iterates over."""
         super().__init__(store)
         self._shards = 1
         """The most fixed shards in any loader or sampler that has begun a pass before the first step."""
-        self._hooks: StepHooks | None = None
+        self._hooks = hooks
 
         if store.checkpoints.elastic:
             observe_passes(self._note_source)
@@ -43,9 +44,8 @@ class OwnDataChecks(SameBatchCheck, StepObserver):
         refuse_fixed_shards(self._shards, self._store, replica_size)
 
         if self.wants_sample:
-            self._hooks = StepHooks(self)
             for optimizer in list(optimizers)[:1]:
-                self._hooks.add(optimizer)
+                self._hooks.observe(Action.GRADIENTS, self, optimizer)
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Do nothing, since a step with a closure has no gradients yet."""
@@ -65,8 +65,7 @@ class OwnDataChecks(SameBatchCheck, StepObserver):
 
     def _host_samples(self) -> Iterable[NDArray]:
         """Stop observing the optimizer, and copy the samples to the host."""
-        if self._hooks is not None:
-            self._hooks.close()
+        self._hooks.stop(Action.GRADIENTS)
         return [sample.cpu().numpy() for sample in self._samples]
 
     def _note_source(self, source: Any) -> None:

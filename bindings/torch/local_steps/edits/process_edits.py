@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvstore.bindings.torch.edits import EditDetector, FrozenEdits
+from kvstore.bindings.torch.local_steps.optim.hooks import Action
 from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
 from kvstore.bindings.torch.model.parameters import Parameters
 from torch.optim import Optimizer
@@ -48,7 +49,7 @@ class ProcessEdits:
 
         # The counter holds the calls of `LocalSteps.step` since an observed optimizer last stepped this model.
         self._steps_since_optimizer = 0
-        optimizers.observe(self)
+        optimizers.observe(Action.EDITS, self)
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Detect and report loaded weights before `optimizer` steps, if it trains this model.

@@ -3,6 +3,7 @@
 | file | job |
 |---|---|
 | `optimizers` | the inner optimizers |
+| `hooks` | owns their step hooks, and has the order of all actions around an update |
 | `inner_scaling` | applies the factors of `auto_scale` within their steps |
 | `optimizer_settings` | gives all workers the learning rate and other settings of a checkpoint |
 | `round_check` | stops a job whose optimizer undoes its rounds |

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from kvstore.bindings.torch.internals import make_innermost
+from kvstore.bindings.torch.local_steps.optim.hooks import OptimizerHooks, StepArguments
 from kvstore.local_steps.auto_scale.rule import Scaling
 from torch.optim import Optimizer
 
@@ -47,14 +47,13 @@ class InnerScaling:
 
     Args:
         scaling: Returns the current factors.
-        before_hooking: Called with an optimizer before it is hooked. It adds the hooks that set the script's learning
-            rate.
+        hooks: Calls the scaling around each update.
     """
 
-    def __init__(self, scaling: Callable[[], Scaling], before_hooking: Callable[[Optimizer], None]) -> None:
+    def __init__(self, scaling: Callable[[], Scaling], hooks: OptimizerHooks) -> None:
         """Start without optimizers, and create `close`, a finalizer that also runs if this object is freed."""
         self._scaling = scaling
-        self._before_hooking = before_hooking
+        self._hooks = hooks
 
         # An optimizer that is not an Adam maps to None, and is then the `obstacle`.
         self._optimizers: weakref.WeakKeyDictionary[Optimizer, _ScaledAdam | None] = weakref.WeakKeyDictionary()
@@ -70,23 +69,12 @@ class InnerScaling:
                 continue
             self._optimizers[optimizer] = None
             if is_adam(optimizer):
-                self._before_hooking(optimizer)
                 if optimizer in _HOOKED:
                     _HOOKED[optimizer].close()
 
                 # The hooks hold this object weakly, so that its finalizer can remove them.
-                self._optimizers[optimizer] = _HOOKED[optimizer] = _ScaledAdam(optimizer, weakref.proxy(self))
-
-        self.order_hooks()
-
-    def order_hooks(self) -> None:
-        """Make the scaling hooks the innermost ones around each optimizer's step.
-
-        Call this when other hooks may have been added. A hook that saw scaled values could save them, or build on them.
-        """
-        for optimizer, adam_hooks in self._optimizers.items():
-            if adam_hooks is not None:
-                adam_hooks.order_hooks(optimizer)
+                scaled = self._optimizers[optimizer] = _HOOKED[optimizer] = _ScaledAdam(optimizer, weakref.proxy(self))
+                self._hooks.scale(optimizer, scaled)
 
     @property
     def obstacle(self) -> str | None:
@@ -156,10 +144,10 @@ class _BiasCorrection:
 
 
 class _ScaledAdam:
-    """The hooks of one Adam optimizer, which scale its learning rates and beta1 only for the duration of a step."""
+    """Scales the learning rates and beta1 of one Adam optimizer, only for the duration of an update."""
 
     def __init__(self, optimizer: Optimizer, owner: InnerScaling) -> None:
-        """Register the hooks around the optimizer's step, and those for saving and loading its state dict.
+        """Register the hooks for saving and loading the optimizer's state dict.
 
         Loading a state dict clears the bias corrections. `owner` supplies the factors for each step.
         """
@@ -168,10 +156,7 @@ class _ScaledAdam:
         self._replaced: list[tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = []
         """During a step: each parameter group, with the script's values and the scaled ones."""
 
-        # `order_hooks` relies on the two step hooks coming first.
         self._handles = [
-            optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)),
-            optimizer.register_step_post_hook(torch.compiler.disable(self._after_step)),
             optimizer.register_state_dict_post_hook(self._unscale_state_dict),
             optimizer.register_load_state_dict_post_hook(lambda _: self._corrections.clear()),
         ]
@@ -183,26 +168,23 @@ class _ScaledAdam:
         self._replaced = []
 
     def close(self) -> None:
-        """Restore the script's values, and remove the hooks."""
+        """Restore the script's values, remove the hooks, and scale no further update."""
         self.restore()
         for handle in self._handles:
             handle.remove()
         self._handles = []
 
-    def order_hooks(self, optimizer: Optimizer) -> None:
-        """Make this object's pre-hook the last before the optimizer's step, and its post-hook the first after it."""
-        if self._handles:
-            make_innermost(optimizer, *self._handles[:2])
-
-    def _before_step(
-        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    def before_update(self, optimizer: Optimizer, arguments: StepArguments) -> StepArguments:
         """Scale the parameter groups before a step, and return the step's arguments.
 
         A closure is wrapped instead, so that it runs with the script's values and the scaling follows it. Under
         Lightning, the closure is the whole training step.
         """
+        if not self._handles:  # It is closed.
+            return arguments
+
         self.restore()
+        args, kwargs = arguments
         closure = args[1] if len(args) > 1 else kwargs.get("closure")  # `args` begins with the optimizer.
         if not callable(closure):
             self._scale(optimizer)
@@ -220,7 +202,7 @@ class _ScaledAdam:
             return (args[0], closure_then_scale, *args[2:]), kwargs
         return args, kwargs | {"closure": closure_then_scale}
 
-    def _after_step(self, *_: object) -> None:
+    def after_update(self) -> None:
         """Advance the bias corrections by one step, and restore the script's values."""
         for index, (_group, original, _scaled) in enumerate(self._replaced):
             self._corrections[index].count_step(original["betas"][0])
@@ -254,7 +236,7 @@ class _ScaledAdam:
     def _unscale_state_dict(self, optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
         """Put the script's values into a `state_dict` that was taken during a step.
 
-        A hook that was added since the last `order_hooks` may read the state within the step.
+        A hook that was added since the last `OptimizerHooks.keep_innermost` may read the state within the step.
         """
         for saved, (_, original, scaled) in zip(state_dict["param_groups"], self._replaced, strict=False):
             _put_back(saved, original, scaled)

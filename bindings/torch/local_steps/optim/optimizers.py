@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable
 from contextlib import suppress
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
-from kvstore.bindings.torch.edits.hooks import StepHooks, StepObserver, unwrap
+from kvstore.bindings.torch.edits.hooks import StepObserver, unwrap
+from kvstore.bindings.torch.local_steps.optim.hooks import Action, OptimizerHooks
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.bindings.torch.weight_copies.copies import WeightCopies
 from kvstore.errors import ParameterError
@@ -24,6 +25,7 @@ class InnerOptimizers:
         given: The optimizers of the argument `optimizer` and of `add_optimizer`, without their wrappers.
         displaced: The given optimizers whose place in the periodic checkpoints a later one has taken.
         copies: Tracks the weight copies of the given or registered optimizers.
+        hooks: Runs all actions around the steps of these optimizers, and of those that are only registered.
     """
 
     def __init__(self, given: Iterable[Optimizer], copies: WeightCopies) -> None:
@@ -31,7 +33,8 @@ class InnerOptimizers:
         self.copies = copies
         self.given: WeakKeyDictionary[Optimizer, None] = WeakKeyDictionary()  # Unlike a set, it keeps their order.
         self.displaced: WeakSet[Optimizer] = WeakSet()
-        self._hooks: list[StepHooks] = []
+        self.hooks = OptimizerHooks()
+        self._observers: WeakValueDictionary[Action, StepObserver] = WeakValueDictionary()
         self.add(given)
 
     def add(self, optimizers: Iterable[Optimizer]) -> bool:
@@ -66,9 +69,9 @@ class InnerOptimizers:
                 added |= self.copies.add(stateful)
         return added
 
-    def observe(self, observer: StepObserver) -> None:
-        """Call the observer around each step of these optimizers, and of those that are added later."""
-        self._hooks.append(StepHooks(observer))
+    def observe(self, action: Action, observer: StepObserver) -> None:
+        """Call the observer for `action` in each step of the given optimizers, and of those that are added later."""
+        self._observers[action] = observer
         self._update_hooks()
 
     def with_state(self, parameters: Parameters) -> list[tuple[Optimizer, Tensor]]:
@@ -84,11 +87,10 @@ class InnerOptimizers:
     def close(self) -> None:
         """Remove all hooks, and close `copies`."""
         self.copies.close()
-        while self._hooks:
-            self._hooks.pop().close()
+        self.hooks.close()
 
     def _update_hooks(self) -> None:
         """Attach the observers to the given optimizers."""
-        for hooks in self._hooks:
+        for action, observer in self._observers.items():
             for optimizer in self.given:
-                hooks.add(optimizer)
+                self.hooks.observe(action, observer, optimizer)

@@ -23,8 +23,9 @@ import msgspec
 from kvstore.bindings.torch.checkpoint.optimizer_kind import optimizer_in
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.checkpoint.scheduler_chain import SchedulerChain
-from kvstore.bindings.torch.edits.hooks import StepHooks, StepObserver, unwrap
+from kvstore.bindings.torch.edits.hooks import StepObserver, unwrap
 from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.bindings.torch.local_steps.optim.hooks import Action, OptimizerHooks
 from kvstore.bindings.torch.local_steps.optim.schedule_reports import MAX_SCHEDULERS, SchedulerReport
 from kvstore.bindings.torch.local_steps.replica.layout import Layout
 from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
@@ -139,7 +140,7 @@ class Schedules(StepObserver):
     Every process of a replica has one, and they all make the same calls.
     """
 
-    def __init__(self, layout: Layout, link: WorkerLink) -> None:
+    def __init__(self, layout: Layout, link: WorkerLink, hooks: OptimizerHooks) -> None:
         """Start without schedulers, and read the scheduler reports in the checkpoint that the job has resumed from.
 
         The leader shares those with its replica, so every process of the replica must call this.
@@ -147,7 +148,7 @@ class Schedules(StepObserver):
         self._layout = layout
         self._link = link
         self._entries: dict[Any, _Entry] = {}
-        self._hooks = StepHooks(self)
+        self._hooks = hooks
         self._step_jumps = 0
         """How many of the worker's `step_jumps` this object has already handled."""
         self._last_jump: int | None = None
@@ -214,18 +215,15 @@ class Schedules(StepObserver):
 
         Raises `ParameterError` if that optimizer is not one of `torch.optim`.
         """
-        self._hooks.add(scheduler.optimizer)
+        self.observe(scheduler.optimizer)
         entry = self._entry(scheduler)
         entry.position = position
         entry.per_epoch_remedy = per_epoch_remedy
         entry.move_to(position())
 
-    def hook(self, optimizer: Optimizer) -> None:
-        """Add this object's step hooks to `optimizer` now, even if none of its schedulers is known yet.
-
-        Hooks that are added afterwards then see the learning rates that those schedulers are set to.
-        """
-        self._hooks.add(optimizer)
+    def observe(self, optimizer: Optimizer) -> None:
+        """Run `before_step` in each step of `optimizer`. Raises `ParameterError` if it is not one of `torch.optim`."""
+        self._hooks.observe(Action.SCHEDULES, self, optimizer)
 
     def before_local_step(self, is_round: bool) -> None:
         """Observe the schedulers that the script steps before `local.step()`, and report all positions at a round.
@@ -324,7 +322,7 @@ class Schedules(StepObserver):
     def before_step(self, optimizer: Optimizer) -> None:
         """Run `before_update`, and move the schedulers of `optimizer` that `drive` controls to their positions.
 
-        This is the optimizers' pre-hook.
+        `OptimizerHooks` calls it.
         """
         self.before_update()
 
@@ -340,10 +338,6 @@ class Schedules(StepObserver):
         for scheduler in positions:
             self._entries[scheduler].last_position = scheduler.last_epoch
 
-    def close(self) -> None:
-        """Remove the hooks from the optimizers."""
-        self._hooks.close()
-
     def _entry(self, scheduler: Any) -> _Entry:
         """Return the entry of `scheduler`. A new one joins its optimizer's chain, and that optimizer is hooked."""
         if scheduler not in self._entries:
@@ -357,7 +351,7 @@ class Schedules(StepObserver):
 
             # A script's own optimizer class has no hooks, so the binding calls `before_update` instead.
             with suppress(ParameterError):
-                self._hooks.add(scheduler.optimizer)
+                self.observe(scheduler.optimizer)
         return self._entries[scheduler]
 
     def _registered_only(self) -> list[_Entry]:

@@ -6,6 +6,7 @@ from weakref import WeakKeyDictionary
 
 from kvstore.bindings.torch.edits.hooks import StepObserver
 from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.bindings.torch.local_steps.optim.hooks import Action
 from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.errors import ConfigError
@@ -33,7 +34,7 @@ class OptimizerStepCounter(StepObserver):
         self._copies = optimizers.copies
         self._since_round: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
         if replicas > 1:
-            optimizers.observe(self)
+            optimizers.observe(Action.STEP_COUNT, self)
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Count the step, and mark the worker as unmerged. Raise `ConfigError` if a round is long overdue."""

@@ -73,7 +73,7 @@ class LocalStepsWorker:
         self.facts = RoundFacts(store)
         self.schedule_reports = ScheduleReports(store)
         self.checks = JobChecks(store.rank, store.num_slots)
-        self.own_data = OwnDataChecks(store)
+        self.own_data = OwnDataChecks(store, optimizers.hooks)
 
         try:
             self.engine = LoopEngine(
@@ -129,6 +129,7 @@ class LocalStepsWorker:
             untrained=self.untrained,
             facts=self.facts,
             written=self._written,
+            hooks=optimizers.hooks,
         )
         self._note_if_merged()
         self.leave_store = partial(_leave_store, self._keys, self.engine.departure, self.checkpoints.completeness)

@@ -8,6 +8,7 @@ from kvstore.local_steps.auto_scale.rule import Scaling
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
+from kvstore.bindings.torch.local_steps.optim.hooks import OptimizerHooks  # noqa: E402
 from kvstore.bindings.torch.local_steps.optim.inner_scaling import InnerScaling, is_adam  # noqa: E402
 
 pytestmark = pytest.mark.slow
@@ -45,7 +46,7 @@ class Scaled:
         self.weight.grad = torch.ones(4096)
         self.optimizer = make([self.weight], lr=0.125, weight_decay=weight_decay)
         self.machines = machines = [16]
-        self.scaling = InnerScaling(lambda: factors_for(machines[0]), lambda optimizer: None)
+        self.scaling = InnerScaling(lambda: factors_for(machines[0]), OptimizerHooks())
         self.scaling.add([self.optimizer])
 
     def step(self, *args, **kwargs):
@@ -116,7 +117,7 @@ def test_it_ends_with_its_owner():
 
 def test_only_the_newest_owner_scales():
     scaled = Scaled()
-    newer = InnerScaling(lambda: factors_for(81), lambda optimizer: None)
+    newer = InnerScaling(lambda: factors_for(81), OptimizerHooks())
     newer.add([scaled.optimizer])
     assert scaled.step() == pytest.approx(0.375)
     assert values(scaled.optimizer.param_groups) == OWN

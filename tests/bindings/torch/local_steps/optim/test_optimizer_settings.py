@@ -13,7 +13,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
 from kvstore.bindings.torch.checkpoint.serialize import other_optimizer, serialize  # noqa: E402
-from kvstore.bindings.torch.local_steps.optim.inner_scaling import InnerScaling  # noqa: E402
+from kvstore.bindings.torch.local_steps.optim.hooks import Action, _Hooked  # noqa: E402
 from tests.whole_job import other_package  # noqa: E402
 
 pytestmark = pytest.mark.slow
@@ -69,12 +69,18 @@ def test_two_resumes_change_nothing(job):
     assert min(script.seen) > 12
 
 
+def scale_before_copying(hooked, optimizer, *arguments):
+    hooked.scaler.before_update(optimizer, arguments)
+    if late_changes := hooked.observers.get(Action.LATE_CHANGES):
+        late_changes.before_step(optimizer)
+
+
 @pytest.mark.parametrize("resumes", [0, 1])
 @pytest.mark.costly
 def test_the_scaled_values_in_a_checkpoint_of_0_6_0_are_repaired(job, monkeypatch, resumes):
     """That release let later hooks see them. Its own resumes then moved them into the optimizer's entry."""
     with monkeypatch.context() as old:
-        old.setattr(InnerScaling, "order_hooks", lambda self: None)
+        old.setattr(_Hooked, "inner_pre_hook", scale_before_copying)
         old.setattr("kvstore.bindings.torch.checkpoint.serialize.optimizer_in", lambda stateful: None)
         old.setattr("kvstore.bindings.torch.checkpoint.registered._scaled_settings", lambda group: {})
         old.setattr("kvstore.bindings.torch.local_steps.optim.optimizer_settings._is_power", lambda *_: False)
