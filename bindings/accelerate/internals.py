@@ -89,7 +89,7 @@ def save_first_replica(save: Callable[..., Any], *args: Any, **kwargs: Any) -> A
     """
     from torch.distributed.checkpoint import default_planner
 
-    class Planner(default_planner.DefaultSavePlanner):  # type: ignore[misc]  # torch is not read by mypy
+    class Planner(default_planner.DefaultSavePlanner):
         """A save planner that has the lowest rank write each replicated tensor."""
 
         __init__ = partialmethod(default_planner.DefaultSavePlanner.__init__, dedup_save_to_lowest_rank=True)

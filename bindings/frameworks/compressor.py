@@ -161,7 +161,9 @@ class Compressor(LifeCycle):
         """
         assert isinstance(self._hook, CodecHook) and self._model is not None
         if self._hook._job_average is None:
-            self._hook._start_without_ddp(self._model())
+            model = self._model()
+            assert model is not None  # Its forward pass is about to run.
+            self._hook._start_without_ddp(model)
 
     def after_backward(self) -> None:
         """Average the model's gradients over the job.

@@ -24,7 +24,7 @@ def unwrapped(model: nn.Module) -> nn.Module:
     return model
 
 
-def ddp_around(model: nn.Module) -> list[nn.Module]:
+def ddp_around(model: nn.Module) -> list[nn.parallel.DistributedDataParallel]:
     """Return a list with the DDP wrapper if `model` is one, compiled or not, and otherwise an empty list."""
     model = uncompiled(model)
     if isinstance(model, nn.parallel.DistributedDataParallel):

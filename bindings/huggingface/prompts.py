@@ -42,7 +42,7 @@ def prompt_loader(loader: Any, args: Any) -> DataLoader[Any] | None:
         _check_stream(loader.dataset, args)
         return None
 
-    sampler = loader.sampler
+    sampler: Any = loader.sampler  # It is a class of TRL.
     accumulation = args.gradient_accumulation_steps
     if type(sampler).__name__ != "RepeatSampler":  # A subclass may have an order of its own, such as a curriculum.
         return None

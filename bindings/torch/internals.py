@@ -44,13 +44,17 @@ import re
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary, WeakMethod, ref
 
 import torch
 import torch.distributed as dist
 from kvstore.torch_internals import warn_of_missing
 from torch import Tensor, nn
+
+if TYPE_CHECKING:  # They are slow to import.
+    from torch.distributed.device_mesh import DeviceMesh
+    from torch.distributed.tensor import DTensor
 
 WRAPPER_PREFIX = re.compile(r"^(module\.|_orig_mod\.)+")
 """Matches the prefixes that DDP and `torch.compile` add to the names of a model's parameters."""
@@ -171,14 +175,19 @@ def before_unscaling(callback: Callable[[Any], None]) -> None:
         callback(optimizer)
         original(scaler, optimizer)
 
-    torch.amp.GradScaler.unscale_ = unscale
+    torch.amp.GradScaler.unscale_ = unscale  # type: ignore[method-assign, assignment]
+
+
+def mesh_of(tensor: Tensor) -> DeviceMesh | None:
+    """Return the device mesh of a DTensor, or None for any other tensor."""
+    return None if local_part(tensor) is tensor else cast("DTensor", tensor).device_mesh
 
 
 def local_part(tensor: Tensor) -> Tensor:
     """Return this process's shard of a DTensor, bypassing autograd. Any other tensor is returned unchanged."""
     # Check attributes, because the `DTensor` class is slow to import.
     if hasattr(tensor, "_local_tensor") and hasattr(tensor, "device_mesh"):
-        return tensor._local_tensor
+        return cast(Tensor, tensor._local_tensor)
     return tensor
 
 
@@ -265,7 +274,7 @@ def with_inner_states(state_dicts: Iterable[dict[str, Any]]) -> Iterator[dict[st
 
 def gloo_options(host: str, timeout: timedelta) -> Any:
     """Return the options for a gloo backend that listens on `host` and has this timeout."""
-    options = dist.ProcessGroupGloo._Options()
+    options = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
     options._devices = [dist.ProcessGroupGloo.create_device(hostname=host)]
     options._timeout = timeout
     return options
@@ -293,7 +302,7 @@ def count_collectives_beyond(near_ranks: set[int]) -> int:
     for group, ranks in groups.items():
         if not near_ranks.issuperset(ranks):
             with contextlib.suppress(RuntimeError, AttributeError):  # Some backends, such as MPI, do not count.
-                count += group._get_sequence_number_for_group()
+                count += group._get_sequence_number_for_group()  # type: ignore[union-attr]
     return count
 
 
@@ -381,7 +390,7 @@ def _wrap_ddp_forward() -> None:
 
     This wraps `_pre_forward`, because a subclass may replace `forward`, and a script may hold it as a bound method.
     """
-    original = nn.parallel.DistributedDataParallel._pre_forward
+    original: Callable[..., Any] = nn.parallel.DistributedDataParallel._pre_forward
 
     @functools.wraps(original)
     def pre_forward(ddp: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -392,7 +401,7 @@ def _wrap_ddp_forward() -> None:
         return original(ddp, *args, **kwargs)
 
     # The observers have to run in every pass, also within a compiled model.
-    nn.parallel.DistributedDataParallel._pre_forward = torch.compiler.disable(pre_forward)
+    nn.parallel.DistributedDataParallel._pre_forward = torch.compiler.disable(pre_forward)  # type: ignore[method-assign]
 
 
 # FSDP

@@ -22,7 +22,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -311,7 +311,7 @@ def all_finite(flat: Tensor) -> Tensor:
     """Return whether a tensor holds neither NaN nor infinity, as a bool tensor on its device."""
     if not flat.numel():
         return flat.new_ones((), dtype=torch.bool)
-    return torch.linalg.vector_norm(flat.detach(), torch.inf) < torch.inf
+    return cast(Tensor, torch.linalg.vector_norm(flat.detach(), torch.inf) < torch.inf)
 
 
 def _encode(slab: _Slab, values: Tensor, contexts: Sequence[Context], residual: Tensor | None) -> EncodedSlots:

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -349,7 +349,7 @@ def make_coder(params: Params, layout: Sequence[Context], device: torch.device) 
 
 def torch_dtype(dtype: np.dtype[Any]) -> torch.dtype:
     """Return the PyTorch dtype with the same name as a floating-point NumPy dtype."""
-    return getattr(torch, dtype.name)
+    return cast(torch.dtype, getattr(torch, dtype.name))
 
 
 def _streams(contexts: Sequence[Context]) -> Streams:

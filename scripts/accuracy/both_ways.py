@@ -42,7 +42,7 @@ BATCH = 32
 LOCAL_EVERY = 50
 
 
-class Attention(nn.Module):  # type: ignore[misc]  # torch is not read by mypy
+class Attention(nn.Module):
     """A transformer of two layers that predicts the next of 128 characters: 84,000 parameters."""
 
     def __init__(self, width: int = 64, length: int = 64) -> None:
@@ -56,7 +56,8 @@ class Attention(nn.Module):  # type: ignore[misc]  # torch is not read by mypy
     def forward(self, text: Tensor) -> Tensor:
         """Logits of shape (batch, length, 128)."""
         hidden = self.characters(text) + self.positions.weight
-        return self.head(self.layers(hidden, mask=self.mask, is_causal=True))
+        scores: torch.Tensor = self.head(self.layers(hidden, mask=self.mask, is_causal=True))
+        return scores
 
 
 def perceptron(pixels: int) -> nn.Module:

@@ -32,7 +32,7 @@ from scripts.training.data import load_images
 from scripts.training.model import shards
 
 BATCH, FIRST = 64, 20
-SGD = {"lr": 0.2, "momentum": 0.5}
+SGD: dict[str, Any] = {"lr": 0.2, "momentum": 0.5}
 TWO_BIT = {"type": "2bit", "threshold": 0.05}
 ONE_PROCESS = "one process"
 
@@ -40,7 +40,7 @@ type Batches = list[tuple[Any, Any]]
 type Fit = Callable[[Batches], None]
 
 
-class Networks(torch.nn.Module):  # type: ignore[misc]
+class Networks(torch.nn.Module):
     """An independent 64-128-10 network for each seed, in stacked parameters, so that one exchange serves them all.
 
     SGD and these codecs treat each element on its own, so every network trains as it would alone.

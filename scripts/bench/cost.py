@@ -81,9 +81,9 @@ def torch_round(way: str, store: Any, arrays: dict[str, Any], folder: str, merge
 
     from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, codec_hook
 
-    class Model(torch.nn.Module):  # type: ignore[misc]  # torch is not read by mypy
+    class Model(torch.nn.Module):
         def forward(self) -> Any:
-            return sum(parameter.sum() for parameter in self.weights)
+            return sum(parameter.sum() for parameter in self.parameters())
 
     model: Any = Model()
     model.weights = torch.nn.ParameterList([torch.from_numpy(array) for array in arrays.values()])

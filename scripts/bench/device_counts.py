@@ -54,7 +54,7 @@ class Job(NamedTuple):
     codec: str
 
 
-class Model(nn.Module):  # type: ignore[misc]
+class Model(nn.Module):
     """Its gradients are random numbers that differ between ranks, and take no time to compute."""
 
     def __init__(self, job: Job) -> None:

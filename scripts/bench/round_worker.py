@@ -165,7 +165,7 @@ class Arrays:
         self.sources = split(np.resize(gradient_period(connection.rank, self.size), self.size), shapes)
         self.outs: list[Any] = [self.convert(np.zeros(shape, np.float32)) for shape in shapes]
         if calls in ("packed", "all-reduce"):
-            self.flat = self.convert(np.zeros(self.size, np.float32))
+            self.flat: Any = self.convert(np.zeros(self.size, np.float32))
             self.views = split(self.flat, shapes)
 
         if calls == "packed":

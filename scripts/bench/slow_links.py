@@ -72,7 +72,7 @@ def make_step(system: System, options: dict[str, Any]) -> Callable[[], None]:
     def loss(model: Any) -> torch.Tensor:
         images = torch.randn(options["batch"], 3, options["pixels"], options["pixels"])
         labels = torch.randint(network.config.num_labels, (options["batch"],))
-        value = model(images, labels=labels).loss
+        value: torch.Tensor = model(images, labels=labels).loss
         if not value.isfinite():
             raise SystemExit("the training has diverged, so its times would mean nothing: use fewer --turns")
         return value

@@ -141,7 +141,7 @@ def resnet(name: str) -> Any:
     return ResNetForImageClassification(ResNetConfig(**RESNETS[name]))
 
 
-class OnlyWeights(torch.nn.Module):  # type: ignore[misc]  # torch is not read by mypy
+class OnlyWeights(torch.nn.Module):
     """A model whose gradients are random numbers and need next to no CPU time, as if a device computed them.
 
     It sleeps for the `seconds` that the device would take: a third in the forward pass, and the rest in the backward
@@ -166,7 +166,7 @@ class OnlyWeights(torch.nn.Module):  # type: ignore[misc]  # torch is not read b
         return loss
 
 
-class _Layer(torch.autograd.Function):  # type: ignore[misc]  # torch is not read by mypy
+class _Layer(torch.autograd.Function):
     """Passes the loss on, and gives its weight a gradient after sleeping for `seconds`."""
 
     @staticmethod

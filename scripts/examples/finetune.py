@@ -124,7 +124,8 @@ def main(
     local = LocalSteps(model, optimizer=optimizer, ddp=ddp, sync_every=sync_every, delay="auto")
 
     # 2. Each machine gets other samples. One that joins or resumes continues at the job's step and learning rate.
-    loader = local.share_data(torch.utils.data.DataLoader(data, batch), steps=steps, scheduler=schedule)
+    rows = torch.utils.data.DataLoader(data, batch)  # type: ignore[arg-type]  # a tensor serves as a dataset
+    loader = local.share_data(rows, steps=steps, scheduler=schedule)
     local.add_interval(EVALUATE_EVERY)  # a slower machine may skip other steps
 
     for tokens in loader:

@@ -40,7 +40,8 @@ class Transformer(nn.Module):
         length = text.shape[1]
         mask = nn.Transformer.generate_square_subsequent_mask(length)  # causal mask
         inputs = self.characters(text) + self.places.weight[:length]
-        return self.scores(self.layers(inputs, mask, is_causal=True))
+        scores: torch.Tensor = self.scores(self.layers(inputs, mask, is_causal=True))
+        return scores
 
 
 def loss(sequences: torch.Tensor) -> torch.Tensor:

@@ -13,13 +13,13 @@ from torch import Tensor
 def mlp(widths: Sequence[int]) -> Any:
     """Return fully connected layers with ReLU between them. `widths` includes the input and the classes."""
     layers = [part for shape in pairwise(widths) for part in (torch.nn.Linear(*shape), torch.nn.ReLU())]
-    for linear in layers[::2]:
+    for linear in (layer for layer in layers if isinstance(layer, torch.nn.Linear)):
         # With PyTorch's default, a deep MLP's gradients are so small that 2bit would send only zeros at first.
         torch.nn.init.kaiming_normal_(linear.weight, nonlinearity="relu")
     return torch.nn.Sequential(*layers[:-1])
 
 
-class LanguageModel(torch.nn.Module):  # type: ignore[misc]  # torch is not read by mypy
+class LanguageModel(torch.nn.Module):
     """Maps tokens of shape (sequences, length) to the scores of each next token."""
 
     def __init__(self, tokens: int, width: int, layers: int) -> None:
@@ -29,7 +29,8 @@ class LanguageModel(torch.nn.Module):  # type: ignore[misc]  # torch is not read
         self.scores = torch.nn.Linear(width, tokens)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        return self.scores(self.lstm(self.embedding(tokens))[0])
+        scores: torch.Tensor = self.scores(self.lstm(self.embedding(tokens))[0])
+        return scores
 
 
 def summed_gradients(model: Any, inputs: Tensor, labels: Tensor) -> list[Tensor]:

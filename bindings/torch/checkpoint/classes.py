@@ -57,4 +57,5 @@ def _traceable_in(state: Any) -> Iterator[torch.Tensor]:
         yield state
 
         # `__tensor_flatten__` first returns the names of the attributes that hold the inner tensors.
-        yield from _traceable_in([getattr(state, name) for name in state.__tensor_flatten__()[0]])
+        names, _ = state.__tensor_flatten__()  # type: ignore[attr-defined]
+        yield from _traceable_in([getattr(state, name) for name in names])

@@ -60,7 +60,7 @@ class SchedulerChain:
 
         # A recursive scheduler has then started from the checkpoint's rate, instead of the one before its first step.
         if is_resumed and scheduler.last_epoch == 0 and (exact_rates := closed_form_rates(scheduler)):
-            rates = exact_rates
+            rates = list(exact_rates)
             if earlier_rates := self._initial.learning_rates:
                 factors = [rate / base if base else 1 for rate, base in zip(rates, scheduler.base_lrs, strict=True)]
                 rates = [rate * factor for rate, factor in zip(earlier_rates, factors, strict=False)]

@@ -39,6 +39,7 @@ from kvstore.bindings.torch.model.parameters import (
     as_stored,
     has_elements,
     is_sharded,
+    is_split,
 )
 from kvstore.checkpoint.format import atomic_write
 from kvstore.checkpoint.memory import ReusedMemory
@@ -586,9 +587,10 @@ def _as_shard(tensor: torch.Tensor, shape: Any, sharded: Mapping[Any, Any]) -> t
     if (like := sharded.get((tuple(shape), tuple(tensor.shape)))) is None:
         raise ValueError(f"no parameter of shape {tuple(shape)} has a shard of shape {tuple(tensor.shape)} here")
     tensor = tensor.to(like.device)
-    return type(like.detach()).from_local(
+    shard: torch.Tensor = type(like.detach()).from_local(
         tensor, like.device_mesh, like.placements, shape=like.shape, stride=like.stride()
     )
+    return shard
 
 
 def _match_single_shards(stateful: Any) -> None:
@@ -600,7 +602,7 @@ def _match_single_shards(stateful: Any) -> None:
         return
 
     for parameter, state in stateful.state.items():
-        if not is_sharded(parameter) or parameter.device_mesh.size() > 1:
+        if not is_sharded(parameter) or is_split(parameter):
             continue
         for name, value in state.items():
             if type(value) is torch.Tensor and value.shape == parameter.shape:

@@ -6,8 +6,8 @@ import math
 import os
 import time
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence, Sized
+from typing import Any, cast
 
 import numpy as np
 
@@ -40,7 +40,7 @@ def summarize_samples(loader: DataLoader[Any]) -> dict[str, list[int | float]]:
     # Each index is read twice in a row, to find the fields that augmentation changes.
     reader = DataLoader(
         loader.dataset,
-        sampler=[index for index in _indices(len(loader.dataset)) for _ in range(2)],
+        sampler=[index for index in _indices(len(cast(Sized, loader.dataset))) for _ in range(2)],
         collate_fn=_summarize,
         # A dataset for worker processes may open its files on first use, which must not happen before they fork.
         num_workers=min(loader.num_workers, 1),

@@ -69,8 +69,8 @@ def _check_rates(store: KVStore, initial: InitialWeights, optimizer: Optimizer) 
     if initial.script_resumes:
         return  # The optimizer has the rates of the script's checkpoint.
 
-    rates = [group.get("initial_lr", group.get("lr")) for group in optimizer.param_groups]
-    rates = sorted({float(rate) for rate in rates if rate is not None})
+    given = [group.get("initial_lr", group.get("lr")) for group in optimizer.param_groups]
+    rates = sorted({float(rate) for rate in given if rate is not None})
     if initial.note_setting(rates) and store.rank == 0 and not accepts_mismatch():
         raise MismatchError(
             f"this run's learning rate, {', '.join(map(str, rates))}, is not the one with which the checkpoint's job "

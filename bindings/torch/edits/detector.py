@@ -98,7 +98,9 @@ class EditDetector:
                 track.fingerprint = current
             else:
                 # A new track starts with no movement in its step and in both windows.
-                self._tracks[name] = _Track(current, *(torch.zeros_like(current) for _ in range(3)))
+                self._tracks[name] = _Track(
+                    current, torch.zeros_like(current), torch.zeros_like(current), torch.zeros_like(current)
+                )
 
     def detect(self, names: Iterable[str]) -> list[str]:
         """Compare these parameters with their known values. Return the external updates, and keep them for `take`.

@@ -434,7 +434,8 @@ def _with_residual(key: Key, empty: MachineSum) -> Tensor:
 
     The addition runs on the host, and only in the first round after such a checkpoint.
     """
+    gradient: Tensor = empty.array
     if empty.residual is None:
-        return empty.array
-    total = with_residual(host_view(empty.array, key), empty.residual)
-    return torch_tensor(total).view(empty.array.shape)
+        return gradient
+    total: Tensor = torch_tensor(with_residual(host_view(gradient, key), empty.residual))
+    return total.view(gradient.shape)

@@ -12,6 +12,7 @@ from kvstore.bindings.torch.internals import (
     WRAPPER_PREFIX,
     is_ignored_by_ddp,
     local_part,
+    mesh_of,
     names_that_ddp_ignores,
     version_of,
 )
@@ -44,13 +45,19 @@ class Change:
     """New frozen parameters and buffers that came with the change, such as the mask of a pruned layer."""
 
 
+def items_of(exclude: Exclude) -> list[Any]:
+    """Return the setting `exclude` as a list. A string, a module or a tensor is one item, although it is iterable."""
+    if isinstance(exclude, str | nn.Module | Tensor) or not isinstance(exclude, Iterable):
+        return [] if exclude is None else [exclude]
+    return list(exclude)
+
+
 class Exclusion:
     """Selects the tensors that stay local to a rank: those given in `exclude`, and those that DDP is set to ignore."""
 
     def __init__(self, exclude: Exclude = None) -> None:
         """Store the items of `exclude`. Raise ParameterError if one is not a string, a module or a tensor."""
-        is_collection = isinstance(exclude, Iterable) and not isinstance(exclude, str | nn.Module | Tensor)
-        self._items: list[Any] = [] if exclude is None else list(exclude) if is_collection else [exclude]
+        self._items = items_of(exclude)
         for item in self._items:
             if not isinstance(item, str | nn.Module | Tensor):
                 raise refused("exclude", repr(item), "names, shell patterns such as 'tables.*', modules or parameters")
@@ -362,6 +369,12 @@ def _selected(item: str | nn.Module | Tensor, named: list[tuple[str, Tensor]]) -
 def is_sharded(tensor: Tensor) -> bool:
     """Return whether the tensor is a DTensor."""
     return local_part(tensor) is not tensor
+
+
+def is_split(tensor: Tensor) -> bool:
+    """Return whether the tensor is a DTensor whose mesh has several processes."""
+    mesh = mesh_of(tensor)
+    return mesh is not None and mesh.size() > 1
 
 
 def has_elements(tensor: Tensor) -> bool:

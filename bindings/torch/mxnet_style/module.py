@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager, suppress
 from itertools import chain, repeat
 from os import PathLike
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -273,7 +273,7 @@ class Module:
             )
 
             self.net.zero_grad()
-            loss = None if batch is None else self.loss(self.net(*inputs), targets)
+            loss = None if batch is None else self.loss(self.net(*inputs), cast(Tensor, targets))
 
             # Weight the loss by this batch's size over the mean size of all workers' batches.
             share = 1.0

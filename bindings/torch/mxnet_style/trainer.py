@@ -511,7 +511,8 @@ class Trainer:
 
         if isinstance(optimizer, type) and issubclass(optimizer, torch.optim.Optimizer):
             try:
-                return cast(Any, optimizer)(list(self._parameters.tensors.values()), **self._optimizer_params)
+                optimizer_class = cast(Callable[..., torch.optim.Optimizer], optimizer)
+                return optimizer_class(list(self._parameters.tensors.values()), **self._optimizer_params)
             except (TypeError, ValueError) as error:
                 allowed = f"arguments that {optimizer.__name__} accepts: {error}"
                 raise refused("optimizer_params", self._optimizer_params, allowed) from error

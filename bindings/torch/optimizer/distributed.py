@@ -18,7 +18,7 @@ from kvstore.store import KVStore
 from torch import Tensor
 
 
-class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torch is not read by mypy
+class DistributedOptimizer(torch.optim.Optimizer):
     """An optimizer wrapper that averages the gradients across all workers, as in Horovod and BytePS.
 
     `backward` sends the gradients, and returns with their means. All ranks create the wrapper at the same point, start

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from typing import Any
+from typing import Any, cast
 from weakref import WeakKeyDictionary, WeakMethod
 
 import torch
@@ -368,7 +368,7 @@ class GradientExchange:
 
             if not self._is_final(name):
                 # This may be the step's last pass after all, and clipping before the exchange must not go unnoticed.
-                self._note_versions({name: self._parameters.tensors[name].grad})
+                self._note_versions({name: cast(Tensor, self._parameters.tensors[name].grad)})
                 return
 
             self._make_ready(name)

@@ -26,7 +26,14 @@ from kvstore.bindings.torch.description.initial import check_resumed_start
 from kvstore.bindings.torch.edits import check_switch
 from kvstore.bindings.torch.edits.propagation import WeightSync
 from kvstore.bindings.torch.internals import prepend_step_hook
-from kvstore.bindings.torch.model.parameters import Exclude, Parameters, Source, is_sharded, named_tensors, refused
+from kvstore.bindings.torch.model.parameters import (
+    Exclude,
+    Parameters,
+    Source,
+    is_split,
+    named_tensors,
+    refused,
+)
 from kvstore.bindings.torch.optimizer.exchange import GradientExchange, Timing
 from kvstore.bindings.torch.optimizer.excluded import ExcludedState, SharedState
 from kvstore.bindings.torch.optimizer.losses import MeanLoss, may_read_loss
@@ -315,7 +322,7 @@ def _trained(optimizer: torch.optim.Optimizer, named: list[tuple[str, Tensor]]) 
 def _refuse_shards(parameters: Parameters) -> None:
     """Raise NotSupportedError if a trained parameter is sharded over several devices."""
     for name, tensor in parameters.tensors.items():
-        if is_sharded(tensor) and tensor.device_mesh.size() > 1:
+        if is_split(tensor):
             raise NotSupportedError(
                 f"DistributedOptimizer averages whole gradients, but {name!r} is sharded, as under FSDP2: use "
                 "average_shards or LocalSteps",

@@ -39,7 +39,7 @@ _REGISTERING = threading.Lock()
 """
 
 
-class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by mypy
+class ServerEmbedding(nn.Module):
     """An embedding table that is stored and updated on the parameter servers. No worker ever holds all of it.
 
     `forward` pulls the rows of its batch, and `backward` collects their gradients. When an optimizer that has this
@@ -208,12 +208,14 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
 
         The unpickled module does not train, and raises ConfigError when it is used.
         """
-        return {**super().__getstate__(), "_table": None, "_trains": False, "_hooked": None, "_computed": {}}
+        state = super().__getstate__()  # type: ignore[no-untyped-call]
+        return {**state, "_table": None, "_trains": False, "_hooked": None, "_computed": {}}
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ServerEmbedding:
         """Return a copy that reads the same table, but does not train it."""
         other = memo[id(self)] = type(self).__new__(type(self))
-        other.__setstate__({**copy.deepcopy(self.__getstate__(), memo), "_table": self._table})
+        state = {**copy.deepcopy(self.__getstate__(), memo), "_table": self._table}
+        other.__setstate__(state)  # type: ignore[no-untyped-call]
         return other
 
     def _look_up(self, ids: Tensor) -> tuple[Tensor, Tensor, int | None]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from typing import cast
 from weakref import WeakKeyDictionary
 
 import torch
@@ -48,7 +49,7 @@ class ServerTable:
 
         This waits for the last round that this worker has pushed, and the rows are as of that round.
         """
-        return self.store.row_sparse_pull(self.key, row_ids=ids).values
+        return cast(Tensor, self.store.row_sparse_pull(self.key, row_ids=ids).values)
 
     def set_learning_rate(self, learning_rate: float) -> None:
         """Wait for the last round to complete, and then set the table's learning rate.

@@ -313,7 +313,9 @@ class WeightCopies:
         candidates = []
         for optimizer, record in self._known.items():
             for name, state in states_of(optimizer, self._parameters) if record.entries else ():
-                candidates += [_Copy(name, state.get(entry), entry, record) for entry in sorted(record.entries)]
+                candidates += [
+                    _Copy(name, state[entry], entry, record) for entry in sorted(record.entries & state.keys())
+                ]
             candidates += [
                 _Copy(name, tensor, None, record) for name, tensor in self._outside_of_state(optimizer).items()
             ]

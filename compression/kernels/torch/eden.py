@@ -9,7 +9,7 @@ which changes no bit, and the others are those of the block's own transform. So 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -206,11 +206,12 @@ class EdenKernels:
         2**126.
         """
         if has_float64(self._device):
-            return torch.linalg.vector_norm(rows, dim=(1, 2), dtype=torch.float64)
+            return cast(Tensor, torch.linalg.vector_norm(rows, dim=(1, 2), dtype=torch.float64))
 
         # Dividing by the peak keeps the squares within the range of float32.
         peaks = rows.abs().amax(dim=(1, 2)).clamp_(min=_TINY)
-        return torch.linalg.vector_norm(rows / peaks[:, None, None], dim=(1, 2)).mul_(peaks).clamp_(max=1 / _TINY)
+        scaled_norms: Tensor = torch.linalg.vector_norm(rows / peaks[:, None, None], dim=(1, 2))
+        return scaled_norms.mul_(peaks).clamp_(max=1 / _TINY)
 
     def _signed(self, numbers: Tensor, streams: Streams) -> Tensor:
         """Broadcast each row's number to the shape of the rows, with each element's random sign of the rotation.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 
 import torch
 from transformers import Trainer, TrainingArguments
@@ -20,7 +20,8 @@ def plain_trainer(model: Any, samples: list[Sample], arguments: dict[str, Any]) 
 
 
 def mean_loss(trainer: Any, samples: list[Sample]) -> float:
-    losses = [trainer.model(**batch)["loss"] for batch in torch.utils.data.DataLoader(samples, batch_size=16)]
+    loader = torch.utils.data.DataLoader(cast(torch.utils.data.Dataset[Sample], samples), batch_size=16)
+    losses = [trainer.model(**batch)["loss"] for batch in loader]
     return float(torch.stack(losses).mean())
 
 

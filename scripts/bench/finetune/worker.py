@@ -38,7 +38,7 @@ class Worker:
         self._held_out = sequences["held_out"][rank::workers]
         self._model = self._wrapped = transformers.AutoModelForCausalLM.from_pretrained(settings.model).float()
         lr = settings.worker_lr if settings.worker_lr and system in WITH_WORKER_BATCH else settings.lr
-        self._optimizer = torch.optim.AdamW(self._model.parameters(), lr, fused=True)
+        self._optimizer: torch.optim.Optimizer = torch.optim.AdamW(self._model.parameters(), lr, fused=True)
         self._schedule = transformers.get_inverse_sqrt_schedule(self._optimizer, WARMUP)
         self._local: LocalSteps | None = None
         self._steps = 0
@@ -98,7 +98,7 @@ class Worker:
 
     def _global_model(self, local: LocalSteps) -> torch.nn.Module:
         """Return the result of the last round. The worker's own weights are some steps past it, and differ by rank."""
-        model = copy.deepcopy(self._model)
+        model: torch.nn.Module = copy.deepcopy(self._model)
         weights = {name: weight.detach() for name, weight in model.named_parameters()}
         local.kvstore.pull(list(weights), out=list(weights.values()))  # it has them already, so none are sent
         return model

@@ -126,7 +126,7 @@ class JobAverage:
         equalize(self._job.local, tensors, "the initial weights")
         self._initial_sample = self._sample()
 
-    @torch.no_grad()  # type: ignore[untyped-decorator]  # torch is not read by mypy
+    @torch.no_grad()
     def average(self) -> float:
         """Replace each gradient by its mean over all processes, and return the seconds that this took.
 

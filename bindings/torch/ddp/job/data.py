@@ -99,7 +99,7 @@ def _shuffles(loader: Any) -> bool:
     )
 
 
-class _StreamShard(IterableDataset):  # type: ignore[misc]  # torch is not read by mypy
+class _StreamShard(IterableDataset[Any]):
     """One rank's share of an iterable dataset: sample number `rank` of each group of `size` samples.
 
     An incomplete last group is dropped, so all shards are equally long.

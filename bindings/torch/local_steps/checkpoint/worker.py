@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors, RegisteredState
 from kvstore.bindings.torch.communication.store import BindingKeys
@@ -232,4 +232,4 @@ class WorkerCheckpoints:
 
 def _as_tensor(array: NDArray) -> Tensor:
     """Return a NumPy array as a CPU tensor of the same shape and dtype."""
-    return like(Template(array.shape, array.dtype, "torch", "cpu"), array)
+    return cast(Tensor, like(Template(array.shape, array.dtype, "torch", "cpu"), array))

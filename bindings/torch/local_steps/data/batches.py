@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sized
 from fractions import Fraction
 from functools import lru_cache
 from itertools import chain, cycle, islice, starmap
-from typing import Any
+from typing import Any, cast
 
 from msgspec import msgpack
 
@@ -30,6 +30,16 @@ _EPOCHS_KEPT = 3
 """The number of epochs whose batches are cached. Epochs overlap, and a lost worker may leave earlier batches."""
 
 
+def samples_in(loader: DataLoader[Any]) -> int:
+    """Return the length of the loader's dataset, which must have one."""
+    return len(cast(Sized, loader.dataset))
+
+
+def batch_sampler_of(loader: DataLoader[Any]) -> BatchSampler:
+    """Return the loader's batch sampler, which the caller knows to form its batches as `BatchSampler` does."""
+    return cast(BatchSampler, loader.batch_sampler)
+
+
 class SharedBatches:
     """The batches of a loader's sampler, listed reproducibly for each epoch so that the job can share them whole.
 
@@ -41,7 +51,9 @@ class SharedBatches:
     def __init__(self, loader: DataLoader[Any], seed: int) -> None:
         """List and check the first epoch's batches. Raises `ParameterError` if they cannot be shared."""
         # Errors name the script's own sampler, which a plain `BatchSampler` only wraps.
-        self._batch_sampler = self._sampler = loader.batch_sampler
+        assert loader.batch_sampler is not None
+        self._batch_sampler = loader.batch_sampler
+        self._sampler: Iterable[object] = loader.batch_sampler
         if type(loader.batch_sampler) is BatchSampler:
             self._sampler = loader.batch_sampler.sampler
         self._seed = seed
@@ -51,12 +63,12 @@ class SharedBatches:
         with seeded_temporarily(self._batch_sampler, seed):
             # The length of a sampler that packs, or avoids duplicates, is only an estimate. So only this many batches
             # count as endless.
-            self._limit = len(self._batch_sampler) + len(loader.dataset)
+            self._limit = len(cast(Sized, self._batch_sampler)) + samples_in(loader)
 
         self._of_epoch = lru_cache(_EPOCHS_KEPT)(self._list)
         first_epoch = self._of_epoch(0)
         self._check(first_epoch)
-        self.size = BatchCount(len(first_epoch), len(loader.dataset))
+        self.size = BatchCount(len(first_epoch), samples_in(loader))
         self.checksum = zlib.crc32(b"".join(first_epoch))
 
     def at(self, epoch: int, position: int) -> Any:
@@ -120,7 +132,7 @@ class SharedBatches:
         return wrong_parameter("share_data", "loader.sampler", type(self._sampler).__name__, allowed)
 
 
-class InOrder(BatchSampler):  # type: ignore[misc]  # torch is not read by mypy
+class InOrder(BatchSampler):
     """Marks a framework's batch sampler whose order matters, but whose batch size may differ between machines.
 
     It adds no behaviour to `BatchSampler`.
@@ -132,7 +144,7 @@ class DivisibleBatches(SharedBatches):
 
     def __init__(self, loader: DataLoader[Any], seed: int, job_size: int) -> None:
         """List and check the batches of the loader's sampler at `job_size`, and remember this process's batch size."""
-        own_sampler = loader.batch_sampler
+        own_sampler = batch_sampler_of(loader)
         super().__init__(
             DataLoader(loader.dataset, job_size, sampler=own_sampler.sampler, drop_last=own_sampler.drop_last), seed
         )

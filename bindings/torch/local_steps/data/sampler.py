@@ -14,7 +14,7 @@ from torch.utils.data import Sampler
 _OWNER = "ElasticSampler"
 
 
-class ElasticSampler(Sampler[int]):  # type: ignore[misc]  # torch is not read by mypy
+class ElasticSampler(Sampler[int]):
     """A sampler that replaces `DistributedSampler` in a job whose workers come and go, or differ in speed.
 
     No two processes draw the same sample in an epoch. Samples of a worker that left, was late or was faulty are drawn

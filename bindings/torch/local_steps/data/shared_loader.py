@@ -6,12 +6,18 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sized
 from dataclasses import dataclass, replace
 from fractions import Fraction
-from typing import Annotated, Any
+from typing import Annotated, Any, cast
 
 from msgspec import UNSET, Meta
 
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
-from kvstore.bindings.torch.local_steps.data.batches import DivisibleBatches, InOrder, SharedBatches
+from kvstore.bindings.torch.local_steps.data.batches import (
+    DivisibleBatches,
+    InOrder,
+    SharedBatches,
+    batch_sampler_of,
+    samples_in,
+)
 from kvstore.bindings.torch.local_steps.data.passes import PassTracker
 from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.data.stream import Stream, StreamSamples
@@ -119,7 +125,7 @@ class DataSettings:
             raise wrong_parameter(_OWNER, "divide_batch", True, f"False for {obstacle}")
         if obstacle or self.splits is False:
             return self
-        return replace(self, batch_units=loader.batch_sampler.batch_size)
+        return replace(self, batch_units=batch_sampler_of(loader).batch_size)
 
     @property
     def script_step(self) -> StepSize:
@@ -202,7 +208,7 @@ class SharedLoader:
             batches = _Sampler(lambda: data.read(samples.positions(), samples.begun))
             self._loader = loader_like(loader, batch_sampler=batches)
         else:
-            whole_size = loader.batch_sampler.batch_size
+            whole_size = batch_sampler_of(loader).batch_size
             batches = _Sampler(lambda: iter(BatchSampler(samples.indices(), self.batch_size or whole_size, False)))
             self._loader = loader_like(loader, batch_sampler=batches)
 
@@ -213,7 +219,7 @@ class SharedLoader:
             batches_per_step = Fraction(settings.accumulation_steps, loader.num_workers)
             epoch_batches = max(int(samples.fewest_steps_per_epoch * batches_per_step), 1)
             round_batches = max(link.status.sync_every * samples.step.batches // loader.num_workers, _DEFAULT_PREFETCH)
-            self._loader.prefetch_factor = min(loader.prefetch_factor, epoch_batches, round_batches)
+            self._loader.prefetch_factor = min(cast(int, loader.prefetch_factor), epoch_batches, round_batches)
 
     @property
     def epoch(self) -> float:
@@ -439,7 +445,7 @@ def check_loader(
         if settings.divides:
             allowed = "False for a stream, whose job ends at a step and not after a given amount of data"
             raise wrong_parameter(_OWNER, "divide_accumulation", True, allowed)
-        return Stream(loader.dataset, settings.seed, keeps_uncounted=has_deadline), loader.batch_size
+        return Stream(loader.dataset, settings.seed, keeps_uncounted=has_deadline), cast(int, loader.batch_size)
 
     if not isinstance(loader.dataset, Sized):
         allowed = "a dataset with a length, or an IterableDataset with shards"
@@ -447,7 +453,7 @@ def check_loader(
 
     # The job forms the batches itself where it may, and otherwise divides the loader's own batches.
     if _only_shuffles(loader):
-        return len(loader.dataset), loader.batch_sampler.batch_size
+        return len(loader.dataset), batch_sampler_of(loader).batch_size
 
     # Batches that are read in order can be regrouped, so this process's batch is a fraction of the job's.
     if isinstance(loader.batch_sampler, InOrder):
@@ -466,14 +472,15 @@ def _only_shuffles(loader: DataLoader[Any]) -> bool:
     Batch sizes may then differ between machines.
     """
     # A batch sampler with its own `__iter__` may choose which samples share a batch.
-    if type(loader.batch_sampler).__iter__ is not BatchSampler.__iter__:
+    batch_sampler = batch_sampler_of(loader)
+    if type(batch_sampler).__iter__ is not BatchSampler.__iter__:
         return False
 
-    sampler = loader.batch_sampler.sampler
+    sampler = batch_sampler.sampler
 
     # A random sampler qualifies only if it yields every sample exactly once.
     if isinstance(sampler, RandomSampler):
-        return not sampler.replacement and len(sampler) == len(loader.dataset)
+        return not sampler.replacement and len(sampler) == samples_in(loader)
 
     # A `SequentialSampler` is the loader's default, unless it comes within the script's own `batch_sampler`.
     if isinstance(sampler, SequentialSampler):

@@ -7,7 +7,7 @@ from fractions import Fraction
 from typing import Any
 
 from kvstore.bindings.torch.description.data import summarize_samples
-from kvstore.bindings.torch.local_steps.data.batches import DivisibleBatches, SharedBatches
+from kvstore.bindings.torch.local_steps.data.batches import DivisibleBatches, SharedBatches, samples_in
 from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.data.shared_loader import Data, DataSettings
 from kvstore.bindings.torch.local_steps.data.stream import Stream, StreamSamples
@@ -70,7 +70,7 @@ def compare_data(replica: Replica, link: WorkerLink, loader: DataLoader[Any], da
     if isinstance(data, Stream):
         part.settings = {name: str(value) for name, value in data_settings(data.size, data.seed).items()}
     else:
-        part.settings = {DATASET_LENGTH: str(len(loader.dataset))}
+        part.settings = {DATASET_LENGTH: str(samples_in(loader))}
         part.samples = summarize_samples(loader)
     if isinstance(data, SharedBatches):
         part.settings["len(loader)"] = str(data.size)

@@ -203,7 +203,7 @@ class StreamSamples(Samples):
             )
 
 
-class _Items(IterableDataset[Any]):  # type: ignore[misc]  # torch is not read by mypy
+class _Items(IterableDataset[Any]):
     """The iterable dataset of the inner loader, which yields `StreamSamples.items`."""
 
     def __init__(self, samples: StreamSamples) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 from kvstore.bindings.torch.internals import has_delayed_all_reduce
 from kvstore.bindings.torch.local_steps.replica.wrappers import Wrappers, ranks_of
 from kvstore.bindings.torch.model.outside import OutsideParameters
-from kvstore.bindings.torch.model.parameters import Exclude, Parameters, Source, named_tensors
+from kvstore.bindings.torch.model.parameters import Exclude, Parameters, Source, items_of, named_tensors
 from kvstore.errors import ConfigError
 from kvstore.wording import setting
 from torch import Tensor, nn
@@ -22,9 +22,7 @@ def parameters_of(
     Besides `exclude`, the parameters exclude the tensors that DDP ignores, and the untrained ones outside of the
     part that it wraps. Trained ones there raise `ConfigError`, unless an empty `exclude` says to share that rest.
     """
-    # `exclude` is None, one item, or a collection of items. Strings, modules and tensors are single items.
-    is_collection = isinstance(exclude, Iterable) and not isinstance(exclude, str | nn.Module | Tensor)
-    excluded: list[Any] = [] if exclude is None else [*exclude] if is_collection else [exclude]
+    excluded = items_of(exclude)
     parameters = Parameters(model, excluded, outside=in_optimizers)
     wrappers = Wrappers(() if ddp is None else ddp, parameters)
     ddps = wrappers.of(parameters)

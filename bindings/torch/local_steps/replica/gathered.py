@@ -280,7 +280,8 @@ def _is_gathered(frozen: Tensor) -> bool:
 
 def _local(tensor: Any) -> Tensor:
     """Return this process's detached shard of a DTensor, or an ordinary tensor detached."""
-    return tensor.detach().to_local() if is_sharded(tensor) else tensor.detach()
+    local: Tensor = tensor.detach().to_local() if is_sharded(tensor) else tensor.detach()
+    return local
 
 
 def _placeholder(tensor: Tensor) -> Tensor:

@@ -156,7 +156,7 @@ class Layout:
             self._join_as_worker(kvstore)
         elif _job_exists(kvstore, self.processes):
             # A sharded model can join an existing job only as one worker, whose leader gathers the shards.
-            if wrappers.is_split(parameters) and _is_one_worker(self.processes):
+            if wrappers.has_split_tensors(parameters) and _is_one_worker(self.processes):
                 wrappers.check_sharded_over_all(parameters)
                 self.gathers_shards = True
                 self._join_nested(kvstore, dist.group.WORLD)

@@ -13,10 +13,11 @@ from kvstore.bindings.torch.internals import (
     comm_hooks,
     compiles_whole,
     is_under_fsdp1,
+    mesh_of,
     observe_ddp,
     stop_observing_ddp,
 )
-from kvstore.bindings.torch.model.parameters import Parameters, is_sharded, refused
+from kvstore.bindings.torch.model.parameters import Parameters, is_split, refused
 from kvstore.bindings.torch.model.sharding import independent_shards
 from kvstore.errors import ConfigError
 from torch import nn
@@ -168,15 +169,15 @@ def sharding_ranks(parameters: Parameters) -> list[int]:
     for tensor in parameters.tensors.values():
         if is_under_fsdp1(tensor):
             raise ConfigError(f"LocalSteps supports FSDP2, but not FullyShardedDataParallel (FSDP1). {_MESH_REMEDY}")
-        if is_sharded(tensor):
-            ranks.update(independent.get(id(tensor)) or tensor.device_mesh.mesh.flatten().tolist())
+        if (mesh := mesh_of(tensor)) is not None:
+            ranks.update(independent.get(id(tensor)) or mesh.mesh.flatten().tolist())
     return sorted(ranks)
 
 
-def is_split(parameters: Parameters) -> bool:
+def has_split_tensors(parameters: Parameters) -> bool:
     """Return whether any of the model's tensors, trained or frozen, is sharded over several processes."""
     tensors = parameters.tensors | parameters.frozen
-    return any(is_sharded(tensor) and tensor.device_mesh.size() > 1 for tensor in tensors.values())
+    return any(map(is_split, tensors.values()))
 
 
 def check_has_replicas(shards: list[int]) -> None:
@@ -193,9 +194,9 @@ def check_sharded_over_all(parameters: Parameters) -> None:
     """Raise ConfigError unless every mesh of the model is the whole process group, which is one replica."""
     size = dist.get_world_size()
     for name, tensor in (parameters.tensors | parameters.frozen).items():
-        if is_sharded(tensor) and tensor.device_mesh.size() != size:
+        if (mesh := mesh_of(tensor)) is not None and mesh.size() != size:
             raise ConfigError(
-                f"{name!r} is sharded over {tensor.device_mesh.size()} of the {size} processes that are one worker of "
+                f"{name!r} is sharded over {mesh.size()} of the {size} processes that are one worker of "
                 "the job, and so train one replica: shard it over all of them, or launch a worker for each mesh",
                 key=name,
             )

@@ -62,9 +62,9 @@ def _repair_buffers(module: torch.nn.Module) -> None:
     layer in eval mode may be pretrained, so they are kept if they are finite. In any other module, NaN in a buffer is
     replaced by 0, and infinities are kept.
     """
-    if hasattr(module, "reset_running_stats"):
+    if reset_running_stats := getattr(module, "reset_running_stats", None):
         if module.training or not all(map(_is_finite, module.buffers(recurse=False))):
-            module.reset_running_stats()
+            reset_running_stats()
         return
 
     for name, buffer in module.named_buffers(recurse=False):

@@ -21,7 +21,7 @@ from kvstore.bindings.torch.local_steps.worker.batch_norm import running_statist
 from kvstore.bindings.torch.local_steps.worker.final_state import FinalState
 from kvstore.bindings.torch.local_steps.worker.recovery import RECOVERY, recover
 from kvstore.bindings.torch.local_steps.worker.untrained_state import UntrainedState
-from kvstore.bindings.torch.model.parameters import Change, Parameters, as_stored, is_sharded, trained_tensors
+from kvstore.bindings.torch.model.parameters import Change, Parameters, as_stored, is_split, trained_tensors
 from kvstore.errors import ConfigError, MismatchError
 from kvstore.local_steps.checks.piggyback import JobChecks
 from kvstore.local_steps.departure import Departure
@@ -30,7 +30,6 @@ from kvstore.local_steps.resume.run_order import CurrentRun
 from kvstore.local_steps.rounds.facts import RoundFacts
 from kvstore.local_steps.settings import Settings
 from kvstore.store import KVStore
-from torch import Tensor
 from torch.profiler import record_function
 
 log = logging.getLogger("kvstore")
@@ -109,7 +108,7 @@ class LocalStepsWorker:
         """How often the servers have left this worker out of a round as faulty, as far as it has recovered."""
         self._has_new_statistics = True
         """Whether training, and not a load or `finish`, was the last to change the weights."""
-        self._was_sharded = any(map(_is_split, parameters.tensors.values()))
+        self._was_sharded = any(map(is_split, parameters.tensors.values()))
         self._written = {*parameters.tensors, *parameters.frozen}
         """The names of the tensors with new values for the followers.
 
@@ -269,8 +268,8 @@ class LocalStepsWorker:
         All workers must call it. `ends_run` says that `finish` or `restart` follows. Raises ConfigError if the model
         was sharded after this object was created, in a job of several workers.
         """
-        is_split = any(map(_is_split, self._parameters.tensors.values()))
-        if is_split and not self._was_sharded and self.kvstore.num_slots > 1:
+        has_shards = any(map(is_split, self._parameters.tensors.values()))
+        if has_shards and not self._was_sharded and self.kvstore.num_slots > 1:
             raise ConfigError("the model was sharded after LocalSteps was created: call fully_shard first")
 
         self.engine.rebind(self._tensors(), ends_run)
@@ -331,8 +330,3 @@ def _leave_store(keys: BindingKeys, departure: Departure, completeness: Checkpoi
         departure.release_keys()
     keys.release()
     store.checkpoints.steps.release()
-
-
-def _is_split(tensor: Tensor) -> bool:
-    """Return whether a tensor is sharded over a device mesh of more than one process."""
-    return is_sharded(tensor) and tensor.device_mesh.size() > 1

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 from torch import Tensor
 
@@ -14,4 +14,4 @@ def cut_vocabulary(model: Any, tokens: Tensor) -> Tensor:
     for weight in {layer.weight for layer in layers}:  # the two may be tied
         weight.data = weight.data[used]
     model.config.vocab_size = len(used)
-    return renumbered
+    return cast(Tensor, renumbered)

@@ -9,7 +9,7 @@ from scripts.accuracy.worth.common.fashion import images
 from scripts.accuracy.worth.task import Task
 
 
-class Classifier(nn.Module):  # type: ignore[misc]  # torch is not read by mypy
+class Classifier(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.layers = convolutional()

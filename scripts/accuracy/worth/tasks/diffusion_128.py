@@ -14,7 +14,7 @@ PIXELS = 14 * 14
 WIDTH = 256
 
 
-class Denoiser(nn.Module):  # type: ignore[misc]  # torch is not read by mypy
+class Denoiser(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.first, self.last = nn.Linear(PIXELS + 1, WIDTH), nn.Linear(WIDTH, PIXELS)

@@ -24,7 +24,7 @@ IGNORED = -100
 FEATURES = Path(__file__).resolve().parents[4] / "build" / "pythia-14m-before-last-layer.pt"
 
 
-class LastLayer(nn.Module):  # type: ignore[misc]  # torch is not read by mypy
+class LastLayer(nn.Module):
     def __init__(self, model: Any, predicted: Tensor) -> None:
         super().__init__()
         self.body = model.base_model
@@ -37,7 +37,7 @@ class LastLayer(nn.Module):  # type: ignore[misc]  # torch is not read by mypy
         return {"loss": nn.functional.cross_entropy(logits.flatten(0, 1), labels[:, 1:].flatten())}
 
 
-@torch.no_grad()  # type: ignore[untyped-decorator]
+@torch.no_grad()
 def _write_features() -> None:
     tokens = transformers.AutoTokenizer.from_pretrained(PYTHIA)(bible()).input_ids
     rows = torch.tensor(tokens).unfold(0, LENGTH, LENGTH)

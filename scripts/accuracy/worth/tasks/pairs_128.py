@@ -11,7 +11,7 @@ from scripts.accuracy.worth.task import REAL_JOB, Task
 TEMPERATURE = 0.05
 
 
-class TwoTowers(nn.Module):  # type: ignore[misc]  # torch is not read by mypy
+class TwoTowers(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.towers = nn.ModuleList(

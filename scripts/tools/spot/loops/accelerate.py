@@ -1,5 +1,7 @@
 """A loop with accelerate, which prepares the loader and the scheduler too."""
 
+from typing import Any
+
 import torch
 from accelerate import Accelerator
 from transformers import get_linear_schedule_with_warmup
@@ -9,7 +11,8 @@ from scripts.tools.spot import task
 
 accelerator = Accelerator(cpu=True)
 model = task.make_model()
-loader = torch.utils.data.DataLoader(task.make_dataset(), batch_size=task.BATCH_SIZE, shuffle=True)
+dataset: Any = task.make_dataset()  # a list serves as a dataset
+loader: Any = torch.utils.data.DataLoader(dataset, batch_size=task.BATCH_SIZE, shuffle=True)
 optimizer = torch.optim.AdamW(model.parameters(), lr=task.LEARNING_RATE)
 scheduler = get_linear_schedule_with_warmup(optimizer, 0, task.EPOCHS * len(loader))
 model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)

@@ -1,6 +1,7 @@
 """A loop of plain PyTorch, with DDP under `torchrun`."""
 
 import os
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -12,7 +13,8 @@ model = network = task.make_model()
 if dist.is_torchelastic_launched():
     dist.init_process_group("gloo")
     network = torch.nn.parallel.DistributedDataParallel(model)
-loader = torch.utils.data.DataLoader(task.make_dataset(), batch_size=task.BATCH_SIZE)
+dataset: Any = task.make_dataset()  # a list serves as a dataset
+loader: Any = torch.utils.data.DataLoader(dataset, batch_size=task.BATCH_SIZE)
 optimizer = torch.optim.AdamW(model.parameters(), lr=task.LEARNING_RATE)
 scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total_iters=task.EPOCHS * len(loader))
 

@@ -11,7 +11,7 @@ from kvstore.bindings.lightning import LocalStepsCallback  # added
 from scripts.tools.spot import task
 
 
-class Module(pl.LightningModule):  # type: ignore[misc]
+class Module(pl.LightningModule):
     def __init__(self) -> None:
         super().__init__()
         self.model = task.make_model()
@@ -34,6 +34,7 @@ trainer = pl.Trainer(
     enable_progress_bar=False,
     callbacks=[callback],  # added
 )
-trainer.fit(module, torch.utils.data.DataLoader(task.make_dataset(), batch_size=task.BATCH_SIZE, shuffle=True))
+dataset: Any = task.make_dataset()  # a list serves as a dataset
+trainer.fit(module, torch.utils.data.DataLoader(dataset, batch_size=task.BATCH_SIZE, shuffle=True))
 if trainer.is_global_zero:
     module.model.save_pretrained(task.OUTPUT)
