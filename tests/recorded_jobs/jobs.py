@@ -14,8 +14,8 @@ EVEN = {"step": 1, "exchange": 0.6}
 DELAYED = {"sync_every": 6, "delay": 2}
 CHECKPOINT_ROUND, PAUSE_AT = 2, 16
 """With `DELAYED`, that round begins at step 12 and ends at step 14. So at step 16 no later one has begun."""
-JOIN_AT = 10
-"""With `DELAYED`, no round is in flight at this step."""
+JOIN_STEPS = 11, 14
+"""A joiner starts and enters at these steps. No round is in flight then, with `DELAYED` or in automatic rounds."""
 
 
 @dataclass(frozen=True)
@@ -61,14 +61,16 @@ JOBS = {
     "loop-standby": Job("own loop", options={"skips_steps": True}, timings=with_speeds(1, 50)),
     "loop-ddp": Job("own loop", (2, 1), options=DIVIDES),
     "loop-fsdp-resume": Job("own loop", (2, 2), "resume", DELAYED, DIVIDES | {"fsdp": True}),
-    "loop-join": Job("own loop", (1, 2), "join", DELAYED, DIVIDES),
+    "loop-join": Job("own loop", (1, 2), "join", DELAYED, DIVIDES | {"epochs": 2}),
     "loop-resume": Job("own loop", (1, 1), "resume", DELAYED, DIVIDES),
+    "loop-own-data-resume": Job("own loop", (1, 1), "resume", {"sync_every": 6}, {"own_data": True}),
     "loop-takeover": Job("own loop", (1, 1), "takeover", DELAYED, DIVIDES),
     "trainer-codec": Job("Trainer", settings={"compression_params": "auto"}),
     "trainer-straggler": Job("Trainer", (1, 1, 1), options={"fixed_steps": True}, timings=with_speeds(1, 1, 2.5)),
     "trainer-ddp-rerun": Job("Trainer", (2, 1), "rerun", options=OWN_CHECKPOINTS),
     "trainer-fsdp-resume": Job("Trainer", (2, 2), "resume", DELAYED, {"fsdp": True, "fixed_steps": True}),
     "trainer-join": Job("Trainer", (1, 1), "join", DELAYED),
+    "trainer-slow-link-join": Job("Trainer", (1, 1), "join", timings={"step": 1, "exchange": 2}),
     "trainer-takeover": Job("Trainer", (1, 1), "takeover", DELAYED),
     "accelerate-group": Job("accelerate", (2,), "group", options=DIVIDES),
     "accelerate-ddp-resume": Job("accelerate", (2, 1), "resume", DELAYED, DIVIDES),
@@ -128,7 +130,7 @@ class _Runner:
         return [launcher, self._join(launcher.token)]
 
     def start_with_joiner(self):
-        self._write_options(0, join_at=JOIN_AT)
+        self._write_options(0, join_steps=JOIN_STEPS)
         launcher = self._launch("-n", 1, "--max-workers", 2)
         token = launcher.token
         launcher.expect("waits for a joiner")

@@ -73,12 +73,8 @@ class Observer:
         if self.local.steps == OPTIONS.get("pause_at"):
             self._pause()
 
-        # The first machine waits between two rounds, until the joiner's first step has made it a member.
-        if "join_at" in OPTIONS and MACHINE == "0" and self.local.steps == OPTIONS["join_at"]:
-            os.write(1, b"waits for a joiner\n")
-            wait_until((FOLDER / "joined").exists)
-        elif "join_at" in OPTIONS and MACHINE != "0" and self._own_steps:
-            (FOLDER / "joined").touch()
+        if "join_steps" in OPTIONS:
+            self._admit_joiner(*OPTIONS["join_steps"]) if MACHINE == "0" else self._join()
 
     def after_update(self, optimizer, *_):
         self._own_steps += 1
@@ -94,6 +90,19 @@ class Observer:
         line["bits"] = hashlib.sha256(flat.numpy().tobytes()).hexdigest()[:16]
         with self._path.open("a") as file:
             file.write(json.dumps(line) + "\n")
+
+    def _admit_joiner(self, starts_at, enters_at):
+        """Let the joiner start at one step, and end its first step at a later one, so that it has to catch up."""
+        if self.local.steps == starts_at:
+            os.write(1, b"waits for a joiner\n")
+            wait_until((FOLDER / "started").exists)
+        elif self.local.steps == enters_at:
+            (FOLDER / "may enter").touch()
+            wait_until((FOLDER / "entered").exists)
+
+    def _join(self):
+        (FOLDER / ("entered" if self._own_steps else "started")).touch()
+        wait_until((FOLDER / "may enter").exists)
 
     def _pause(self):
         """Wait for the periodic checkpoint, which other threads write, and then for the end of this process."""
@@ -123,17 +132,19 @@ def own_loop():
     elif PROCESSES > 1:
         model = DistributedDataParallel(net)
 
-    optimizer, scheduler = optimizer_and_scheduler()
+    epochs = OPTIONS.get("epochs", 1)
+    optimizer, scheduler = optimizer_and_scheduler(epochs * STEPS)
     observer.local = local = LocalSteps(net, optimizer=optimizer, ddp=() if model is net else model, **SETTINGS)
     torch.manual_seed(local.replica * PROCESSES + RANK)
     if OPTIONS.get("skips_steps"):
         local.add_interval(STEPS)
 
     if OPTIONS.get("own_data"):
-        loader = DataLoader(DATA[local.replica :: local.num_replicas], BATCH)
+        local.register_state(optimizer, scheduler)
+        loader = DataLoader(DATA[local.replica :: local.num_replicas][local.steps * BATCH :], BATCH)
     else:
         division = {"accumulation_steps": ACCUMULATION, "divide_accumulation": OPTIONS.get("divides", False)}
-        loader = local.share_data(DataLoader(DATA, BATCH), epochs=1, scheduler=scheduler, **division)
+        loader = local.share_data(DataLoader(DATA, BATCH), epochs=epochs, scheduler=scheduler, **division)
     if OPTIONS.get("own_checkpoints") and OPTIONS["attempt"]:
         local.load_checkpoint(HOME / "own", optimizer)
 
@@ -145,8 +156,8 @@ def own_loop():
             accumulated = 0
             optimizer.step()
             optimizer.zero_grad()
-            scheduler.step()
             local.step()
+            scheduler.step()  # after the round, so a periodic checkpoint has to copy it again
             if OPTIONS.get("own_checkpoints") and local.steps == INTERVAL:
                 local.save_checkpoint(HOME / "own", optimizer)
     local.finish()
