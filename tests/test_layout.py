@@ -233,10 +233,22 @@ def test_library_is_imported_by_its_owners_only(library: str) -> None:
     assert {path for path in users if not path.startswith(OWNERS[library])} == set()
 
 
+LOCAL_STEPS = (
+    "kvstore.local_steps",
+    "kvstore.bindings.torch.local_steps",
+    *(f"kvstore.bindings.{name}" for name in ("frameworks", "huggingface", "accelerate", "lightning")),
+)
+
+
 def test_no_import_cycle() -> None:
+    """Within local steps, an import under `TYPE_CHECKING` or in a function counts too."""
     modules = {module.name: module for module in product()}
     edges = {
-        name: {found.target for found in imports(module) if found.eager and found.target in modules}
+        name: {
+            found.target
+            for found in imports(module)
+            if found.target in modules and (found.eager or any(below(name, package) for package in LOCAL_STEPS))
+        }
         for name, module in modules.items()
     }
     while ready := {name for name, targets in edges.items() if not targets & edges.keys()}:

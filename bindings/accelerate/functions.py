@@ -28,7 +28,8 @@ from kvstore.bindings.torch.ddp.job.job import JobChannel, find_job
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.averages import Average
 from kvstore.bindings.torch.local_steps.checkpoint.final_model import registered_save
-from kvstore.bindings.torch.local_steps.data.shared_loader import DataSettings, passes_of
+from kvstore.bindings.torch.local_steps.data.arguments import DataSettings
+from kvstore.bindings.torch.local_steps.data.shared_loader import passes_of
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError

@@ -13,8 +13,9 @@ from torch.utils.data import BatchSampler, IterableDataset
 from kvstore.bindings.accelerate import internals
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.patches import require_version
+from kvstore.bindings.torch.local_steps.data.arguments import DataSettings
 from kvstore.bindings.torch.local_steps.data.passes import END_OF_PASS
-from kvstore.bindings.torch.local_steps.data.shared_loader import DataSettings, SharedLoader, loader_like, passes_of
+from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader, loader_like, passes_of
 from kvstore.errors import ConfigError
 
 _RATE_CHANGES = 3

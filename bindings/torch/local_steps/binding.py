@@ -30,13 +30,9 @@ from kvstore.bindings.torch.local_steps.checkpoint.file_names import PATTERN
 from kvstore.bindings.torch.local_steps.checkpoint.final_model import FinalModelUploader, registered_save
 from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
 from kvstore.bindings.torch.local_steps.closing import LocalStepsCloser
+from kvstore.bindings.torch.local_steps.data.arguments import DataSettings, check_loader, check_schedulers
 from kvstore.bindings.torch.local_steps.data.batches import SharedBatches
-from kvstore.bindings.torch.local_steps.data.shared_loader import (
-    DataSettings,
-    SharedLoader,
-    check_loader,
-    check_schedulers,
-)
+from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.bindings.torch.local_steps.data.start import compare_data, job_batch_size
 from kvstore.bindings.torch.local_steps.framework_handle import FrameworkHandle
 from kvstore.bindings.torch.local_steps.link import WorkerLink

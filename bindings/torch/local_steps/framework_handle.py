@@ -11,8 +11,8 @@ from kvstore.bindings.torch.local_steps.checkpoint.final_model import FinalModel
 from kvstore.bindings.torch.local_steps.checkpoint.periodic_entry import PeriodicEntry
 from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
 from kvstore.bindings.torch.local_steps.closing import LocalStepsCloser
+from kvstore.bindings.torch.local_steps.data.arguments import DataSettings
 from kvstore.bindings.torch.local_steps.data.samples import Samples
-from kvstore.bindings.torch.local_steps.data.shared_loader import DataSettings
 from kvstore.bindings.torch.local_steps.data.start import start_sharing
 from kvstore.bindings.torch.local_steps.data.stream import Stream
 from kvstore.bindings.torch.local_steps.link import WorkerLink

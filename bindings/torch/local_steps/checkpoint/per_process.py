@@ -7,8 +7,7 @@ the state of its followers when a checkpoint is written, and distributes it when
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
@@ -22,14 +21,11 @@ from kvstore.bindings.torch.checkpoint.serialize import (
     warn_of_other_replica,
 )
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
+from kvstore.bindings.torch.local_steps.replica.group import Replica
+from kvstore.bindings.torch.local_steps.replica.requests import LeaderRequests
 from kvstore.bindings.torch.model.parameters import Parameters, is_sharded
 from kvstore.errors import CheckpointError
 from kvstore.values.dtypes import NDArray
-
-if TYPE_CHECKING:
-    from kvstore.bindings.torch.local_steps.link import WorkerLink
-    from kvstore.bindings.torch.local_steps.replica.group import Replica
-    from kvstore.bindings.torch.local_steps.replica.requests import LeaderRequests
 
 _SOURCE = "the checkpoint of its replica"
 """How error messages name the origin of a state that comes from another process of the replica."""
@@ -224,18 +220,3 @@ def distribute(objects: Iterable[Any], replica: Replica, parameters: Parameters)
             data = replica.leader_bytes(None if replica.position else serialize(stateful))
             if replica.position:
                 deserialize_into(stateful, data, _SOURCE)
-
-
-def follow_handovers(link: WorkerLink, objects: list[Any], replica: Replica, parameters: Parameters) -> None:
-    """Arrange that the modules among `objects` are distributed whenever the leader gets them from another worker.
-
-    Every process must call this. Objects that are added to the list later are included.
-    """
-
-    def distribute_modules() -> None:
-        """Broadcast the leader's state of the modules that are in `objects` by now."""
-        distribute([stateful for stateful in objects if isinstance(stateful, torch.nn.Module)], replica, parameters)
-
-    link.requests.add("distribute modules", distribute_modules)
-    if link.worker is not None:
-        link.worker.untrained.after_handover = partial(link.requests.run, "distribute modules")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 from weakref import WeakValueDictionary
@@ -21,6 +22,7 @@ from kvstore.bindings.torch.local_steps.checkpoint.save_and_load import (
 )
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
+from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.bindings.torch.local_steps.replica.layout import Layout
 from kvstore.bindings.torch.model.parameters import Parameters, named_tensors, refused
 
@@ -62,7 +64,7 @@ class ReplicaCheckpoints:
         """
 
         if layout.has_followers:
-            per_process.follow_handovers(link, self._equal_in_replica, layout.replica, parameters)
+            _follow_handovers(link, self._equal_in_replica, layout.replica, parameters)
         if parameters.excluded:
             self._register_with_worker([per_process.ExcludedState(parameters)], is_excluded_state=True)
 
@@ -218,3 +220,19 @@ def _by_entry_name(optimizers: Iterable[Any], parameters: Parameters) -> dict[st
 def _accelerator_of(parameters: Parameters) -> torch.device | None:
     """Return the device of the first trained parameter that is not on the CPU, or None if there is none."""
     return next((tensor.device for tensor in parameters.tensors.values() if not tensor.is_cpu), None)
+
+
+def _follow_handovers(link: WorkerLink, objects: list[Any], replica: Replica, parameters: Parameters) -> None:
+    """Arrange that the modules among `objects` are distributed whenever the leader gets them from another worker.
+
+    Every process must call this. Objects that are added to the list later are included.
+    """
+
+    def distribute_modules() -> None:
+        """Broadcast the leader's state of the modules that are in `objects` by now."""
+        modules = [stateful for stateful in objects if isinstance(stateful, torch.nn.Module)]
+        per_process.distribute(modules, replica, parameters)
+
+    link.requests.add("distribute modules", distribute_modules)
+    if link.worker is not None:
+        link.worker.untrained.after_handover = partial(link.requests.run, "distribute modules")

@@ -2,6 +2,7 @@
 
 | file | job |
 |---|---|
+| `arguments` | checks the arguments of `share_data` |
 | `start` | compares the processes' data, and lets the rounds divide it |
 | `shared_loader` | the result of `share_data`, which also says when the job ends |
 | `passes` | keeps a script's own counts of batches and epochs from ending the job early |

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from itertools import cycle, islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvstore.bindings.torch.internals import count_autograd_nodes
+from kvstore.bindings.torch.local_steps.data.arguments import DataSettings
 from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.errors import ConfigError
-
-if TYPE_CHECKING:
-    from kvstore.bindings.torch.local_steps.data.shared_loader import DataSettings, SharedLoader
-
 
 MAX_IDLE_ITERATIONS = 10**6
 """The number of skipped batches, or of empty passes, beyond which a loop is taken to be endless."""
@@ -41,9 +38,14 @@ class PassTracker:
         may_skip: Whether the script has asked for a checkpoint, whether or not the job has used it.
     """
 
-    def __init__(self, loader: SharedLoader, settings: DataSettings, samples: Samples, link: WorkerLink) -> None:
-        """Start before the first pass, and have `samples` call `_count_step` before it counts each step."""
-        self._loader = loader
+    def __init__(
+        self, batches: Callable[[float], Iterator[Any]], settings: DataSettings, samples: Samples, link: WorkerLink
+    ) -> None:
+        """Start before the first pass, and have `samples` call `_count_step` before it counts each step.
+
+        `batches` yields the batches of whole steps, up to the epoch that it is given.
+        """
+        self._batches = batches
         self._settings = settings
         self._samples = samples
         self._link = link
@@ -67,16 +69,15 @@ class PassTracker:
         and that drives the schedule returns at least one machine's whole epoch. At the end of a pass of varying length,
         the result is the number of batches that the pass really had.
         """
-        loader = self._loader
         epochs = self._settings.epochs
-        steps = math.ceil(loader.total_steps / (epochs or 1))
+        steps = math.ceil(self._samples.plan.end / (epochs or 1))
 
-        if not loader.steps_taken:
+        if not self._samples.steps_taken:
             if epochs is not None and self.drives_schedule and self._may_vary:
                 steps = max(steps, self._samples.steps_per_epoch_alone)  # All other machines may leave.
             self._announced = steps
             self.limits.add(self._steps_in_passes_of(steps))
-        elif self._may_vary and self._in_pass and (loader.is_done or loader.epoch >= self._until_epoch):
+        elif self._may_vary and self._in_pass and (self._samples.is_done or self._epoch >= self._until_epoch):
             return self._in_pass
 
         return steps * self._settings.accumulation_steps
@@ -87,14 +88,19 @@ class PassTracker:
         return self._announced is not None and not self._may_vary
 
     @property
+    def _epoch(self) -> float:
+        """The epochs that the job has trained so far."""
+        return self._samples.epochs_at(self._link.steps)
+
+    @property
     def _may_vary(self) -> bool:
         """Whether the length of a pass may change, because the shares of the data or the accumulation may."""
-        return self._link.status.shares_may_change or self._loader.divides_accumulation
+        return self._link.status.shares_may_change or self._samples.divides
 
     @property
     def _follows_checkpoint(self) -> bool:
         """Whether the script has loaded or asked for a checkpoint, and has not taken a step yet."""
-        return (self.may_skip or self._samples.has_loaded) and not self._loader.steps_taken
+        return (self.may_skip or self._samples.has_loaded) and not self._samples.steps_taken
 
     def _steps_in_passes_of(self, steps: int) -> int:
         """Return the job's total steps if each pass has `steps` steps: `steps` times the epochs, rounded up.
@@ -109,8 +115,7 @@ class PassTracker:
         A finished job gives an empty pass. After a checkpoint, the first step's batches are repeated for a script that
         skips ahead.
         """
-        loader = self._loader
-        if loader.is_done:
+        if self._samples.is_done:
             self._count_empty_pass()
             return END_OF_PASS
 
@@ -118,7 +123,7 @@ class PassTracker:
         self._in_pass = 0
         self._in_step = 0
 
-        batches = loader.batches(self._until_epoch)
+        batches = self._batches(self._until_epoch)
         try:
             if self._follows_checkpoint:
                 yield from self._repeat_until_step(batches)
@@ -135,7 +140,7 @@ class PassTracker:
         After a checkpoint, this follows the epoch that the script will assume, and records in `limits` where the script
         may stop.
         """
-        epoch = math.floor(self._loader.epoch)
+        epoch = math.floor(self._epoch)
         epochs = self._settings.epochs
         if self._follows_checkpoint and epochs is not None:
             # Scripts derive their first epoch in this way. If that is ahead of the job's epoch, they make too few
@@ -159,18 +164,17 @@ class PassTracker:
         cycle are those of the first step. A loop that computes a loss from them without a step, or skips more than any
         checkpoint explains, is dropping a bad batch instead. The cycle then ends, so that it gets new batches.
         """
-        loader = self._loader
-        step_batches = self._loader.accumulation_steps
+        step_batches = self._samples.step.batches
         trained_batches = 0
         # The script's own count may be ahead of the job's, so allow a whole pass.
-        longest_pass = loader.total_steps if self._settings.epochs is None else self._samples.steps_per_epoch_alone
+        longest_pass = self._samples.plan.end if self._settings.epochs is None else self._samples.steps_per_epoch_alone
         max_repeats = (max(self._link.steps, longest_pass) + 1) * self._settings.accumulation_steps
 
         # New autograd nodes show that the script has computed a loss from a batch, instead of skipping it.
         for batch in islice(cycle(islice(batches, step_batches)), max_repeats):
             nodes = count_autograd_nodes()
             yield batch
-            if loader.steps_taken:
+            if self._samples.steps_taken:
                 return
             if trained_batches or count_autograd_nodes() > nodes:
                 trained_batches += 1
@@ -193,7 +197,7 @@ class PassTracker:
         if self._empty_passes > MAX_IDLE_ITERATIONS:
             raise ConfigError(
                 f"the job has ended at step {self._link.steps}, of which this machine has taken "
-                f"{self._loader.steps_taken}, but its loop keeps asking for batches: end it with "
+                f"{self._samples.steps_taken}, but its loop keeps asking for batches: end it with "
                 "`while not loader.is_done:` instead of its own count of steps"
             )
 
@@ -202,10 +206,10 @@ class PassTracker:
 
         In the last pass that the script is expected to make, each step count is also added to `limits`.
         """
-        if self._loader.steps_taken < _CHECKED_STEPS:
+        if self._samples.steps_taken < _CHECKED_STEPS:
             self._check_size(self._in_step)
 
-        self._in_pass = self._in_pass + self._loader.accumulation_steps
+        self._in_pass = self._in_pass + self._samples.step.batches
         self._in_step = 0
 
         if self._until_epoch == self._last_epoch_of_script:
@@ -217,7 +221,7 @@ class PassTracker:
         Too few batches are refused at once, and too many only if they persist over the first steps.
         """
         declared = self._settings.accumulation_steps
-        if 0 < size < self._loader.accumulation_steps:
+        if 0 < size < self._samples.step.batches:
             raise ConfigError(
                 f"the loop has taken an optimizer step after {size} of the {declared} batches that it accumulates. "
                 "With shared data every step must accumulate all of its batches: change a test such as "

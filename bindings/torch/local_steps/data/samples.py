@@ -89,6 +89,11 @@ class Samples:
         assert self._reader.ledger.plan is not None
         return self._reader.ledger.plan
 
+    @property
+    def is_done(self) -> bool:
+        """Whether the job has reached the last step of its `plan`, or another worker waits in `finish`."""
+        return self._link.steps >= self.plan.end or self._link.status.should_stop
+
     def epochs_at(self, step: int) -> float:
         """Return the epochs that the job has trained at `step`, by the plan in this process's copy of the ledger.
 

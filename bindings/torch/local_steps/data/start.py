@@ -7,9 +7,9 @@ from fractions import Fraction
 from typing import Any
 
 from kvstore.bindings.torch.description.data import summarize_samples
+from kvstore.bindings.torch.local_steps.data.arguments import Data, DataSettings
 from kvstore.bindings.torch.local_steps.data.batches import DivisibleBatches, SharedBatches, samples_in
 from kvstore.bindings.torch.local_steps.data.samples import Samples
-from kvstore.bindings.torch.local_steps.data.shared_loader import Data, DataSettings
 from kvstore.bindings.torch.local_steps.data.stream import Stream, StreamSamples
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica.group import Replica
