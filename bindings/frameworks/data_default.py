@@ -46,7 +46,7 @@ def shares_by_default(store: KVStore, checkpoint: Path | None = None) -> bool:
         return _DECIDED[store]
 
     saved = []
-    if (store.replaces or store.checkpoints.resuming) and not has_trained(store):
+    if store.checkpoints.start.continues_training and not has_trained(store):
         saved.append(store.checkpoints.library_state)
     if checkpoint is not None:
         for replica in replicas_in(checkpoint, position=0)[:1]:

@@ -72,7 +72,7 @@ def _choose_checkpoint(trainer: Any, requested: Any) -> Any:
         answer.
         """
         store = _join(trainer, cycle)
-        has_state = store is not None and not has_trained(store) and (store.replaces or store.checkpoints.resuming)
+        has_state = store is not None and not has_trained(store) and store.checkpoints.start.continues_training
         return internals.holds_in_any_process(trainer, has_state)
 
     if _is_one_worker(trainer):

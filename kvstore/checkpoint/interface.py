@@ -8,6 +8,7 @@ from pathlib import Path
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.placement import MachinePlacement
 from kvstore.checkpoint.registry import Entry, Registry
+from kvstore.checkpoint.start import Origin, Start
 from kvstore.checkpoint.steps import StepCheckpoints
 from kvstore.errors import MismatchError
 from kvstore.group.initial_weights import InitialWeights
@@ -25,29 +26,22 @@ class Checkpoints:
     Attributes:
         user_state: `KVStore.user_state` together with the library's own entries, which that property hides.
         periodic: Whether the job has a directory for periodic checkpoints.
-        resuming: Whether the current run started from a checkpoint with `--resume`. False on a replacement worker.
+        start: How this worker began the current training run.
         is_named: Whether `--resume` names the checkpoint that the job resumed from. The user then accepts other
             initial weights, data and optimizer settings.
         initial_weights: Records and checks the script's initial weights, in a job with periodic checkpoints.
-        was_finished: Whether that training had already finished. Only rank 0 knows, if it sees the directory.
         command_difference: How this run's command differs from that of the checkpoint's training, unless the user has
             accepted that. It is the same on all workers that began the job.
         elastic: Whether workers may join and leave the job (`--max-workers`).
-        lacks_own_checkpoint: Whether this worker enters the training midway without a checkpoint of its own: as a
-            replacement, or because it had no file in the checkpoint from which an elastic job resumed.
-        resumes_without_file: Whether this worker resumed without a file of its own, in any kind of job.
         steps: Lets `LocalSteps` choose the step that a periodic checkpoint holds.
     """
 
     periodic = False
-    resuming = False
+    start = Start()
     is_named = False
     initial_weights: InitialWeights | None = None
-    was_finished = False
     command_difference = ""
     elastic = False
-    lacks_own_checkpoint = False
-    resumes_without_file = False
 
     def __init__(self, save: Callable[[Path], None] | None = None) -> None:
         """Start with empty user state and an empty registry.
@@ -58,6 +52,19 @@ class Checkpoints:
         self.registry = Registry()
         self.steps = StepCheckpoints()
         self._save = save
+
+    @property
+    def resuming(self) -> bool:
+        """Whether the current run started from a checkpoint with `--resume`. False on a replacement worker."""
+        return self.start.origin is Origin.CHECKPOINT
+
+    @property
+    def lacks_own_checkpoint(self) -> bool:
+        """Whether this worker enters the training midway without a checkpoint of its own.
+
+        It does as a replacement, or if it had no file in the checkpoint from which an elastic job resumed.
+        """
+        return self.start.is_newcomer
 
     @property
     def library_state(self) -> LibraryState:
@@ -102,13 +109,13 @@ class Checkpoints:
             )
 
     def forget_earlier_run(self) -> None:
-        """Clear the flags about resuming, because the script begins another training run.
+        """Forget how this worker began, because the script begins another training run.
 
         That run gets nothing from the checkpoint that the job resumed from. The registry and `user_state` stay as they
         are.
         """
         self.command_difference = ""
-        self.resuming = self.was_finished = self.lacks_own_checkpoint = self.resumes_without_file = False
+        self.start = Start()
 
     def after_load(self, method: Callable[[Checkpoint], None]) -> None:
         """Register a bound method to be called with the checkpoint at the end of each `load`. It may use the store."""

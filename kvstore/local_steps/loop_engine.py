@@ -113,7 +113,7 @@ class LoopEngine(Engine):
         self._is_early = False  # Whether this worker counts idle steps because another has trained further.
 
         # A resume without this worker's own saved state counts as one jump of the step count.
-        self._earlier_step_jumps = int(kv.checkpoints.lacks_own_checkpoint or kv.checkpoints.resumes_without_file)
+        self._earlier_step_jumps = int(kv.checkpoints.start.lacks_own_state)
 
         self._byte_counts: dict[str, int] | None = None
         """The traffic counters.

@@ -259,7 +259,7 @@ class RegisteredState:
         A worker without a file of its own is exempt: its state is lost whatever the script does.
         """
         checkpoints = self._checkpoints
-        has_file = self._replicated or not checkpoints.resumes_without_file
+        has_file = self._replicated or not checkpoints.start.lacks_own_file
         if checkpoints.resuming and has_file and not (checkpoints.is_named or accepts_mismatch()):
             raise CheckpointError(f"worker {self._store.rank} cannot resume: {problem}{RESUME_ADVICE}")
 

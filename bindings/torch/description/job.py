@@ -48,7 +48,7 @@ class JobDescription:
         # job's.
         self._own: dict[Subject, Part] = {}
         self._saved: dict[Subject, Part] = {}
-        if store.replaces or store.checkpoints.resuming:
+        if store.checkpoints.start.continues_training:
             self._saved = self._recorded()
         self._job = dict(self._saved)
         self._is_loaded = False

@@ -229,7 +229,7 @@ class ReplicaSteps:
 
     def _check_finished_job(self, worker: LocalStepsWorker) -> None:
         """Refuse changed optimizer settings if the job has resumed from a finished checkpoint with the same target."""
-        if worker.kvstore.checkpoints.was_finished and self.samples is not None and self.samples.repeats_goal:
+        if worker.kvstore.checkpoints.start.was_finished and self.samples is not None and self.samples.repeats_goal:
             worker.description.refuse_changed_optimizer(self._describe_optimizer())
 
     def _describe_optimizer(self) -> Part:

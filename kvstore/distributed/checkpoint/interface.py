@@ -17,6 +17,7 @@ from kvstore.checkpoint.layouts import source_of
 from kvstore.checkpoint.periodic import is_named, resumed
 from kvstore.checkpoint.placement import MachinePlacement
 from kvstore.checkpoint.registry import Entry
+from kvstore.checkpoint.start import Origin, Start
 from kvstore.config import Config
 from kvstore.distributed.calls import OperationRunner
 from kvstore.distributed.checkpoint.load import CheckpointLoader
@@ -90,7 +91,6 @@ class DistCheckpoints(Checkpoints):
         # The incarnation counts the processes that held this rank before.
         is_replacement = self._member.incarnation > 0
         self.elastic = bool(config.max_workers)
-        self.lacks_own_checkpoint = is_replacement
         self._own_files = OwnFiles(config, self._member)
 
         # A replacement restores nothing from the checkpoint, and gets the current user state from the servers.
@@ -103,18 +103,21 @@ class DistCheckpoints(Checkpoints):
 
         if config.resume and not is_replacement:
             finished = read_finished(checkpoint)
-            self.was_finished = self._member.rank == 0 and finished is not None
             self._compare_command(finished)
 
             # Find this worker's own file in the checkpoint, and prepare to restore the state as the script defines it.
             own_file = self._own_files.match_resumed(self._group)
-            self.resuming = True
             self.resumption = Resumption(self._worker(), source_of(checkpoint), own_file, self.is_named, self.elastic)
-            self.resumes_without_file = bool(self.resumption.restorer.own_file_problem)
-            self.lacks_own_checkpoint = self.elastic and self.resumes_without_file
+            self.start = Start(
+                Origin.CHECKPOINT,
+                is_elastic=self.elastic,
+                lacks_own_file=bool(self.resumption.restorer.own_file_problem),
+                was_finished=self._member.rank == 0 and finished is not None,
+            )
         if self.initial_weights is not None and not self.library_state.command:
             self.library_state.command = Command.of_process().encode()
         if is_replacement:
+            self.start = Start(Origin.RUNNING_JOB, is_elastic=self.elastic)
             self.user_state = settings.status(server_address(0)).user_state
 
         self._writer = PeriodicWriter(

@@ -83,7 +83,7 @@ class WorkerCheckpoints:
         if progress is not None:
             self._restore_progress(progress)
         if store.checkpoints.resuming:
-            untrained.compare_loaded(has_own_state=not store.checkpoints.resumes_without_file)
+            untrained.compare_loaded(has_own_state=not store.checkpoints.start.lacks_own_file)
 
     def register(self, stateful_objects: Iterable[Any], is_excluded_state: bool) -> None:
         """Add objects to the registered state or, with `is_excluded_state`, to this rank's own excluded state."""

@@ -86,7 +86,7 @@ class OptimizerSettings:
         self._hyperparameters = Hyperparameters()
         self.lack_checkpoint = False
         store = None if link.worker is None else link.worker.kvstore
-        self.are_due: bool = replica.leader_value(store is not None and (store.replaces or store.checkpoints.resuming))
+        self.are_due: bool = replica.leader_value(store is not None and store.checkpoints.start.continues_training)
 
     def add(self, stateful_objects: Iterable[Any]) -> None:
         """Start watching the optimizers among these objects. Call this before they load a checkpoint.
