@@ -20,9 +20,6 @@ from msgspec import UNSET, Meta, UnsetType
 
 import torch
 from kvstore.bindings.torch.communication.store import Compression, Store
-from kvstore.bindings.torch.description.initial import note_origin
-from kvstore.bindings.torch.description.job import JobDescription
-from kvstore.bindings.torch.description.model import describe_configuration
 from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.internals import local_part
 from kvstore.bindings.torch.local_steps.averages import Average
@@ -45,8 +42,6 @@ from kvstore.bindings.torch.local_steps.replica.layout import Layout, has_job
 from kvstore.bindings.torch.local_steps.replica.shard_settings import SHARDS_REASON, settings_for_shards
 from kvstore.bindings.torch.local_steps.replica.wrappers import UnknownWrapperCheck, reshard
 from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
-from kvstore.bindings.torch.local_steps.store_view import StoreView
-from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
 from kvstore.bindings.torch.model.outside import OutsideParameters
 from kvstore.bindings.torch.model.parameters import Exclude, Source, refused
 from kvstore.bindings.torch.model.rank_allocation import RankAllocation
@@ -54,11 +49,9 @@ from kvstore.bindings.torch.weight_copies.copies import WeightCopies
 from kvstore.bindings.torch.weight_copies.named import Names
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
-from kvstore.group.description import Subject
 from kvstore.launchers.process_group import rank_and_size
 from kvstore.local_steps.auto_scale.rule import Scaling
 from kvstore.local_steps.outer.optimizer import Merge
-from kvstore.local_steps.resume.run_order import begin_run
 from kvstore.local_steps.settings import (
     OUTLIER_FACTOR,
     AutoScaleSetting,
@@ -266,36 +259,17 @@ class LocalSteps(FixedSettings):
         self._has_deadline = settings.round_deadline is not None
 
         # The leader creates the worker, which gets rank 0's weights. Its followers receive them as the call ends.
-        self._link = WorkerLink(layout, self._parameters)
-        with self._copies.following(at_start=True), self._link.call():
-            if layout.store is not None:
-                parameters = self._link.worker_parameters
-                run = begin_run(layout.store, settings.run_name)
-                description = JobDescription(layout.store)
-                note_origin(layout.store, self._parameters.tensors, self._optimizers.given, not settings.auto_resume)
-                description.compare(Subject.CONFIGURATION, describe_configuration(self._parameters.module))
-                self._link.worker = LocalStepsWorker(
-                    store=layout.store,
-                    parameters=parameters,
-                    optimizers=self._optimizers,
-                    settings=settings,
-                    run=run,
-                    description=description,
-                )
-        self._copies.align()
+        self._link = WorkerLink(layout, self._parameters, self._optimizers, settings)
 
         # The round check notices an optimizer that undoes a round from its own copy of the weights.
-        interval = self.sync_every
-        fragments = settings.fragments
         self._round_check = RoundCheck(
             replica=layout.replica,
             link=self._link,
             parameters=self._parameters,
             copies=self._copies,
-            sync_every=interval,
-            fragments=fragments,
+            sync_every=self.sync_every,
+            fragments=settings.fragments,
         )
-        self._link.start_edit_detection(self._optimizers, settings.detect_edits)
 
         # Create the components behind `step`, `finish`, `close` and the frameworks' handle.
         self._checkpoints = ReplicaCheckpoints(layout, self._link, self._parameters, self._optimizers)
@@ -319,16 +293,16 @@ class LocalSteps(FixedSettings):
             group_spans_replicas=self.group_spans_replicas,
         )
 
-        # Connect the paths by which checkpoints are loaded.
-        self._loads = loads = LoadFinisher(self._link, self._checkpoints, self._copies, self._round_check, self._steps)
-        if layout.store is not None:
-            layout.store.checkpoints.after_load(loads.restore_worker)
-        if layout.replica.size > 1:
-            name = kvstore if isinstance(kvstore, str) else "dist_sync"
-            loads.view = StoreView(layout, self._link, name, loads.finish_store_load)
+        self._loads = LoadFinisher(
+            layout=layout,
+            link=self._link,
+            checkpoints=self._checkpoints,
+            copies=self._copies,
+            round_check=self._round_check,
+            steps=self._steps,
+            store_type=kvstore if isinstance(kvstore, str) else "dist_sync",
+        )
 
-        # A worker that has entered after round 0 has resumed or joined.
-        self._steps.just_resumed = bool(self.kvstore.joined_at)
         self._auto_resume = settings.auto_resume
         self._rank_allocation = RankAllocation(model)
         self._wrapper_check.start()

@@ -10,6 +10,9 @@ from typing import TypeVar, cast
 
 import msgspec
 
+from kvstore.bindings.torch.description.initial import note_origin
+from kvstore.bindings.torch.description.job import JobDescription
+from kvstore.bindings.torch.description.model import describe_configuration
 from kvstore.bindings.torch.local_steps.edits.observer import EditObserver, serve_leader, watches_frozen
 from kvstore.bindings.torch.local_steps.edits.process_edits import ProcessEdits
 from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
@@ -20,9 +23,13 @@ from kvstore.bindings.torch.local_steps.worker.recovery import RECOVER_SHARDS, r
 from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.errors import ClosedError
+from kvstore.group.description import Subject
 from kvstore.local_steps.loop_engine import EngineStatus
+from kvstore.local_steps.resume.run_order import begin_run
+from kvstore.local_steps.settings import Settings
 from kvstore.runtime.termination import SigtermWatch, is_ending, outlive_leader
 from kvstore.shared_types import Failure
+from kvstore.store import KVStore
 
 T = TypeVar("T")
 
@@ -59,10 +66,10 @@ class WorkerLink:
     edits: EditObserver
     """Acts on the script's edits of the model. It exists whenever `worker` does."""
 
-    def __init__(self, layout: Layout, parameters: Parameters) -> None:
-        """Create an open link without a worker, which the caller sets within the first `call`.
+    def __init__(self, layout: Layout, parameters: Parameters, optimizers: InnerOptimizers, settings: Settings) -> None:
+        """Start the replica's worker, give all processes its weights, and begin to detect the script's edits.
 
-        If the layout gathers shards, this also creates the gathered view of the model.
+        Every process must call this. An error of the worker is raised in all of them.
         """
         self.worker: LocalStepsWorker | None = None
         """This process's worker, or None in a follower and after `close`."""
@@ -81,16 +88,36 @@ class WorkerLink:
         if layout.gathers_shards:
             self._gathered = GatheredParameters(parameters, layout.replica, self.requests)
 
-    @property
-    def worker_parameters(self) -> Parameters:
-        """The parameters that the worker uses: the gathered view of a sharded model, and otherwise the model's own."""
-        return self._parameters if self._gathered is None else cast(Parameters, self._gathered)
+        # The worker overwrites the weights with the job's, and the optimizers' copies of them have to follow.
+        with optimizers.copies.following(at_start=True), self.call():
+            if layout.store is not None:
+                self.worker = self._start_worker(layout.store, optimizers, settings)
+        optimizers.copies.align()
 
-    def start_edit_detection(self, optimizers: InnerOptimizers, detect_edits: bool) -> None:
+        self._start_edit_detection(optimizers, settings.detect_edits)
+
+    def _start_worker(self, store: KVStore, optimizers: InnerOptimizers, settings: Settings) -> LocalStepsWorker:
+        """Begin a training run on `store`, check that it is the job's, and return the worker that trains it."""
+        run = begin_run(store, settings.run_name)
+        description = JobDescription(store)
+        note_origin(store, self._parameters.tensors, optimizers.given, not settings.auto_resume)
+        description.compare(Subject.CONFIGURATION, describe_configuration(self._parameters.module))
+
+        # The worker of a sharded model sees whole tensors.
+        parameters = self._parameters if self._gathered is None else cast(Parameters, self._gathered)
+        return LocalStepsWorker(
+            store=store,
+            parameters=parameters,
+            optimizers=optimizers,
+            settings=settings,
+            run=run,
+            description=description,
+        )
+
+    def _start_edit_detection(self, optimizers: InnerOptimizers, detect_edits: bool) -> None:
         """Start detecting the script's edits of the model, by creating `process_edits` and, in a worker, `edits`.
 
-        Every process must call this, after the call that has set `worker`. Under a sharded model, it also registers the
-        requests through which the leader reaches each process's shards.
+        Under a sharded model, it also registers the requests through which the leader reaches each process's shards.
         """
         worker = self.worker
         gathered = self._gathered

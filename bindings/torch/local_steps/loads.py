@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import Flag, auto
 
 from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.optim.round_check import RoundCheck
+from kvstore.bindings.torch.local_steps.replica.layout import Layout
 from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
 from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.weight_copies.copies import WeightCopies
@@ -33,19 +33,35 @@ class Loaded(Flag):
     """The registered objects, in the leader only."""
 
 
-@dataclass
 class LoadFinisher:
     """Brings the components of `LocalSteps` in one process up to date after a load.
 
     Every process of a replica has one, and they all make the same calls.
+
+    Attributes:
+        view: The store as the script sees it in a replica of several processes, and otherwise None.
     """
 
-    link: WorkerLink
-    checkpoints: ReplicaCheckpoints
-    copies: WeightCopies
-    round_check: RoundCheck
-    steps: ReplicaSteps
-    view: StoreView | None = None
+    def __init__(
+        self,
+        layout: Layout,
+        link: WorkerLink,
+        checkpoints: ReplicaCheckpoints,
+        copies: WeightCopies,
+        round_check: RoundCheck,
+        steps: ReplicaSteps,
+        store_type: str,
+    ) -> None:
+        """Have each `load` of the store, or of its view, end here. Every process must call this."""
+        self._link = link
+        self._checkpoints = checkpoints
+        self._copies = copies
+        self._round_check = round_check
+        self._steps = steps
+
+        if layout.store is not None:
+            layout.store.checkpoints.after_load(self._restore_worker)
+        self.view = StoreView(layout, link, store_type, self._finish_store_load) if layout.replica.size > 1 else None
 
     def finish(self, loaded: Loaded) -> None:
         """Update followers, edit detection, weight copies, schedulers and data for the parts that were `loaded`.
@@ -55,13 +71,13 @@ class LoadFinisher:
 
         The worker must already have the new state. Every process of the replica must call this.
         """
-        link = self.link
-        steps = self.steps
+        link = self._link
+        steps = self._steps
 
         # This comes first, or the followers would align the copies of their old optimizers.
         if Loaded.LEADER_OBJECTS in loaded:
-            with self.copies.loading():
-                self.checkpoints.distribute_loaded()
+            with self._copies.loading():
+                self._checkpoints.distribute_loaded()
 
         # The call also updates the step count that the code below reads.
         if loaded & (Loaded.WEIGHTS | Loaded.STEPS):
@@ -69,10 +85,10 @@ class LoadFinisher:
 
         # Without this, the next optimizer step would bring the old weights back.
         if Loaded.WEIGHTS in loaded:
-            self.copies.align(weights_are_new=True)
+            self._copies.align(weights_are_new=True)
 
         # Weights that go back on purpose would look like a round that was undone.
-        self.round_check.reset()
+        self._round_check.reset()
         if Loaded.OPTIMIZERS in loaded:
             steps.settings.are_due = True
         if Loaded.STEPS not in loaded:
@@ -87,20 +103,20 @@ class LoadFinisher:
         if self.view is not None and Loaded.WEIGHTS in loaded:  # Only a checkpoint has the store's `user_state`.
             self.view.refresh()
 
-    def finish_store_load(self) -> None:
+    def _finish_store_load(self) -> None:
         """Call `finish` for everything that the store's `load` replaces: objects, weights, steps and data position."""
         self.finish(Loaded.LEADER_OBJECTS | Loaded.WEIGHTS | Loaded.STEPS | Loaded.DATA)
 
-    def restore_worker(self, checkpoint: Checkpoint) -> None:
+    def _restore_worker(self, checkpoint: Checkpoint) -> None:
         """Restore the worker from a `checkpoint` that the store has loaded, and finish the load if there is no view.
 
         The store's `load` calls this. In a replica of one process, the script may call `load` without going through
         this binding.
         """
         # The binding is closed, but the store keeps calling this method until the garbage collector has run.
-        if self.link.worker is None:
+        if self._link.worker is None:
             return
 
-        self.link.worker.checkpoints.restore_saved(checkpoint)
+        self._link.worker.checkpoints.restore_saved(checkpoint)
         if self.view is None:  # A view finishes the load once the followers have left the call.
-            self.finish_store_load()
+            self._finish_store_load()

@@ -46,7 +46,7 @@ class ReplicaSteps:
     ) -> None:
         """Create the helpers that follow the optimizers and schedulers, and start the clock for the statistics.
 
-        If `auto_scale` is on, this also hooks the optimizers so that they apply its factors.
+        Every process must call this. If `auto_scale` is on, it also hooks the optimizers, to apply its factors.
         """
         self.samples: Samples | None = None
         self.schedules = Schedules(layout, link, optimizers.hooks)
@@ -69,7 +69,10 @@ class ReplicaSteps:
         self._checkpoints = checkpoints
 
         self.collective_watch = CollectiveWatch(layout.near_ranks)
-        self.has_stepped = self.has_finished = self.just_resumed = False
+        self.has_stepped = self.has_finished = False
+
+        # A worker that has entered after round 0 has resumed or joined.
+        self.just_resumed: bool = layout.replica.leader_value(layout.store is not None and layout.store.joined_at > 0)
 
         self.inner_scaling = InnerScaling(lambda: link.status.scaling or Scaling(), optimizers.hooks)
         self.scale_optimizers()

@@ -10,9 +10,7 @@ from kvstore.checkpoint.start import Origin, Start
     [
         pytest.param(Start(), False, False, False, id="a new training"),
         pytest.param(Start(Origin.CHECKPOINT, is_elastic=True), True, False, False, id="resumed with its file"),
-        pytest.param(
-            Start(Origin.CHECKPOINT, lacks_own_file=True), True, True, False, id="a lost file"
-        ),
+        pytest.param(Start(Origin.CHECKPOINT, lacks_own_file=True), True, True, False, id="a lost file"),
         pytest.param(Start(Origin.CHECKPOINT, True, lacks_own_file=True), True, True, True, id="an added machine"),
         pytest.param(Start(Origin.RUNNING_JOB), True, True, True, id="a replacement"),
     ],
