@@ -10,6 +10,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch.local_steps.optim.hooks import Action, OptimizerHooks  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 class Noting:
     """Stands for any observer, or for the scaler."""
