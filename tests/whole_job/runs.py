@@ -172,9 +172,18 @@ class _Driver:
             own = [one.kind for one in self.history.records if (one.run, one.machine) == (self.gate.run, number)]
             return "step" in own and bool({"step", "wait"}.intersection(own[own.index("step") + 1 :]))
 
+        def is_over():
+            return all(map(has_entered, numbers)) or self.history.is_finishing
+
+        def stays_out(number):
+            return "too little data is left" in self.machines[number].output.read_text()
+
         self.gate.step += LEAD
         self.gate.write(self.folder)
-        self.wait("the entry", lambda: all(map(has_entered, numbers)) or self.history.is_finishing, advances=False)
+        self.wait("the entry", lambda: is_over() or any(map(stays_out, numbers)), advances=False)
+
+        # Near the end of an epoch, a joiner waits for a further round, so that it repeats no samples.
+        self.wait("the entry after a further round", is_over, creeps=True)
 
     def take_over(self, event):
         """Do what the new first machine's `join` says."""
