@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from time import monotonic
@@ -29,6 +29,7 @@ from kvstore.local_steps.rounds.facts import Fact, RoundFacts
 from kvstore.local_steps.rounds.fragment import Fragment
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.settings import Settings
+from kvstore.local_steps.step_result import StepResult
 from kvstore.local_steps.timing.balance import Balancer
 from kvstore.piggyback import is_piggyback_key
 from kvstore.shared_types import Key
@@ -89,13 +90,16 @@ class LoopEngine(Engine):
         label: Callable[[str], AbstractContextManager[object]],
         facts: RoundFacts,
         checks: JobChecks,
+        recovery: str,
         export_bytes: int = 0,
     ) -> None:
         """Create the engine as `Engine` does, and reset the finish state that an earlier run has left in the store.
 
         The binding fills its own columns of the piggybacks `facts` and `checks`, and has to `attach` both.
+        `recovery` ends the warning about being left out of a round.
         """
         super().__init__(kv=kv, arrays=arrays, settings=settings, run=run, label=label, export_bytes=export_bytes)
+        self.recovery = recovery
         self._facts = facts
         self._checks = checks
         self._ledger: LedgerPiggyback | None = None
@@ -314,8 +318,8 @@ class LoopEngine(Engine):
                 time_split.seconds_in_step(self.clock()), balancer.is_common_step(steps), job_seconds
             )
 
-    def take_step(self, arrays: Arrays) -> bool:
-        """Run `step` on `arrays` in place, and return whether that step was due to write them.
+    def take_step(self, arrays: Arrays) -> StepResult:
+        """Run `step` on `arrays` in place, and return what has happened in it.
 
         The new step count is also reported to the scheduler, for workers that wait to finish.
         """
@@ -337,11 +341,20 @@ class LoopEngine(Engine):
         writes = syncs and self.writes_next
         if syncs:
             self._before_round(writes)
+        catch_ups, times_left_out = self.catch_ups, self.times_left_out
         self.step(arrays)
 
         # Report the real step count, which differs from the expected one if the worker has caught up.
         self.kvstore.participation.step = self.steps
-        return writes
+        return StepResult(
+            has_written=writes,
+            has_caught_up=self.catch_ups > catch_ups,
+            was_left_out=self.times_left_out > times_left_out,
+        )
+
+    def leave_unchanged(self, names: Container[Key]) -> None:
+        """Tell the rounds that the arrays with these `names` are no longer trained, and that all others are."""
+        self.frozen = names
 
     def note_exception(self) -> None:
         """Record the time at which an exception has ended the loop, unless `finish` was already called.

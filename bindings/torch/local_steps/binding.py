@@ -62,6 +62,7 @@ from kvstore.local_steps.settings import (
     Settings,
     settings_among,
 )
+from kvstore.local_steps.step_result import StepResult
 from kvstore.store import KVStore
 from kvstore.validation import convert_value, refuse_url
 from torch import Tensor, nn
@@ -291,6 +292,7 @@ class LocalSteps(FixedSettings):
             final_model=self._final_model,
             closing=closing,
             group_spans_replicas=self.group_spans_replicas,
+            step=self._step,
         )
 
         self._loads = LoadFinisher(
@@ -671,6 +673,10 @@ class LocalSteps(FixedSettings):
                 `outlier_factor`). All ranks raise it in the same step.
             KVStoreError: A worker was lost or timed out.
         """
+        self._step()
+
+    def _step(self) -> StepResult:
+        """Do what `step` says, and return what has happened."""
         if self._steps.just_resumed and not self._auto_resume:
             raise ConfigError(
                 f"this job resumed from a periodic checkpoint at step {self.steps}, but the framework did not resume: "
@@ -707,9 +713,15 @@ class LocalSteps(FixedSettings):
 
         # Standby, catching up and being left out all replace the weights by the global weights.
         after = self._link.status
-        if stands_by or after.step_jumps > before.step_jumps or after.times_left_out > before.times_left_out:
+        result = StepResult(
+            has_caught_up=after.step_jumps > before.step_jumps,
+            was_left_out=after.times_left_out > before.times_left_out,
+            stood_by=stands_by,
+        )
+        if result.has_lost_progress:
             self._loads.finish(Loaded.GLOBAL_WEIGHTS)
         self._final_model.after_step()
+        return result
 
     def finish(self, *, stop_others: bool = True) -> None:
         """Give all processes one `state_dict`: the weights by a last, shorter round, and the rest from rank 0.

@@ -18,6 +18,7 @@ from kvstore.bindings.torch.local_steps.data.stream import Stream
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica.layout import Layout
 from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
+from kvstore.local_steps.step_result import StepResult
 from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
 
@@ -35,6 +36,7 @@ class FrameworkHandle:
         schedules: Keeps the learning-rate schedulers at the job's step.
         final_model: Uploads the model to the first machine in `finish`.
         closing: Closes the `LocalSteps` later, without keeping its model alive until then.
+        step: Does what `LocalSteps.step` does, and returns the `StepResult`.
         divides_fixed_steps: Whether the machines may divide each of the `steps` of `LocalSteps.share_data`, although
             their number stays fixed. A binding sets it before that call.
     """
@@ -48,6 +50,7 @@ class FrameworkHandle:
         final_model: FinalModelUploader,
         closing: LocalStepsCloser,
         group_spans_replicas: bool,
+        step: Callable[[], StepResult],
     ) -> None:
         """Keep the components of one `LocalSteps`, and expose some of their parts. Nothing is started."""
         self.replica_group = layout.replica
@@ -55,6 +58,7 @@ class FrameworkHandle:
         self.schedules = steps.schedules
         self.final_model = final_model
         self.closing = closing
+        self.step = step
         self.divides_fixed_steps = False
 
         self._link = link
@@ -71,6 +75,11 @@ class FrameworkHandle:
     def step_jumps(self) -> int:
         """How often this replica's step count has jumped: by catching up, or by resuming without its own state."""
         return self._link.status.step_jumps
+
+    @property
+    def steps_taken(self) -> int:
+        """The number of steps that this process has taken, which may be less than the job's step count."""
+        return self._steps.steps_taken
 
     def visit_multiples(self, steps: int) -> None:
         """Prevent stragglers from skipping a multiple of `steps`, at which the framework evaluates or saves.

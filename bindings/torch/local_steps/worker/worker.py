@@ -83,6 +83,7 @@ class LocalStepsWorker:
                 label=record_function,
                 facts=self.facts,
                 checks=self.checks,
+                recovery=RECOVERY,
                 export_bytes=saved_bytes(parameters),
             )
             registered = RegisteredState(self._keys, parameters, replicated=False)
@@ -103,7 +104,6 @@ class LocalStepsWorker:
                 raise MismatchError(f"{error}. {remedy}", **error.facts) from None
             raise
 
-        self.engine.recovery = RECOVERY
         self._times_left_out = 0
         """How often the servers have left this worker out of a round as faulty, as far as it has recovered."""
         self._has_new_statistics = True
@@ -171,10 +171,10 @@ class LocalStepsWorker:
 
         # Fast path: this step neither starts nor completes a round.
         if not self.engine.syncs_next:
-            return self.engine.take_step(self._tensors())
+            return self.engine.take_step(self._tensors()).has_written
 
         self._before_round()
-        has_written = self.engine.take_step(self._tensors())
+        has_written = self.engine.take_step(self._tensors()).has_written
         self._after_round(has_written)
         if self.engine.is_merged and not running_statistics(self._parameters):
             self._note_if_merged()
@@ -288,7 +288,7 @@ class LocalStepsWorker:
         handover request.
         """
         tensors = self._parameters.tensors
-        self.engine.frozen = {name for name, tensor in tensors.items() if not tensor.requires_grad}
+        self.engine.leave_unchanged({name for name, tensor in tensors.items() if not tensor.requires_grad})
         self.checkpoints.release_loaded()
         self.untrained.before_round()
 
