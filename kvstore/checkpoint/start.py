@@ -42,11 +42,16 @@ class Start:
         return self.origin is not Origin.SCRIPT
 
     @property
+    def is_joiner(self) -> bool:
+        """Whether the worker has joined the running job, or replaces a lost one."""
+        return self.origin is Origin.RUNNING_JOB
+
+    @property
     def lacks_own_state(self) -> bool:
         """Whether the worker continues a training without its own optimizer, schedulers and residuals."""
-        return self.origin is Origin.RUNNING_JOB or self.lacks_own_file
+        return self.is_joiner or self.lacks_own_file
 
     @property
     def is_newcomer(self) -> bool:
         """Whether it lacks that state because it is new to the job, and not because its file was lost."""
-        return self.origin is Origin.RUNNING_JOB or (self.lacks_own_file and self.is_elastic)
+        return self.is_joiner or (self.lacks_own_file and self.is_elastic)

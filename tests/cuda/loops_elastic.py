@@ -50,7 +50,7 @@ def train(until):
         registered.weight.add_(1)
         history[local.steps] = {name: digest(tensors) for name, tensors in recorded.items()}
         if DEVICE.index == 0:
-            wait_for_snapshot(local._layout.store)  # else the next checkpoint might be skipped
+            wait_for_snapshot(local._link.layout.store)  # else the next checkpoint might be skipped
 
 
 def report():

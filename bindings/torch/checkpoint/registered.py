@@ -618,6 +618,15 @@ def persistent_buffers(module: Source) -> dict[str, torch.Tensor]:
     }
 
 
+def shared_buffers(parameters: Parameters) -> dict[str, torch.Tensor]:
+    """Return the model's persistent buffers that are not excluded."""
+    return {
+        name: buffer
+        for name, buffer in persistent_buffers(parameters.source).items()
+        if name not in parameters.excluded
+    }
+
+
 def _scaled_settings(group: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings of a parameter group that `auto_scale` changes: `lr` and `betas`.
 

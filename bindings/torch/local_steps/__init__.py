@@ -9,9 +9,11 @@ its shard.
 |---|---|
 | `binding` | the public class, which every process has |
 | `framework_handle` | the additional interface that the bindings of frameworks use |
-| `steps` | the part of `step` and `finish` that every process runs |
-| `loads` | the code that all ways of loading a state share |
+| `steps` | the loop: a step, a round, the end of a run, and the end of every load |
+| `model` | the script's parameters, DDP wrappers and optimizers |
 | `link` | gives all processes of a replica the outcome of each call of their worker |
+| `statistics` | the counters of `stats` |
+| `averages` | the script's moving averages of the weights |
 | `closing` | closes a `LocalSteps`, even after it was freed |
 | `store_view` | `local.kvstore` in a replica of several processes |
 | `collectives` | warns of a script's frequent collectives between replicas |

@@ -9,7 +9,6 @@ import torch
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, serialize
 from kvstore.bindings.torch.communication.horovod_api import equalize_workers
 from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.replica.layout import Layout
 from kvstore.bindings.torch.model.parameters import is_sharded, refused
 from torch import Tensor
 
@@ -63,7 +62,7 @@ class Average:
             tensor.copy_(loaded[path])
         self._load_other_entries(state, own_tensors)
 
-    def equalize(self, layout: Layout, link: WorkerLink) -> None:
+    def equalize(self, link: WorkerLink) -> None:
         """Overwrite the average on all processes with that of the first worker that has followed the whole run.
 
         Every process must call this. A worker does not qualify if it has skipped steps, was left out of a round, or is
@@ -84,8 +83,8 @@ class Average:
                 equalize_workers(worker.kvstore, tensors, "the average", stale=stale, any_precision=True)
 
         # The leader passes the result on to its followers.
-        if layout.has_followers:
-            layout.replica.broadcast(tensors.values())
+        if link.placement.has_followers:
+            link.replica.broadcast(tensors.values())
         self._load_other_entries(deserialize(other_entries.numpy(), "another worker's average")[0], own_tensors)
 
     def _load_other_entries(self, state: Any, own: Mapping[str, Tensor]) -> None:

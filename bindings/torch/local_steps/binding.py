@@ -1,13 +1,12 @@
 """The public `LocalSteps` for PyTorch.
 
-Every process has one instance. In a replica's leader it runs the worker, and it passes the results on to the followers.
+It documents the interface and validates its arguments. `ReplicaSteps` has the loop.
 """
 
 from __future__ import annotations
 
-import contextlib
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -20,36 +19,25 @@ from msgspec import UNSET, Meta, UnsetType
 
 import torch
 from kvstore.bindings.torch.communication.store import Compression, Store
-from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.internals import local_part
 from kvstore.bindings.torch.local_steps.averages import Average
 from kvstore.bindings.torch.local_steps.checkpoint.file_names import PATTERN
-from kvstore.bindings.torch.local_steps.checkpoint.final_model import FinalModelUploader, registered_save
-from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
-from kvstore.bindings.torch.local_steps.closing import LocalStepsCloser
+from kvstore.bindings.torch.local_steps.checkpoint.save_and_load import CheckpointReader, CheckpointWriter, unpack
 from kvstore.bindings.torch.local_steps.data.arguments import DataSettings, check_loader, check_schedulers
 from kvstore.bindings.torch.local_steps.data.batches import SharedBatches
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.bindings.torch.local_steps.data.start import compare_data, job_batch_size
 from kvstore.bindings.torch.local_steps.framework_handle import FrameworkHandle
 from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.loads import Loaded, LoadFinisher
-from kvstore.bindings.torch.local_steps.optim.adoption import OptimizerAdoption
-from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
-from kvstore.bindings.torch.local_steps.optim.round_check import RoundCheck
-from kvstore.bindings.torch.local_steps.replica.exclusion import check_left_alone, parameters_of
-from kvstore.bindings.torch.local_steps.replica.layout import Layout, has_job
-from kvstore.bindings.torch.local_steps.replica.shard_settings import SHARDS_REASON, settings_for_shards
-from kvstore.bindings.torch.local_steps.replica.wrappers import UnknownWrapperCheck, reshard
-from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
-from kvstore.bindings.torch.model.outside import OutsideParameters
+from kvstore.bindings.torch.local_steps.model import TrainedModel
+from kvstore.bindings.torch.local_steps.replica.exclusion import check_left_alone
+from kvstore.bindings.torch.local_steps.replica.layout import has_job, join_job
+from kvstore.bindings.torch.local_steps.replica.placement import SHARDS_REASON
+from kvstore.bindings.torch.local_steps.steps import Loaded, ReplicaSteps
+from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.model.parameters import Exclude, Source, refused
-from kvstore.bindings.torch.model.rank_allocation import RankAllocation
-from kvstore.bindings.torch.weight_copies.copies import WeightCopies
 from kvstore.bindings.torch.weight_copies.named import Names
 from kvstore.compression.policy import AUTO
-from kvstore.errors import ConfigError
-from kvstore.launchers.process_group import rank_and_size
 from kvstore.local_steps.auto_scale.rule import Scaling
 from kvstore.local_steps.outer.optimizer import Merge
 from kvstore.local_steps.settings import (
@@ -62,7 +50,6 @@ from kvstore.local_steps.settings import (
     Settings,
     settings_among,
 )
-from kvstore.local_steps.step_result import StepResult
 from kvstore.store import KVStore
 from kvstore.validation import convert_value, refuse_url
 from torch import Tensor, nn
@@ -228,87 +215,31 @@ class LocalSteps(FixedSettings):
         settings.check_codec()
 
         # Collect the parameters, the DDP wrappers and the optimizers, and form the replicas.
-        reshard(model)
         optimizers = list(optimizer) if isinstance(optimizer, Iterable) else [optimizer]
-        self._outside = OutsideParameters(map(unwrap, optimizers))
-        self._parameters, self._wrappers, ddps = parameters_of(model, exclude, ddp, self._outside)
-        self._wrapper_check = UnknownWrapperCheck(self._parameters, self._wrappers, enabled=ddp is None)
-        self._copies = WeightCopies(self._parameters, weight_copies)
-        if named_copies := self._copies.named.tensors:
-            self._outside.ignore(named_copies.values())
-            self._parameters.refresh()
-        self._optimizers = InnerOptimizers(optimizers, self._copies)
-        self._layout = layout = Layout(self._parameters, ddps, kvstore, settings.replica_size)
-        check_left_alone(self._parameters, ddps)
+        trained = TrainedModel(model, optimizers, ddp, exclude, weight_copies)
+        layout = join_job(trained.parameters, trained.ddps, kvstore, settings.replica_size)
+        check_left_alone(trained.parameters, trained.ddps)
+
+        placement = layout.placement
+        self.replica = placement.index
+        self.num_slots = placement.count
+        vars(self)["replica_size"] = placement.size  # `FixedSettings` refuses a plain assignment.
+        self.group_spans_replicas = placement.group_spans_replicas
 
         # The processes of a replica compare their settings here. The workers compare theirs when they are created.
-        layout.replica.check_settings(
-            "LocalSteps", settings.values_to_compare() | {"sync_frozen": settings.sync_frozen}
-        )
-        if layout.job_per_shard:
-            settings = settings_for_shards(settings)
-
-        self.replica = layout.index
-        self.num_slots = layout.count
-        vars(self)["replica_size"] = layout.replica.size  # `FixedSettings` refuses a plain assignment.
-        _, group_size = rank_and_size() or (0, 1)
-        self.group_spans_replicas = group_size > self.replica_size
-        if settings.sync_frozen is None:
-            settings = replace(settings, sync_frozen=self.group_spans_replicas)
-
-        self._averages: list[Average] = []
+        compared = settings.values_to_compare() | {"sync_frozen": settings.sync_frozen}
+        layout.replica.check_settings("LocalSteps", compared)
+        settings = placement.fit(settings)
         self._has_deadline = settings.round_deadline is not None
 
         # The leader creates the worker, which gets rank 0's weights. Its followers receive them as the call ends.
-        self._link = WorkerLink(layout, self._parameters, self._optimizers, settings)
+        self._link = link = WorkerLink(layout, trained, settings)
+        self._steps = steps = ReplicaSteps(link, trained, optimizers, settings)
+        self._handle = FrameworkHandle(steps)
+        self._writer = CheckpointWriter(link, trained.parameters, steps.states)
 
-        # The round check notices an optimizer that undoes a round from its own copy of the weights.
-        self._round_check = RoundCheck(
-            replica=layout.replica,
-            link=self._link,
-            parameters=self._parameters,
-            copies=self._copies,
-            sync_every=self.sync_every,
-            fragments=settings.fragments,
-        )
-
-        # Create the components behind `step`, `finish`, `close` and the frameworks' handle.
-        self._checkpoints = ReplicaCheckpoints(layout, self._link, self._parameters, self._optimizers)
-        self._steps = ReplicaSteps(layout, self._link, self._parameters, self._optimizers, self._checkpoints)
-        self._final_model = FinalModelUploader(
-            layout, self._link, self._parameters, self._steps, self.group_spans_replicas
-        )
-        of_export = self._final_model.weights, self._final_model
-        self._adoption = OptimizerAdoption(self._parameters, self._optimizers, self._adopt)
-        of_optimizers = self._adoption, self._optimizers, self._steps.inner_scaling
-        closing = LocalStepsCloser(
-            layout, self._link.worker, [*of_export, self._link, *of_optimizers, self._wrapper_check]
-        )
-        self._handle = FrameworkHandle(
-            layout=layout,
-            link=self._link,
-            steps=self._steps,
-            checkpoints=self._checkpoints,
-            final_model=self._final_model,
-            closing=closing,
-            group_spans_replicas=self.group_spans_replicas,
-            step=self._step,
-        )
-
-        self._loads = LoadFinisher(
-            layout=layout,
-            link=self._link,
-            checkpoints=self._checkpoints,
-            copies=self._copies,
-            round_check=self._round_check,
-            steps=self._steps,
-            store_type=kvstore if isinstance(kvstore, str) else "dist_sync",
-        )
-
-        self._auto_resume = settings.auto_resume
-        self._rank_allocation = RankAllocation(model)
-        self._wrapper_check.start()
-        self._save_optimizers(optimizers)
+        store_type = kvstore if isinstance(kvstore, str) else "dist_sync"
+        self._view = StoreView(link, store_type, steps.after_store_load) if placement.size > 1 else None
 
     @staticmethod
     def has_job() -> bool:
@@ -330,14 +261,14 @@ class LocalSteps(FixedSettings):
     @property
     def num_replicas(self) -> int:
         """The number of replicas. As with `KVStore.num_workers`, an elastic job refuses to shard its data by it."""
-        if self._layout.store is not None:
-            self._layout.store.participation.has_read_num_workers = True
+        if (store := self._link.layout.store) is not None:
+            store.participation.has_read_num_workers = True
         return self.num_slots
 
     @property
     def kvstore(self) -> KVStore:
         """The store. In a replica of several processes, a view of it whose `rank` and `num_workers` count processes."""
-        return cast(KVStore, self._loads.view or self._layout.store)
+        return cast(KVStore, self._view or self._link.layout.store)
 
     @property
     def steps(self) -> int:
@@ -360,7 +291,7 @@ class LocalSteps(FixedSettings):
         `lr_factor` multiplies the inner learning rate, Adam's beta1 is raised to `beta1_power`, and the servers apply
         `outer_momentum`.
         """
-        return self._steps.inner_scaling.current
+        return self._steps.optimization.scaling.current
 
     @property
     def next_round(self) -> int:
@@ -383,7 +314,7 @@ class LocalSteps(FixedSettings):
     @property
     def excluded(self) -> dict[str, Tensor]:
         """The parameters and buffers that stay on this rank, by name."""
-        return dict(self._parameters.excluded)
+        return dict(self._steps.model.parameters.excluded)
 
     def stats(self) -> dict[str, Any]:
         """Return the cumulative counters of this replica, or of this shard if each shard has its own job.
@@ -402,19 +333,7 @@ class LocalSteps(FixedSettings):
               which rounds delayed training, including compression, and `straggler_seconds` is the part of it that was
               spent waiting for other workers.
         """
-        # A simulated clock does not advance until the first step, so avoid a division by zero.
-        seconds = max(self._steps.clock() - self._steps.began, 1e-9)
-        return {
-            "rounds": self._link.status.rounds,
-            "seconds": seconds,
-            "steps_per_second": self._steps.steps_taken / seconds,
-            "training_share": 1 - self._steps.wait_seconds / seconds,
-            "total": {
-                **self._link.status.byte_counts,
-                "wait_seconds": self._steps.wait_seconds,
-                "straggler_seconds": self._link.status.straggler_seconds,
-            },
-        }
+        return self._steps.statistics.as_dict()
 
     def add_optimizer(self, *optimizers: Optimizer) -> None:
         """Add inner optimizers that were created after this object, and include them in checkpoints.
@@ -428,26 +347,7 @@ class LocalSteps(FixedSettings):
         Raises:
             ParameterError: An argument is neither a `torch.optim.Optimizer` nor a framework's wrapper of one.
         """
-        self._link.check_open()
-        if self._optimizers.add(optimizers):
-            self._copies.align()
-        self._outside.add(map(unwrap, optimizers))
-        self._steps.hyperparameters.add(optimizers)
-        self._steps.settings.add(optimizers)
-        self._steps.scale_optimizers()
-        self._save_optimizers(optimizers)
-
-    def _adopt(self, optimizer: Optimizer) -> None:
-        """Add an optimizer that is about to step the model, unless the script may be using the final model alone."""
-        if not self._final_model.is_finished:
-            self.add_optimizer(optimizer)
-
-    def _save_optimizers(self, optimizers: Iterable[Optimizer]) -> None:
-        """Include the optimizers in checkpoints unless they are there already, and load their state from the job's."""
-        if unsaved := self._checkpoints.unsaved(optimizers):
-            with self._copies.loading():
-                self._checkpoints.add_given(unsaved)
-            self._copies.align()
+        self._steps.optimization.add_optimizers(optimizers)
 
     def add_interval(self, steps: int) -> None:
         """Make `local.steps` visit each multiple of an interval, even on a straggler. Every process calls it.
@@ -496,11 +396,11 @@ class LocalSteps(FixedSettings):
             ParameterError: `wrapper` is not a DDP wrapper of this model.
             ConfigError: The model would still communicate between replicas in every step.
         """
-        self._refresh()  # The wrapper may have only parameters that are new.
-        self._wrappers.add(wrapper, self._parameters)
-        self._refresh()
+        self._steps.refresh()  # The wrapper may have only parameters that are new.
+        self._steps.model.wrappers.add(wrapper, self._steps.model.parameters)
+        self._steps.refresh()
 
-    def register_state(self, *stateful_objects: Any) -> None:
+    def register_state(self, *stateful_objects: object) -> None:
         """Include objects other than the model and its optimizers in checkpoints, such as a scheduler.
 
         In a resumed job and on a replacement worker, this call also loads their state. Call it before the first step.
@@ -509,19 +409,9 @@ class LocalSteps(FixedSettings):
         Args:
             *stateful_objects: Objects of this process with `state_dict` and `load_state_dict`.
         """
-        self._optimizers.follow_copies(stateful_objects)
-        self._steps.hyperparameters.add(stateful_objects)
-        self._steps.settings.add(stateful_objects)
+        self._steps.optimization.register(stateful_objects)
 
-        with self._steps.schedules.registering(stateful_objects), self._copies.loading():
-            self._checkpoints.register(stateful_objects)
-
-        # Registering may have loaded a checkpoint into these objects.
-        self._steps.settings.update_schedules()
-        self._copies.align()
-        self._steps.scale_optimizers()
-
-    def register_average(self, average: Any) -> None:
+    def register_average(self, average: object) -> None:
         """Include a moving average of the weights in checkpoints, and have `finish` make it equal in all processes.
 
         Call it before the first step.
@@ -532,9 +422,7 @@ class LocalSteps(FixedSettings):
         Raises:
             ParameterError: `average` holds no tensors, or its tensors are sharded.
         """
-        registered = Average(average)
-        self.register_state(registered)
-        self._averages.append(registered)
+        self._steps.register_average(Average(average))
 
     def register_export(self, save: Callable[[str], object]) -> None:
         """Add the files that `save` writes, such as a tokenizer, to those that `gradkv export` gives.
@@ -548,11 +436,11 @@ class LocalSteps(FixedSettings):
         Raises:
             ParameterError: `save` is not callable.
         """
-        self._final_model.registered = registered_save(save)
+        self._steps.final_model.register(save)
 
     def share_data(
         self,
-        loader: DataLoader[Any],
+        loader: DataLoader[object],
         *,
         epochs: float | None = None,
         steps: int | None = None,
@@ -624,25 +512,26 @@ class LocalSteps(FixedSettings):
         # Validate the arguments, and compare them within the replica.
         settings = DataSettings.checked(epochs, steps, accumulation_steps, seed, divide_accumulation, divide_batch)
         settings = replace(settings, divides_fixed_steps=self._handle.divides_fixed_steps)
-        if self._layout.job_per_shard:
+        if self._link.placement.job_per_shard:
             if settings.divides:
                 raise refused("divide_accumulation", True, f"False {SHARDS_REASON}")
             settings = replace(settings, divides=False)
         schedulers = check_schedulers(scheduler)
-        batch_size = partial(job_batch_size, self._layout.replica, self._link)
+        batch_size = partial(job_batch_size, self._link)
         data, per_batch = check_loader(loader, settings, self._has_deadline, batch_size)
-        settings = settings.with_split_batches(loader, data, self._parameters.module)
+        settings = settings.with_split_batches(loader, data, self._steps.model.parameters.module)
         compared = {"epochs": settings.epochs, "steps": settings.steps, "divided batch size": settings.batch_units}
-        self._layout.replica.check_settings("share_data", compared)
+        self._link.replica.check_settings("share_data", compared)
 
         # The first plan depends on whether `auto_scale` can apply to the optimizers, since a division needs it.
-        self._steps.note_obstacle()
+        optimization = self._steps.optimization
+        optimization.note_obstacle()
 
         # Compare the data with the other processes', and start sharing it.
         per_step = per_batch * settings.accumulation_steps
-        compare_data(self._layout.replica, self._link, loader, data)
+        compare_data(self._link, loader, data)
         size = data.size if isinstance(data, SharedBatches) else data
-        samples = self._handle.share_samples(size, settings.seed, per_step, settings)
+        samples = self._steps.share_samples(size, settings.seed, per_step, settings)
         shared = SharedLoader(loader, data, settings, samples, self._link)
 
         # From now on, the job's progress drives the schedulers, which checkpoints must hold with their optimizers.
@@ -650,11 +539,11 @@ class LocalSteps(FixedSettings):
             for stateful in self._handle.unregistered([lr_scheduler.optimizer, lr_scheduler]):
                 self.register_state(stateful)
             position = shared.position_in(settings.steps_of(loader))
-            self._steps.schedules.drive(lr_scheduler, position, "pass it to register_state instead of share_data")
+            optimization.schedules.drive(lr_scheduler, position, "pass it to register_state instead of share_data")
 
         # A registered optimizer has already received its checkpoint, so the replicas can agree on its settings.
-        if self._steps.has_registered_optimizer:
-            self._steps.settings.agree()
+        if self._steps.states.has_registered_optimizer:
+            optimization.settings.agree()
 
         return shared
 
@@ -673,55 +562,7 @@ class LocalSteps(FixedSettings):
                 `outlier_factor`). All ranks raise it in the same step.
             KVStoreError: A worker was lost or timed out.
         """
-        self._step()
-
-    def _step(self) -> StepResult:
-        """Do what `step` says, and return what has happened."""
-        if self._steps.just_resumed and not self._auto_resume:
-            raise ConfigError(
-                f"this job resumed from a periodic checkpoint at step {self.steps}, but the framework did not resume: "
-                "launch without --checkpoint-dir, --resume and KVSTORE_CHECKPOINT_DIR, and use its own checkpoints"
-            )
-        if self.num_slots > 1:
-            self._rank_allocation.refuse()
-        is_check_due = self._link.status.syncs_next or not self._steps.has_stepped
-        if is_check_due and self._auto_resume and self._link.has_periodic_checkpoints:
-            optimizers = [*self._optimizers.given, *self._checkpoints.given.values(), *self._checkpoints.registered]
-            scheduled = [optimizer for optimizer in optimizers if isinstance(optimizer, Optimizer)]
-            self._link.run(lambda worker: worker.checkpoints.registered.check_schedulers(scheduled))
-
-        self._refresh()
-        self._wrapper_check.start()  # Training may continue after `finish`.
-        before = self._link.status
-        self._copies.count_step(before.syncs_next)
-        self._round_check.before_step()
-
-        # A step that begins or ends a round needs the weights in training mode, and the optimizers' copies must follow
-        # it.
-        with contextlib.ExitStack() as stack:
-            if before.syncs_next:
-                stack.enter_context(self._copies.in_train_mode())
-                stack.enter_context(self._writing_weights())
-            self._steps.take_step()
-        self._round_check.after_step()
-
-        # A replica that is too slow to help stays here, and counts idle steps until it is needed.
-        stands_by = self._steps.stands_by
-        if stands_by:
-            with self._copies.in_train_mode(), self._writing_weights():
-                self._steps.stand_by()
-
-        # Standby, catching up and being left out all replace the weights by the global weights.
-        after = self._link.status
-        result = StepResult(
-            has_caught_up=after.step_jumps > before.step_jumps,
-            was_left_out=after.times_left_out > before.times_left_out,
-            stood_by=stands_by,
-        )
-        if result.has_lost_progress:
-            self._loads.finish(Loaded.GLOBAL_WEIGHTS)
-        self._final_model.after_step()
-        return result
+        self._steps.step()
 
     def finish(self, *, stop_others: bool = True) -> None:
         """Give all processes one `state_dict`: the weights by a last, shorter round, and the rest from rank 0.
@@ -742,19 +583,7 @@ class LocalSteps(FixedSettings):
             NonFiniteError: A replica's weights contain NaN or infinity, and the round cannot do without it.
             KVStoreError: A worker was lost or timed out. The other errors of `step` can occur too.
         """
-        self._refresh(ends_run=True)
-        with self._writing_weights():
-            self._steps.finish(stop_others)
-        if len(self._link.status.workers) > 1:
-            self._copies.reset()  # An optimizer may compute the final model from its copies.
-
-        # The moving averages are made equal before the final model is uploaded.
-        for average in self._averages:
-            average.equalize(self._layout, self._link)
-        self._final_model.send()
-
-        # The script may wrap the final model again, such as for an evaluation on all processes.
-        self._wrapper_check.close()
+        self._steps.finish(stop_others)
 
     def restart(self, steps: int = 0, *, epoch: float | None = None) -> None:
         """Begin a new training run, from rank 0's weights and buffers and a new outer optimizer. Every rank calls it.
@@ -772,28 +601,7 @@ class LocalSteps(FixedSettings):
         """
         steps = convert_value(steps, Annotated[int, Meta(ge=0)], "steps", "LocalSteps.restart")
         epoch = convert_value(epoch, Annotated[float, Meta(ge=0, le=1e6)] | None, "epoch", "LocalSteps.restart")
-        samples = self._steps.samples
-        continues_run = steps > 0 and samples is not None and samples.is_unread
-        if epoch is not None and not continues_run:
-            raise refused("epoch", repr(epoch), "None, except with `steps`, between share_data and the first step")
-
-        self._refresh(ends_run=True)
-        self._wrapper_check.start()
-        with self._writing_weights():
-            self._link.run(lambda _: self._link.edits.restart(steps))
-
-        # `loaded` collects the kinds of state that were replaced, so that everything that depends on them follows.
-        loaded = Loaded.GLOBAL_WEIGHTS | Loaded.STEPS
-        if samples is not None and continues_run:
-            samples.continue_run(steps, epoch)
-            loaded |= Loaded.DATA
-
-        # Before the first step, only rank 0 may have loaded a checkpoint, so all replicas adopt its schedulers.
-        if steps and not (self._steps.has_stepped or self._steps.has_finished):
-            schedules = self._steps.schedules
-            schedules.adopt(self._handle.first_replica_value(schedules.positions(), "the schedulers") or ())
-            loaded |= Loaded.OPTIMIZERS
-        self._loads.finish(loaded)
+        self._steps.restart(steps, epoch)
 
     def close(self) -> None:
         """Free the workers' and servers' copies of the model, so that a new `LocalSteps` can follow in this job.
@@ -812,9 +620,9 @@ class LocalSteps(FixedSettings):
         Such changes are normally detected. Call it only with `detect_edits=False`, or in a loop that updates the
         weights without a `torch.optim.Optimizer`.
         """
-        self._refresh()
+        self._steps.refresh()
         self._link.run(lambda worker: worker.set_weights(worker.trained_names))
-        self._loads.finish(Loaded.WEIGHTS)
+        self._steps.after_load(Loaded.WEIGHTS)
 
     def rebind(self, model: Source) -> None:
         """Train another module, or other parameters, from now on. Every rank calls it between the same two steps.
@@ -824,9 +632,9 @@ class LocalSteps(FixedSettings):
         Args:
             model: A module, wrapped or not, or parameters with or without names.
         """
-        self._refresh(model)
+        self._steps.refresh(model)
 
-    def save_checkpoint(self, directory: str | PathLike[str], *stateful_objects: Any, strict: bool = True) -> None:
+    def save_checkpoint(self, directory: str | PathLike[str], *stateful_objects: object, strict: bool = True) -> None:
         """Save everything that a new job needs to continue. It may be called at any step.
 
         Of the frozen parameters, only modified ones are saved. Training is not reproducible with `balance` or an "auto"
@@ -847,10 +655,10 @@ class LocalSteps(FixedSettings):
             CheckpointError: A process cannot write. It is raised in all processes of the replica.
         """
         refuse_url("save_checkpoint", "directory", directory)
-        self._refresh()
-        self._checkpoints.writer(stateful_objects).save(Path(directory), strict)
+        self._steps.refresh()
+        self._writer.save(Path(directory), self._steps.states.select(stateful_objects), strict)
 
-    def load_checkpoint(self, directory: str | PathLike[str], *stateful_objects: Any, strict: bool = True) -> None:
+    def load_checkpoint(self, directory: str | PathLike[str], *stateful_objects: object, strict: bool = True) -> None:
         """Restore the weights, buffers, objects, step count, outer optimizer and codec state of `save_checkpoint`.
 
         Every process calls it, after any framework has restored the model and the optimizer. With another number of
@@ -865,18 +673,27 @@ class LocalSteps(FixedSettings):
         Raises:
             CheckpointError: A file is missing, is damaged or does not fit. It is raised in all processes.
         """
-        self._refresh()
-        reader = self._checkpoints.reader(stateful_objects)
+        self._steps.refresh()
+        states = self._steps.states
+        model = self._steps.model
+        reader = CheckpointReader(
+            self._link, model.parameters, states.select(stateful_objects), Path(directory), strict
+        )
 
         # The script may have frozen some of the saved parameters again.
-        self._parameters.count_as_trained(reader.read(Path(directory), strict))
-        self._refresh()
+        model.parameters.count_as_trained(reader.metadata.trained_names)
+        self._steps.refresh()
 
-        with self._copies.loading():
-            reader.restore()
-        self._loads.finish(Loaded.WEIGHTS | Loaded.STEPS | Loaded.DATA | Loaded.OPTIMIZERS)
+        with model.copies.loading():
+            reader.restore(states.excluded)
+        if reader.save is not None:
+            self._writer.note_loaded(Path(directory), reader.save, is_complete=not reader.fallback_reason)
 
-    def checkpoint_dict(self, *stateful_objects: Any) -> dict[str, Any]:
+        self._steps.after_load(Loaded.WEIGHTS | Loaded.STEPS | Loaded.DATA | Loaded.OPTIMIZERS)
+        if self._view is not None:
+            self._view.refresh()
+
+    def checkpoint_dict(self, *stateful_objects: object) -> dict[str, Any]:
         """Return the contents of `save_checkpoint` as a dict, for a checkpoint that is one file.
 
         Every process calls it, and sends its state to rank 0 uncompressed.
@@ -888,10 +705,10 @@ class LocalSteps(FixedSettings):
         Returns:
             A dict that `torch.load` accepts with `weights_only=True`. It is complete only on rank 0.
         """
-        self._refresh()
-        return self._checkpoints.writer(stateful_objects).as_dict()
+        self._steps.refresh()
+        return self._writer.as_dict(self._steps.states.select(stateful_objects))
 
-    def load_checkpoint_dict(self, state: Mapping[str, Any], *stateful_objects: Any, strict: bool = True) -> None:
+    def load_checkpoint_dict(self, state: Mapping[str, Any], *stateful_objects: object, strict: bool = True) -> None:
         """Restore a result of `checkpoint_dict`, in the way that `load_checkpoint` restores a directory.
 
         Args:
@@ -905,7 +722,7 @@ class LocalSteps(FixedSettings):
         """
         self._link.check_open()
         with tempfile.TemporaryDirectory(prefix="checkpoint_dict.") as folder:
-            self._checkpoints.reader(stateful_objects).unpack(state, Path(folder))
+            unpack(self._link, state, Path(folder))
             self.load_checkpoint(folder, *stateful_objects, strict=strict)
 
     def state_dict(self) -> dict[str, Any]:
@@ -932,39 +749,7 @@ class LocalSteps(FixedSettings):
             state: This process's result of `state_dict`.
         """
         self._link.run(lambda worker: worker.engine.load_state_dict(state))
-        self._loads.finish(Loaded.STEPS | Loaded.DATA)
-
-    def _refresh(self, model: Source | None = None, ends_run: bool = False) -> None:
-        """Follow changes of the model's structure and of its DDP wrappers, or switch to another `model`.
-
-        A change of structure makes the worker rebind, which may overwrite new parameters with rank 0's, so every
-        process must call this. New DDP wrappers are narrowed to the replica. It raises `ClosedError` after `close`.
-
-        `ends_run` is True for the calls from `finish` and `restart`.
-        """
-        self._link.check_open()
-        reshard(self._parameters.source if model is None else model)
-
-        # A change of structure makes the worker rebind, which may overwrite new parameters with rank 0's.
-        change = self._parameters.refresh(model)
-        if change is not None:
-            with self._writing_weights():
-                self._link.run(lambda _: self._link.edits.rebind(change, ends_run))
-
-        if self._layout.narrow_new_wrappers(self._parameters, self._wrappers):
-            check_left_alone(self._parameters, self._wrappers.of(self._parameters))
-
-    @contextlib.contextmanager
-    def _writing_weights(self) -> Iterator[None]:
-        """Enclose a call that may change the weights, so that the optimizers' copies of them follow.
-
-        If the replica is left out as faulty meanwhile, the copies are reset.
-        """
-        times_left_out = self.times_left_out
-        with self._copies.following():
-            yield
-        if self.times_left_out > times_left_out:
-            self._copies.reset()
+        self._steps.after_load(Loaded.STEPS | Loaded.DATA)
 
 
 def handle_of(local: LocalSteps) -> FrameworkHandle:

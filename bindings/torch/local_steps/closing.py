@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable
 from typing import Protocol
 
-from kvstore.bindings.torch.local_steps.replica.layout import Layout
-from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
+from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
 
 
 class _Part(Protocol):
@@ -25,11 +23,17 @@ class LocalStepsCloser:
     whether or not the `LocalSteps` still exists.
     """
 
-    def __init__(self, layout: Layout, worker: LocalStepsWorker | None, parts: Iterable[_Part]) -> None:
-        """Keep weak references to `parts`, which `close` closes in this order. They must not communicate for that."""
-        self._layout = layout
+    def __init__(self, steps: ReplicaSteps) -> None:
+        """Keep what the collectives of `close` need, and weak references to the components that it closes in order."""
+        worker = steps.link.worker
+        self._layout = steps.link.layout
         self._leave_store = (lambda: None) if worker is None else worker.leave_store
         self._participation = None if worker is None else worker.kvstore.participation
+
+        # None of these communicates when it is closed.
+        of_optimizers = steps.adoption, steps.model.optimizers, steps.optimization.scaling
+        of_export = steps.final_model.weights, steps.final_model
+        parts: list[_Part] = [*of_export, steps.link, *of_optimizers, steps.model.wrapper_check]
         self._parts = [weakref.ref(part) for part in parts]
         self._is_closed = False
 

@@ -3,26 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from fractions import Fraction
-from typing import Any, TypeVar
+from typing import Any
 
-from kvstore.bindings.torch.checkpoint.optimizer_kind import optimizer_in
-from kvstore.bindings.torch.local_steps.checkpoint.final_model import FinalModelUploader
-from kvstore.bindings.torch.local_steps.checkpoint.periodic_entry import PeriodicEntry
-from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
+from kvstore.bindings.torch.local_steps.checkpoint.registry import PeriodicEntry
 from kvstore.bindings.torch.local_steps.closing import LocalStepsCloser
-from kvstore.bindings.torch.local_steps.data.arguments import DataSettings
-from kvstore.bindings.torch.local_steps.data.samples import Samples
-from kvstore.bindings.torch.local_steps.data.start import start_sharing
-from kvstore.bindings.torch.local_steps.data.stream import Stream
-from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.replica.layout import Layout
 from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
-from kvstore.local_steps.step_result import StepResult
 from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
-
-Result = TypeVar("Result")
 
 
 class FrameworkHandle:
@@ -37,34 +24,28 @@ class FrameworkHandle:
         final_model: Uploads the model to the first machine in `finish`.
         closing: Closes the `LocalSteps` later, without keeping its model alive until then.
         step: Does what `LocalSteps.step` does, and returns the `StepResult`.
+        share_samples: Starts dividing a dataset among the workers, as `ElasticSampler` does.
+        is_registered: Returns whether an object was passed to `register_state`.
+        first_replica_value: Returns the first replica's value in every process, or None in a joiner.
         divides_fixed_steps: Whether the machines may divide each of the `steps` of `LocalSteps.share_data`, although
             their number stays fixed. A binding sets it before that call.
     """
 
-    def __init__(
-        self,
-        layout: Layout,
-        link: WorkerLink,
-        steps: ReplicaSteps,
-        checkpoints: ReplicaCheckpoints,
-        final_model: FinalModelUploader,
-        closing: LocalStepsCloser,
-        group_spans_replicas: bool,
-        step: Callable[[], StepResult],
-    ) -> None:
-        """Keep the components of one `LocalSteps`, and expose some of their parts. Nothing is started."""
-        self.replica_group = layout.replica
-        self.job_per_shard = layout.job_per_shard
-        self.schedules = steps.schedules
-        self.final_model = final_model
-        self.closing = closing
-        self.step = step
+    def __init__(self, steps: ReplicaSteps) -> None:
+        """Expose some components of `steps`. Nothing is started."""
+        self.replica_group = steps.link.replica
+        self.job_per_shard = steps.link.placement.job_per_shard
+        self.schedules = steps.optimization.schedules
+        self.final_model = steps.final_model
+        self.closing = LocalStepsCloser(steps)
+        self.step = steps.step
+        self.share_samples = steps.share_samples
+        self.is_registered = steps.states.is_registered
+        self.first_replica_value = steps.link.first_replica_value
         self.divides_fixed_steps = False
 
-        self._link = link
+        self._link = steps.link
         self._steps = steps
-        self._checkpoints = checkpoints
-        self._group_spans_replicas = group_spans_replicas
 
     @property
     def next_step(self) -> int:
@@ -79,7 +60,7 @@ class FrameworkHandle:
     @property
     def steps_taken(self) -> int:
         """The number of steps that this process has taken, which may be less than the job's step count."""
-        return self._steps.steps_taken
+        return self._steps.statistics.steps_taken
 
     def visit_multiples(self, steps: int) -> None:
         """Prevent stragglers from skipping a multiple of `steps`, at which the framework evaluates or saves.
@@ -108,55 +89,27 @@ class FrameworkHandle:
         if self._link.worker is not None:
             self._link.worker.engine.note_exception()
 
-    def share_samples(
-        self, size: int | Stream, seed: int, per_step: int | Fraction, settings: DataSettings | None = None
-    ) -> Samples:
-        """Start dividing a stream, or a dataset of `size` samples, among the workers. Return this process's part.
-
-        Every process must call this. From then on, each step counts `per_step` samples. With `settings`, the job also
-        plans its last step.
-        """
-        # A straggler may take fewer steps only if the data ends the loop, and no collective can reach another replica.
-        job_runs_loop = settings is not None and not self._group_spans_replicas
-        samples = start_sharing(
-            replica=self.replica_group,
-            link=self._link,
-            size=size,
-            seed=seed,
-            per_step=per_step,
-            settings=settings,
-            job_runs_loop=job_runs_loop,
-        )
-        self._steps.samples = samples
-        return samples
-
-    def is_registered(self, stateful: Any) -> bool:
-        """Return whether `stateful`, or the optimizer that it wraps, is registered for checkpoints."""
-        # A framework may have wrapped the optimizer since it was registered.
-        inner = optimizer_in(stateful) or stateful
-        return any(inner is (optimizer_in(other) or other) for other in self._checkpoints.registered)
-
-    def unregistered(self, stateful_objects: Iterable[Any]) -> Iterator[Any]:
+    def unregistered[T](self, stateful_objects: Iterable[T]) -> Iterator[T]:
         """Lazily yield the objects that are not registered. Each is checked only when the iteration reaches it."""
         return (stateful for stateful in stateful_objects if not self.is_registered(stateful))
 
     def periodic_entry(self, name: str, collect: Callable[[], NDArray | None]) -> PeriodicEntry:
         """Return a `PeriodicEntry`, not yet registered, that stores `collect()` under `name` in checkpoints."""
-        return PeriodicEntry(self._link, self.replica_group, name, collect)
+        return PeriodicEntry(self._link, name, collect)
 
-    def add_hyperparameters(self, settings: Mapping[str, Any]) -> None:
+    def add_hyperparameters(self, settings: Mapping[str, object]) -> None:
         """Add framework `settings` to those that the first step compares with the job's, to warn of differences.
 
         This only records them, without communication.
         """
-        self._steps.hyperparameters.add_settings(settings)
+        self._steps.optimization.hyperparameters.add_settings(settings)
 
     def agree_on_optimizer_settings(self) -> None:
         """After a resume, give all replicas the checkpoint's learning rate and other optimizer settings.
 
         Call this before the optimizer's step. It does nothing if no agreement is due.
         """
-        self._steps.settings.agree()
+        self._steps.optimization.settings.agree()
 
     def adopt_schedules(self, positions: Sequence[int]) -> None:
         """Move the schedulers to the first replica's `positions`, and mark the optimizers as lacking the checkpoint.
@@ -164,9 +117,9 @@ class FrameworkHandle:
         Call this if this replica's framework has not loaded the same checkpoint.
         """
         self.schedules.adopt(positions)
-        self._steps.settings.lack_checkpoint = True
+        self._steps.optimization.settings.distrust_state()
 
-    def in_leader(self, action: Callable[[KVStore], Result]) -> Result:
+    def in_leader[Result](self, action: Callable[[KVStore], Result]) -> Result:
         """Call `action` with the store in the replica's first process, and return its result in every process.
 
         Every process of the replica must call this. An error is raised in all of them.
@@ -175,15 +128,7 @@ class FrameworkHandle:
         result: Result = self.replica_group.run_on_all_ranks(lambda: worker and action(worker.kvstore))[0]
         return result
 
-    def first_replica_value(self, value: Any, topic: str) -> Any:
-        """Return the `value` that the first replica has passed, or None in a joiner.
-
-        Every process must call this. The value must be serializable as JSON, and `topic` names the collective.
-        """
-        values = self._link.run(lambda worker: worker.kvstore.group.all_gather(value, topic))
-        return self.replica_group.leader_value(None if values is None or values.is_late else values[values.root])
-
-    def set_final_note(self, note: Any) -> None:
+    def set_final_note(self, note: object) -> None:
         """Have `finish` send `note`, which must be serializable as JSON, to all replicas. A follower ignores it."""
         if self._link.worker is not None:
             self._link.worker.final_state.note = note

@@ -6,15 +6,16 @@ import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
 from kvstore.bindings.torch.description.initial import note_origin
 from kvstore.bindings.torch.description.job import JobDescription
 from kvstore.bindings.torch.description.model import describe_configuration
-from kvstore.bindings.torch.local_steps.edits.observer import EditObserver, serve_leader, watches_frozen
+from kvstore.bindings.torch.local_steps.edits.observer import EditObserver, serve_leader
 from kvstore.bindings.torch.local_steps.edits.process_edits import ProcessEdits
+from kvstore.bindings.torch.local_steps.model import TrainedModel
 from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.replica.gathered import GatheredParameters
 from kvstore.bindings.torch.local_steps.replica.layout import Layout
@@ -22,28 +23,30 @@ from kvstore.bindings.torch.local_steps.replica.requests import LeaderRequests
 from kvstore.bindings.torch.local_steps.worker.recovery import RECOVER_SHARDS, recover
 from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
 from kvstore.bindings.torch.model.parameters import Parameters
+from kvstore.checkpoint.start import Start
 from kvstore.errors import ClosedError
 from kvstore.group.description import Subject
 from kvstore.local_steps.loop_engine import EngineStatus
 from kvstore.local_steps.resume.run_order import begin_run
 from kvstore.local_steps.settings import Settings
+from kvstore.local_steps.step_result import StepResult
 from kvstore.runtime.termination import SigtermWatch, is_ending, outlive_leader
 from kvstore.shared_types import Failure
 from kvstore.store import KVStore
-
-T = TypeVar("T")
 
 
 class _Outcome(msgspec.Struct):
     """One process's report at the end of a call. A follower has no status, and writes no tensors.
 
     Attributes:
+        result: The events of the worker's steps in the call.
         written: The names of the tensors that the worker has written.
         failure: The error that this process has raised in the call, if any.
         is_ending: Whether this process is about to terminate, which the others must then do too.
     """
 
     status: EngineStatus = EngineStatus()
+    result: StepResult = StepResult()
     written: list[str] = []
     failure: Failure | None = None
     has_periodic_checkpoints: bool = False
@@ -59,14 +62,21 @@ class WorkerLink:
             if worker is not None:
                 worker.step()
 
-    Afterwards all processes have their worker's `status` and the tensors that it wrote. An error is raised in all of
-    them. During the call, the followers answer the leader's `requests`.
+    Afterwards all processes have their worker's `status`, its `result` and the tensors that it wrote. An error is
+    raised in all of them. During the call, the followers answer the leader's `requests`.
+
+    Attributes:
+        layout: This process's store and process groups. `placement` and `replica` are its parts.
+        start: How the replica's worker began.
+        joined_at: The round at which it began: 0, or that of a checkpoint or of a running job.
+        status: The worker's state after the last call.
+        result: The events of the worker's steps in the last call.
     """
 
     edits: EditObserver
     """Acts on the script's edits of the model. It exists whenever `worker` does."""
 
-    def __init__(self, layout: Layout, parameters: Parameters, optimizers: InnerOptimizers, settings: Settings) -> None:
+    def __init__(self, layout: Layout, model: TrainedModel, settings: Settings) -> None:
         """Start the replica's worker, give all processes its weights, and begin to detect the script's edits.
 
         Every process must call this. An error of the worker is raised in all of them.
@@ -74,6 +84,7 @@ class WorkerLink:
         self.worker: LocalStepsWorker | None = None
         """This process's worker, or None in a follower and after `close`."""
         self.status = EngineStatus()
+        self.result = StepResult()
         self.is_closed = self.has_periodic_checkpoints = False
         self.requests = LeaderRequests(layout.replica)
         self.process_edits: ProcessEdits | None = None
@@ -82,19 +93,25 @@ class WorkerLink:
         None in a follower under DDP, which only copies the leader's weights.
         """
 
-        self._layout = layout
-        self._parameters = parameters
+        self.layout = layout
+        self.placement = layout.placement
+        self.replica = layout.replica
+        self._parameters = model.parameters
+        self._outlives_leader = False
         self._gathered: GatheredParameters | None = None
-        if layout.gathers_shards:
-            self._gathered = GatheredParameters(parameters, layout.replica, self.requests)
+        if self.placement.gathers_shards:
+            self._gathered = GatheredParameters(model.parameters, layout.replica, self.requests)
 
         # The worker overwrites the weights with the job's, and the optimizers' copies of them have to follow.
-        with optimizers.copies.following(at_start=True), self.call():
+        with model.copies.following(at_start=True), self.call():
             if layout.store is not None:
-                self.worker = self._start_worker(layout.store, optimizers, settings)
-        optimizers.copies.align()
+                self.worker = self._start_worker(layout.store, model.optimizers, settings)
+        model.copies.align()
 
-        self._start_edit_detection(optimizers, settings.detect_edits)
+        # Only a worker knows how it began, and a joiner knows its round only now that it has the job's keys.
+        own_start = layout.store and msgspec.to_builtins((layout.store.checkpoints.start, layout.store.joined_at))
+        self.start, self.joined_at = msgspec.convert(self.replica.leader_value(own_start), tuple[Start, int])
+        self._start_edit_detection(model.optimizers, settings.detect_edits)
 
     def _start_worker(self, store: KVStore, optimizers: InnerOptimizers, settings: Settings) -> LocalStepsWorker:
         """Begin a training run on `store`, check that it is the job's, and return the worker that trains it."""
@@ -112,7 +129,14 @@ class WorkerLink:
             settings=settings,
             run=run,
             description=description,
+            requests=self.requests if self.placement.has_followers else None,
+            detect_edits=self._detect_edits,
         )
+
+    def _detect_edits(self) -> None:
+        """Report the script's edits to the worker, unless it has been closed."""
+        if self.worker is not None:
+            self.edits.detect()
 
     def _start_edit_detection(self, optimizers: InnerOptimizers, detect_edits: bool) -> None:
         """Start detecting the script's edits of the model, by creating `process_edits` and, in a worker, `edits`.
@@ -121,40 +145,32 @@ class WorkerLink:
         """
         worker = self.worker
         gathered = self._gathered
-        resumed = with_frozen = False
-        if worker is not None:
-            resumed = bool(worker.kvstore.joined_at)
-            with_frozen = watches_frozen(worker.kvstore)
 
         # Under a sharded model every process watches its own shards, and reports to the leader. Otherwise only a worker
         # watches.
+        report: Callable[[list[str]], None]
         if gathered is not None:
-            resumed, with_frozen = self._layout.replica.leader_value((resumed, with_frozen))
-            edits = ProcessEdits(
-                parameters=self._parameters,
-                optimizers=optimizers,
-                report=gathered.note_loaded,
-                enabled=detect_edits,
-                resumed=resumed,
-                watches_frozen=with_frozen,
-            )
-            serve_leader(edits, gathered)
-            self.requests.add(RECOVER_SHARDS, partial(recover, self._parameters, optimizers))
+            report = gathered.note_loaded
         elif worker is not None:
-            edits = ProcessEdits(
-                parameters=self._parameters,
-                optimizers=optimizers,
-                report=worker.set_weights,
-                enabled=detect_edits,
-                resumed=resumed,
-                watches_frozen=with_frozen,
-            )
+            report = worker.set_weights
         else:
             return
 
-        self.process_edits = edits
+        # To a joiner, a frozen parameter that changes all the time, such as an EMA teacher's, looks like a new edit. So
+        # it reports none, and follows the others.
+        self.process_edits = ProcessEdits(
+            parameters=self._parameters,
+            optimizers=optimizers,
+            report=report,
+            enabled=detect_edits,
+            resumed=self.joined_at > 0,
+            watches_frozen=self.placement.count > 1 and not self.start.is_joiner,
+        )
+        if gathered is not None:
+            serve_leader(self.process_edits, gathered)
+            self.requests.add(RECOVER_SHARDS, partial(recover, self._parameters, optimizers))
         if worker is not None:
-            self.edits = EditObserver(worker, self._parameters, edits, gathered)
+            self.edits = EditObserver(worker, self._parameters, self.process_edits, gathered)
 
     @property
     def steps(self) -> int:
@@ -177,7 +193,7 @@ class WorkerLink:
                 yield self.worker
         except BaseException as error:
             # A failed round counts as a step too. After Ctrl-C, other processes may never enter the exchange.
-            if isinstance(error, Exception) or self._layout.replica.size == 1:
+            if isinstance(error, Exception) or self.replica.size == 1:
                 self._share_outcome(error)
             raise
 
@@ -185,10 +201,18 @@ class WorkerLink:
         if failure is not None:
             raise failure.to_error()
 
-    def run(self, action: Callable[[LocalStepsWorker], T]) -> T | None:
+    def run[T](self, action: Callable[[LocalStepsWorker], T]) -> T | None:
         """Run `action` on the worker within a `call`, and return its result. A follower gets None."""
         with self.call() as worker:
             return None if worker is None else action(worker)
+
+    def first_replica_value(self, value: object, topic: str) -> Any:
+        """Return the `value` that the first replica has passed, as JSON data, or None in a joiner.
+
+        Every process must call this. `topic` names the collective.
+        """
+        values = self.run(lambda worker: worker.kvstore.group.all_gather(value, topic))
+        return self.replica.leader_value(None if values is None or values.is_late else values[values.root])
 
     def check_open(self) -> None:
         """Raise `ClosedError` if the link is closed."""
@@ -214,7 +238,7 @@ class WorkerLink:
         follower or for a model that is not sharded.
         """
         gathered = self._gathered
-        if gathered is None or self._layout.is_follower:
+        if gathered is None or self.placement.is_follower:
             yield
             return
 
@@ -245,14 +269,14 @@ class WorkerLink:
             with suppress(ClosedError):
                 self.status = self.worker.status()
             own_outcome.status = self.status
+            own_outcome.result = self.result = self.worker.take_result()
             own_outcome.written = self.worker.take_written()
             own_outcome.has_periodic_checkpoints = self.has_periodic_checkpoints = (
                 self.worker.kvstore.checkpoints.steps.enabled
             )
 
         # A replica of one process has nobody to tell, and its caller raises its own error.
-        replica = self._layout.replica
-        if replica.size == 1:
+        if self.replica.size == 1:
             return None
 
         if error is not None:
@@ -260,19 +284,21 @@ class WorkerLink:
         own_outcome.is_ending = is_ending()
         outcomes = msgspec.convert(self.requests.exchange_outcomes(own_outcome), list[_Outcome])
 
-        worker_outcome = outcomes[self._layout.worker_position]
+        worker_outcome = outcomes[self.placement.worker_position]
         self.status = worker_outcome.status
+        self.result = worker_outcome.result
         self.has_periodic_checkpoints = worker_outcome.has_periodic_checkpoints
 
         # On SIGTERM, a follower has to keep serving its leader until that has saved a checkpoint.
-        if self.has_periodic_checkpoints and self._layout.is_follower and self._layout.sigterm is None:
-            self._layout.sigterm = SigtermWatch(outlive_leader)
+        if self.has_periodic_checkpoints and self.placement.is_follower and not self._outlives_leader:
+            self._outlives_leader = True
+            self.layout.cleanup.callback(SigtermWatch(outlive_leader).close)
         if any(outcome.is_ending for outcome in outcomes) and not is_ending():
             signal.raise_signal(signal.SIGTERM)  # A replica cannot train without one of its processes.
 
-        if worker_outcome.written and self._layout.has_followers:
+        if worker_outcome.written and self.placement.has_followers:
             tensors = self._parameters.frozen | self._parameters.tensors
-            replica.broadcast(tensors[name] for name in worker_outcome.written if name in tensors)
+            self.replica.broadcast(tensors[name] for name in worker_outcome.written if name in tensors)
 
         for outcome in outcomes:
             if outcome.failure is not None:

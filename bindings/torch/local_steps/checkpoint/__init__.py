@@ -2,11 +2,10 @@
 
 | file | job |
 |---|---|
-| `worker` | a worker's part in every kind of checkpoint, and its format |
-| `replica` | each process's registered objects, and how they get into a checkpoint |
+| `registry` | includes each process's stateful objects in every kind of checkpoint |
+| `worker` | a worker's weights and step count in them, and their format |
 | `per_process` | state that differs between the processes of a replica |
 | `save_and_load`, `file_names` | `save_checkpoint` and `load_checkpoint`; the names and versions of their files |
-| `periodic_entry` | lets a framework add state of its own to periodic checkpoints |
 | `final_model` | one replica uploads the model for `gradkv export` |
 | `floor`, `model_files` | the model's files in memory, right after the last round; the default ways to save it |
 | `overrides` | distinguishes a script's own save methods from a library's |

@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 import torch
+from kvstore.bindings.torch.checkpoint.registered import shared_buffers
 from kvstore.bindings.torch.local_steps.checkpoint.floor import adapter_contents, configuration
 from kvstore.bindings.torch.local_steps.checkpoint.model_files import (
     companions_of,
@@ -16,7 +17,6 @@ from kvstore.bindings.torch.local_steps.checkpoint.model_files import (
     saves_frozen_base,
     without_ties,
 )
-from kvstore.bindings.torch.local_steps.checkpoint.per_process import shared_buffers
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.checkpoint.model_layout import ModelLayout
 

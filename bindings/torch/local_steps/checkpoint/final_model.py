@@ -25,8 +25,7 @@ from kvstore.bindings.torch.local_steps.checkpoint.model_files import (
 from kvstore.bindings.torch.local_steps.checkpoint.verification import complete_files
 from kvstore.bindings.torch.local_steps.checkpoint.watched_weights import WatchedWeights, changing_tensors
 from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.replica.layout import Layout
-from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
+from kvstore.bindings.torch.local_steps.statistics import StepStatistics
 from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
 from kvstore.bindings.torch.model.parameters import Parameters, refused
 from kvstore.checkpoint.final import TRAINED, VERSION, Manifest
@@ -66,28 +65,24 @@ class FinalModelUploader:
 
     The *floor* is the weights and configuration, sent from memory; see `kvstore.checkpoint.final`. Every process must
     make the same calls. Failures are logged and not raised, because the script has yet to save its own copy. The final
-    files are those of `framework_save` or else `save_by_default`, which are verified, and those of `registered`.
+    files are those of `framework_save` or else `save_by_default`, which are verified, and those of `register`.
 
     Attributes:
-        registered: The function that the script has passed to `register_export`.
         is_deferred: Whether the framework has yet to choose its final weights, so that this replica sends only the
             floor.
         weights: Watches the weights of the last upload. It outlives this object, and has to be closed separately.
     """
 
-    def __init__(
-        self, layout: Layout, link: WorkerLink, parameters: Parameters, steps: ReplicaSteps, group_spans_replicas: bool
-    ) -> None:
+    def __init__(self, link: WorkerLink, parameters: Parameters, statistics: StepStatistics) -> None:
         """Start with no save function and nothing uploaded."""
-        self.registered: Callable[[str], object] | None = None
+        self._registered: Callable[[str], object] | None = None
         self.framework_save: Save | None = None
         self.is_deferred = False
-        self._layout = layout
+        self._placement = placement = link.placement
         self._link = link
         self._parameters = parameters
-        self._steps = steps
-        self._group_spans_replicas = group_spans_replicas
-        self._is_first = layout.replica.position == 0 and not (group_spans_replicas and layout.index)
+        self._statistics = statistics
+        self._is_first = placement.position == 0 and not (placement.group_spans_replicas and placement.index)
         """Whether this is the first process of its process group. Libraries write their files only there."""
 
         self._floor_steps: int | None = None
@@ -106,7 +101,7 @@ class FinalModelUploader:
 
         With a job for each shard, no server has whole tensors.
         """
-        return self._link.has_periodic_checkpoints and not self._layout.job_per_shard
+        return self._link.has_periodic_checkpoints and not self._placement.job_per_shard
 
     @property
     def is_finished(self) -> bool:
@@ -114,7 +109,11 @@ class FinalModelUploader:
 
         It compares this process's own steps with their count at the last `send`, and is False before the first.
         """
-        return self._steps.steps_taken == self._floor_steps
+        return self._statistics.steps_taken == self._floor_steps
+
+    def register(self, save: Callable[[str], object]) -> None:
+        """Add the files that `save` writes to the final ones. Raises `ParameterError` if it is not callable."""
+        self._registered = registered_save(save)
 
     def after_step(self) -> None:
         """Tell the first machine that the model is being trained, and how its checkpoints can be exported.
@@ -140,7 +139,7 @@ class FinalModelUploader:
         Every process must call this, and frameworks call it several times. It uploads nothing unless `is_enabled`.
         """
         has_trained = not self.is_finished
-        self._floor_steps = self._steps.steps_taken
+        self._floor_steps = self._statistics.steps_taken
         self._described = None
         if not self.is_enabled:
             return
@@ -153,7 +152,7 @@ class FinalModelUploader:
         self._upload_in_turn(self._send_floor, is_needed=has_trained, needs_whole_group=False)
 
         # The function of `register_export` may have collectives over the whole process group.
-        self._upload_in_turn(self._send_final_files, self._has_new_model(), self._group_spans_replicas)
+        self._upload_in_turn(self._send_final_files, self._has_new_model(), self._placement.group_spans_replicas)
 
     def save_by_default(self, folder: str, with_frozen: bool = False) -> str:
         """Save the model into `folder` with `save_pretrained` if it has that, or else as its trained state dict.
@@ -174,7 +173,7 @@ class FinalModelUploader:
 
     def close(self) -> None:
         """Drop the save functions."""
-        self.registered = self.framework_save = self._last_sent = None
+        self._registered = self.framework_save = self._last_sent = None
 
     def _upload_in_turn(
         self, upload: Callable[[LocalStepsWorker | None], bool], is_needed: bool, needs_whole_group: bool
@@ -194,8 +193,8 @@ class FinalModelUploader:
         offer = _Offer.READY if worker is not None and self._is_first and is_needed else _Offer.NONE
 
         # Each pass elects the lowest ready rank. A replica that fails withdraws its offer, so the next one is tried.
-        while (sender_index := self._layout.replica.leader_value(worker and _next_sender(worker, offer))) is not None:
-            is_sender = sender_index == self._layout.index
+        while (sender_index := self._link.replica.leader_value(worker and _next_sender(worker, offer))) is not None:
+            is_sender = sender_index == self._placement.index
             if worker is not None and not is_sender:
                 with suppress(KVStoreError), worker.kvstore.checkpoints.steps.final_upload() as final_upload:
                     final_upload.forget()
@@ -220,7 +219,7 @@ class FinalModelUploader:
                 if names != earlier_names:
                     gather_untrained(contents, self._parameters, sender is not None)
                     # The followers must learn of a failure, or they would skip a gather that the leader repeats.
-                    self._layout.replica.run_on_all_ranks(partial(self._upload_floor, sender, contents))
+                    self._link.replica.run_on_all_ranks(partial(self._upload_floor, sender, contents))
                 sent_names = names
 
         return sent_names is not None
@@ -257,7 +256,7 @@ class FinalModelUploader:
     def _modified_frozen(self) -> list[str]:
         """Return the names of the frozen parameters that training has changed. The whole replica must call this."""
         modified = self._link.run(lambda worker: list(worker.untrained.frozen.modified.find()))
-        return list(self._layout.replica.leader_value(modified))
+        return list(self._link.replica.leader_value(modified))
 
     def _has_new_model(self) -> bool:
         """Return whether this worker has new final files to upload, and if so remember them as sent.
@@ -270,7 +269,7 @@ class FinalModelUploader:
             return False
 
         # The upload is repeated only for another round, another save function, or weights that the script has changed.
-        current = worker.kvstore.round, self.registered, self.framework_save
+        current = worker.kvstore.round, self._registered, self.framework_save
         if current == self._last_sent and not self.weights.have_changed():
             return False
         self._last_sent = current
@@ -286,7 +285,7 @@ class FinalModelUploader:
             Whether this process has uploaded them. It is False without a `sender`, and after a failure, which is
             logged.
         """
-        replica = self._layout.replica
+        replica = self._link.replica
         with ExitStack() as stack, _logging_failure(sender):
             # Each process saves into a temporary folder, which lives until the upload has ended.
             try:
@@ -295,7 +294,7 @@ class FinalModelUploader:
                 source = self._save(root / "model", root / _REGISTERED, sender is not None)
                 files = files_on_disk(root / "model")
             except Exception as error:
-                message = f"worker {self._layout.index} could not save it under TMPDIR: {error!r:.400}"
+                message = f"worker {self._placement.index} could not save it under TMPDIR: {error!r:.400}"
                 raise KVStoreError(message) from error
 
             if sender is not None:
@@ -315,7 +314,7 @@ class FinalModelUploader:
 
         The function of `register_export` gets the new `registered_folder`, whose files the sender then moves.
         """
-        replica = self._layout.replica
+        replica = self._link.replica
         folder.mkdir()
         registered_folder.mkdir()
 
@@ -327,10 +326,10 @@ class FinalModelUploader:
                 source += f", with the trained tensors that those omit ({len(added)}, such as {added[0]!r})"
         finally:
             # After a failure too, because other replicas may be waiting in this function's collectives.
-            if self.registered is not None:
-                self.registered(str(registered_folder))
+            if self._registered is not None:
+                self._registered(str(registered_folder))
 
-        if self.registered is not None and is_sender:
+        if self._registered is not None and is_sender:
             source += _add_registered(registered_folder, folder)
         return source
 

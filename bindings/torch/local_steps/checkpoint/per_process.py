@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import torch
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors, is_shareable, persistent_buffers
@@ -21,19 +20,14 @@ from kvstore.bindings.torch.checkpoint.serialize import (
     warn_of_other_replica,
 )
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
+from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica.group import Replica
-from kvstore.bindings.torch.local_steps.replica.requests import LeaderRequests
 from kvstore.bindings.torch.model.parameters import Parameters, is_sharded
 from kvstore.errors import CheckpointError
 from kvstore.values.dtypes import NDArray
 
 _SOURCE = "the checkpoint of its replica"
 """How error messages name the origin of a state that comes from another process of the replica."""
-_MODIFIED_EXCLUDED: WeakKeyDictionary[Parameters, ModifiedFrozen] = WeakKeyDictionary()
-"""Tracks the modified frozen tensors among each model's excluded ones.
-
-The tracking starts with the first `ExcludedState` of those parameters, which is created with their binding.
-"""
 
 
 class ExcludedState:
@@ -43,16 +37,11 @@ class ExcludedState:
     """
 
     def __init__(self, parameters: Parameters) -> None:
-        """Share the tracker of modified frozen tensors among all instances for `parameters`.
-
-        The first instance creates it, and records the present values of the excluded frozen tensors.
-        """
+        """Record the present values of the excluded frozen tensors, to find later changes."""
         self._parameters = parameters
-        if parameters not in _MODIFIED_EXCLUDED:
-            frozen = {name: tensor for name, tensor in parameters.excluded.items() if not tensor.requires_grad}
-            _MODIFIED_EXCLUDED[parameters] = ModifiedFrozen(frozen, parameters.tensors.values)
-            _MODIFIED_EXCLUDED[parameters].record(frozen)
-        self._modified = _MODIFIED_EXCLUDED[parameters]
+        frozen = {name: tensor for name, tensor in parameters.excluded.items() if not tensor.requires_grad}
+        self._modified = ModifiedFrozen(frozen, parameters.tensors.values)
+        self._modified.record(frozen)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state, in the format of `NamedTensors`, of the excluded tensors that have to be saved.
@@ -81,18 +70,14 @@ class PerProcess:
     proxy, and the leader calls its methods within a `WorkerLink.call`.
     """
 
-    def __init__(self, stateful: Any, name: str, replica: Replica, requests: LeaderRequests, sharded: bool) -> None:
-        """Register the requests that collect and distribute the state of `stateful`.
-
-        `name` must be equal in all processes. `sharded` says that the model is sharded, so that a saved state fits only
-        the same number of processes.
-        """
+    def __init__(self, stateful: object, name: str, link: WorkerLink) -> None:
+        """Register the requests that collect and distribute the state of `stateful`. `name` is equal everywhere."""
         self.stands_for = stored_name(stateful)
         self.own = stateful
-        self.processes = replica.size
-        self._replica = replica
-        self._requests = requests
-        self._sharded = sharded
+        self.processes = link.replica.size
+        self._replica = link.replica
+        self._requests = requests = link.requests
+        self._sharded = link.placement.gathers_shards
 
         self._collect = f"collect {name}"
         self._distribute = f"distribute {name}"
@@ -171,16 +156,7 @@ class PerProcess:
             deserialize_into(self.own, own_state, _SOURCE)
 
 
-def shared_buffers(parameters: Parameters) -> dict[str, torch.Tensor]:
-    """Return the model's persistent buffers that are not excluded."""
-    return {
-        name: buffer
-        for name, buffer in persistent_buffers(parameters.source).items()
-        if name not in parameters.excluded
-    }
-
-
-def is_equal_in_replica(stateful: Any, parameters: Parameters) -> bool:
+def is_equal_in_replica(stateful: object, parameters: Parameters) -> bool:
     """Return whether `stateful` has the same state in all processes, so that the leader's serves its followers.
 
     It does not if it holds shards or is not shareable. If excluded parameters are trained, each process has its own
@@ -191,7 +167,7 @@ def is_equal_in_replica(stateful: Any, parameters: Parameters) -> bool:
     return is_shareable(stateful) and not any(tensor.requires_grad for tensor in parameters.excluded.values())
 
 
-def needs_all_processes(stateful: Any, parameters: Parameters) -> bool:
+def needs_all_processes(stateful: object, parameters: Parameters) -> bool:
     """Return whether the leader has to register a `PerProcess` for `stateful`, because its state differs by process.
 
     It never has to for the model itself, or for an object without `state_dict`. For a module with shards, it has to
@@ -205,7 +181,7 @@ def needs_all_processes(stateful: Any, parameters: Parameters) -> bool:
     return not is_equal_in_replica(stateful, parameters)
 
 
-def distribute(objects: Iterable[Any], replica: Replica, parameters: Parameters) -> None:
+def distribute(objects: Iterable[object], replica: Replica, parameters: Parameters) -> None:
     """Copy the leader's state of `objects` to all processes of the replica, which must all call this.
 
     The tensors of modules are broadcast in place, except excluded and sharded ones. Other objects are serialized.

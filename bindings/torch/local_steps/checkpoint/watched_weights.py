@@ -6,9 +6,9 @@ import weakref
 from collections.abc import Mapping
 from contextlib import suppress
 
+from kvstore.bindings.torch.checkpoint.registered import shared_buffers
 from kvstore.bindings.torch.edits.fingerprints import ROUNDING, fingerprints
 from kvstore.bindings.torch.edits.frozen import rounding_of
-from kvstore.bindings.torch.local_steps.checkpoint.per_process import shared_buffers
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.values.buckets import on_host
 from torch import Tensor

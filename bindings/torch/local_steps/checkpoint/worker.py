@@ -42,7 +42,6 @@ class WorkerCheckpoints:
         late_changes: Completes a periodic checkpoint with the script's changes after `step`.
         completeness: Finds out whether the other workers have saved their parts too.
         has_loaded_state: Whether the registered objects get their state from a checkpoint.
-        before_state_dict: Called before this worker's state is read, by `state_dict` or for a checkpoint.
     """
 
     def __init__(
@@ -55,10 +54,12 @@ class WorkerCheckpoints:
         facts: RoundFacts,
         written: set[str],
         hooks: OptimizerHooks,
+        before_state_dict: Callable[[], None],
     ) -> None:
         """Add the worker's progress to the store's saves, and restore the checkpoint that the job resumes from, if any.
 
-        Each later restore adds the names of the trained tensors to `written`.
+        Each later restore adds the names of the trained tensors to `written`. `before_state_dict` is called before this
+        worker's state is read, by `state_dict` or for a checkpoint.
         """
         self._engine = engine
         self._store = store = engine.kvstore
@@ -66,7 +67,7 @@ class WorkerCheckpoints:
         self._tensors = partial(trained_tensors, parameters)
         self._untrained = untrained
         self._written = written
-        self.before_state_dict: Callable[[], None] = lambda: None
+        self._before_state_dict = before_state_dict
         self.registered = registered
 
         # The excluded state has a numbering of its own, so that the numbers of the script's objects do not shift.
@@ -103,8 +104,8 @@ class WorkerCheckpoints:
             self._store.checkpoints.steps.settle()
 
     def state_dict(self) -> dict[str, Any]:
-        """Call `before_state_dict`, and return the engine's state with its arrays converted to tensors."""
-        self.before_state_dict()
+        """Return the engine's state with its arrays converted to tensors."""
+        self._before_state_dict()
         state = self._engine.state_dict()
         # By default `torch.load` refuses NumPy arrays.
         return state | {part: {key: _as_tensor(array) for key, array in state[part].items()} for part in _ARRAYS}

@@ -14,7 +14,6 @@ from fractions import Fraction
 import msgspec
 
 from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.errors import ConfigError
 from kvstore.local_steps.auto_scale.division import INDIVISIBLE, StepSize
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
@@ -48,15 +47,10 @@ class Samples:
     _reader_type: type[SampleReader] = SampleReader
 
     def __init__(
-        self,
-        replica: Replica,
-        link: WorkerLink,
-        ledger: LedgerPiggyback | None,
-        per_step: int | Fraction,
-        script_step: StepSize,
+        self, link: WorkerLink, ledger: LedgerPiggyback | None, per_step: int | Fraction, script_step: StepSize
     ) -> None:
         """Start at the leader's position in the data. All processes of the replica must call this, to copy it."""
-        self._replica = replica
+        self._replica = link.replica
         self._link = link
         self._ledger = ledger
         self.per_step = per_step

@@ -12,7 +12,6 @@ from kvstore.bindings.torch.local_steps.data.batches import DivisibleBatches, Sh
 from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.data.stream import Stream, StreamSamples
 from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.group.description import DATASET_LENGTH, Part, Subject, compare_in, decode
 from kvstore.group.mismatch import accepts_mismatch
 from kvstore.local_steps.auto_scale.division import INDIVISIBLE
@@ -26,14 +25,14 @@ log = logging.getLogger("kvstore")
 _BATCH_SIZE = "the job's batch size"
 
 
-def job_batch_size(replica: Replica, link: WorkerLink, own: int) -> int:
+def job_batch_size(link: WorkerLink, own: int) -> int:
     """Return the batch size by which the job counts batches: its checkpoint's, or else its first worker's.
 
     This is a collective of all processes. The replica's leader logs if the result differs from `own`, this process's
     batch size.
     """
-    size: int = replica.leader_value(link.run(lambda worker: _agree_on_batch_size(worker.kvstore, own)))
-    if size != own and replica.position == 0:
+    size: int = link.replica.leader_value(link.run(lambda worker: _agree_on_batch_size(worker.kvstore, own)))
+    if size != own and link.replica.position == 0:
         log.debug(
             "the job reads its data in order, in batches of %d samples, which this machine regroups into batches of "
             "%d. If it matters which samples share a batch, give all machines the same batch size",
@@ -57,7 +56,7 @@ def _agree_on_batch_size(store: KVStore, own_size: int) -> int:
     return size
 
 
-def compare_data(replica: Replica, link: WorkerLink, loader: DataLoader[Any], data: Data) -> None:
+def compare_data(link: WorkerLink, loader: DataLoader[Any], data: Data) -> None:
     """Describe this process's dataset, and compare it within the replica and with the other workers'.
 
     A stream is described by its shards and seed, and other data by its length and some samples. Shared batches add
@@ -79,24 +78,17 @@ def compare_data(replica: Replica, link: WorkerLink, loader: DataLoader[Any], da
         part.settings[_BATCH_SIZE] = str(data.size.parts)
 
     # Compare within the replica first, and then between the workers.
-    compare_in(replica, Subject.DATA, part, member="this worker's process")
+    compare_in(link.replica, Subject.DATA, part, member="this worker's process")
     link.run(lambda worker: worker.description.compare(Subject.DATA, part))
 
 
 def start_sharing(
-    replica: Replica,
-    link: WorkerLink,
-    size: int | Stream,
-    seed: int,
-    per_step: int | Fraction,
-    settings: DataSettings | None,
-    job_runs_loop: bool,
+    link: WorkerLink, size: int | Stream, seed: int, per_step: int | Fraction, settings: DataSettings | None
 ) -> Samples:
     """Start dividing a dataset of `size` samples, or a stream, and return this process's `Samples`.
 
     The processes of the replica first compare their settings. The leader then attaches the ledger to the rounds and,
-    with `settings`, plans the job. `per_step` is the number of samples in each step of this process. `job_runs_loop` is
-    passed to `LoopEngine.share_samples`.
+    with `settings`, plans the job. `per_step` is the number of samples in each step of this process.
     """
     stream = None
     if isinstance(size, Stream):
@@ -104,20 +96,23 @@ def start_sharing(
         size = stream.size
         seed = stream.seed
 
-    replica.check_settings("ElasticSampler", data_settings(size, seed) | {"samples_per_step": str(per_step)})
+    link.replica.check_settings("ElasticSampler", data_settings(size, seed) | {"samples_per_step": str(per_step)})
     script_step = INDIVISIBLE if settings is None else settings.script_step
+
+    # A straggler may take fewer steps only if the data ends the loop, and no collective can reach another replica.
+    job_runs_loop = settings is not None and not link.placement.group_spans_replicas
 
     # Only the replica's leader has the ledger, the job's record of who reads which samples.
     ledger = None
     with link.call() as worker:
-        if worker is not None and replica.position == 0:
+        if worker is not None and link.replica.position == 0:
             divides = settings is not None and bool(settings.divides)
             ledger = worker.engine.share_samples(size, seed, job_runs_loop, divides)
             if settings is not None:
                 offered_step = script_step if settings.may_divide else INDIVISIBLE
-                replica_samples = per_step * replica.size
+                replica_samples = per_step * link.replica.size
                 ledger.plan_job(settings.epochs, settings.steps, replica_samples, offered_step, settings.ends_by_data)
 
     if stream is not None:
-        return StreamSamples(replica, link, ledger, per_step, script_step, stream)
-    return Samples(replica, link, ledger, per_step, script_step)
+        return StreamSamples(link, ledger, per_step, script_step, stream)
+    return Samples(link, ledger, per_step, script_step)

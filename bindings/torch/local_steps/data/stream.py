@@ -16,7 +16,6 @@ from typing import Any, cast
 from kvstore.bindings.torch.local_steps.data.datasets_internals import check_stream, files_mixed
 from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.errors import ConfigError
 from kvstore.local_steps.auto_scale.division import StepSize
 from kvstore.local_steps.sampling.ledger import SHARDS
@@ -142,7 +141,6 @@ class StreamSamples(Samples):
 
     def __init__(
         self,
-        replica: Replica,
         link: WorkerLink,
         ledger: LedgerPiggyback | None,
         per_step: int | Fraction,
@@ -150,7 +148,7 @@ class StreamSamples(Samples):
         stream: Stream,
     ) -> None:
         """Set up `Samples` with a `StreamReader`, and keep `stream` as the source of the items. Nothing is read yet."""
-        super().__init__(replica, link, ledger, per_step, script_step)
+        super().__init__(link, ledger, per_step, script_step)
         self._stream = stream
 
     def loader_like(self, loader: DataLoader[Any]) -> DataLoader[Any]:

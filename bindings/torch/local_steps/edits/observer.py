@@ -19,17 +19,7 @@ from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
 from kvstore.bindings.torch.model.parameters import Change, Parameters
 from kvstore.errors import ConfigError
 from kvstore.local_steps.rounds.facts import Fact
-from kvstore.store import KVStore
 from kvstore.wording import setting
-
-
-def watches_frozen(store: KVStore) -> bool:
-    """Return whether this worker reports edits of frozen parameters: it has peers, and has begun the job.
-
-    To a worker that has joined later, a parameter that changes all the time, such as an EMA teacher's, looks like a new
-    edit. So that worker reports none, and follows the others.
-    """
-    return store.num_slots > 1 and not store.replaces
 
 
 def serve_leader(edits: ProcessEdits, gathered: GatheredParameters) -> None:
@@ -51,16 +41,12 @@ class EditObserver:
     def __init__(
         self, worker: LocalStepsWorker, parameters: Parameters, edits: ProcessEdits, gathered: GatheredParameters | None
     ) -> None:
-        """Create the observer of frozen parameters, and have `worker` run `detect` before it builds a state dict.
-
-        `gathered` is None unless the worker acts for a sharded model.
-        """
+        """Create the observer of frozen parameters. `gathered` is None unless `worker` acts for a sharded model."""
         self._worker = worker
         self._parameters = parameters
         self._edits = edits
         self._gathered = gathered
         self._frozen = _FrozenObserver(worker, parameters, edits, self._in_every_shard)
-        worker.checkpoints.before_state_dict = self.detect  # The store's own `save` bypasses `LocalSteps`.
 
     def detect(self) -> None:
         """Report the weights that were loaded or reinitialized since the last optimizer step to the worker."""
@@ -196,7 +182,7 @@ class _FrozenObserver:
         self._edits = edits
         self._in_every_shard = in_every_shard
         self._abstains = worker.kvstore.replaces
-        """Whether this worker has joined later, and so never reports an edit; see `watches_frozen`."""
+        """Whether this worker has joined later, and so never reports an edit."""
         self._was_restored = False
         """Whether another worker has set frozen parameters since the last round began."""
         self._edited: list[str] = []

@@ -23,7 +23,6 @@ from kvstore.bindings.torch.description.optimizer import Hyperparameters
 from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.optim.schedules import Schedules
-from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.errors import ParameterError
 from kvstore.local_steps.checks.optimizer_settings import GROUPS
 from kvstore.shared_types import SETTINGS_TOPIC
@@ -67,26 +66,26 @@ class OptimizerSettings:
     """Tracks one process's inner optimizers, and gives them the checkpoint's settings if they have not loaded it.
 
     Every process of a replica has one, and they all make the same calls.
-
-    Attributes:
-        are_due: Whether `agree` has something to do. All workers that began the job have the same value.
-        lack_checkpoint: Whether the framework has not loaded the job's checkpoint here, even if the optimizers have
-            state.
     """
 
-    def __init__(self, replica: Replica, link: WorkerLink, schedules: Schedules) -> None:
-        """Start without optimizers, and set `are_due` if the worker has joined later or the job is resuming.
-
-        The leader decides that for its replica, so every process of the replica must call this.
-        """
-        self._replica = replica
+    def __init__(self, link: WorkerLink, schedules: Schedules) -> None:
+        """Start without optimizers, with an agreement due if the worker has joined later or the job is resuming."""
+        self._replica = link.replica
         self._link = link
         self._schedules = schedules
         self._optimizers: WeakKeyDictionary[Optimizer, _Watched] = WeakKeyDictionary()
         self._hyperparameters = Hyperparameters()
-        self.lack_checkpoint = False
-        store = None if link.worker is None else link.worker.kvstore
-        self.are_due: bool = replica.leader_value(store is not None and store.checkpoints.start.continues_training)
+        self._lack_checkpoint = False
+        self._are_due = link.start.continues_training
+        """Whether `agree` has something to do. All workers that began the job have the same value."""
+
+    def after_load(self) -> None:
+        """Make an agreement due, because this worker or another has loaded a checkpoint. All workers must call this."""
+        self._are_due = True
+
+    def distrust_state(self) -> None:
+        """Offer no settings in the next agreement, because the framework has loaded another checkpoint than the job."""
+        self._lack_checkpoint = True
 
     def add(self, stateful_objects: Iterable[Any]) -> None:
         """Start watching the optimizers among these objects. Call this before they load a checkpoint.
@@ -118,14 +117,14 @@ class OptimizerSettings:
         return values
 
     def agree(self) -> None:
-        """If `are_due`, give the optimizers that have loaded no checkpoint the settings of a worker's that have.
+        """Give the optimizers that have loaded no checkpoint the settings of a worker's that have, if that is due.
 
         It is then a collective of all processes, so call it before a step. Settings are adopted only by an optimizer of
         the same kind with the same number of groups.
         """
-        if not self.are_due:
+        if not self._are_due:
             return
-        self.are_due = False
+        self._are_due = False
 
         described = self._hyperparameters.describe(size="any")
         overrides = self._replica.leader_value(self._link.run(lambda w: w.description.overrides_settings(described)))
@@ -140,8 +139,8 @@ class OptimizerSettings:
             if overrides:
                 offered.append(watched.script_settings)
             else:
-                offered.append(settings if has_loaded and not self.lack_checkpoint else None)
-        self.lack_checkpoint = False
+                offered.append(settings if has_loaded and not self._lack_checkpoint else None)
+        self._lack_checkpoint = False
 
         # The worker asks the other workers, and the replica's leader passes the answer to its followers.
         adopted = self._link.run(lambda worker: msgspec.to_builtins(_to_adopt(worker.kvstore, offered)))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.bindings.torch.weight_copies.copies import WeightCopies
 from kvstore.bindings.torch.weight_copies.undone import (
@@ -38,25 +37,16 @@ class RoundCheck:
     Every process calls `before_step` and `after_step` in `LocalSteps.step`, and all reach the same decision.
     """
 
-    def __init__(
-        self,
-        replica: Replica,
-        link: WorkerLink,
-        parameters: Parameters,
-        copies: WeightCopies,
-        sync_every: int,
-        fragments: int | None,
-    ) -> None:
+    def __init__(self, link: WorkerLink, parameters: Parameters, copies: WeightCopies, fragments: int | None) -> None:
         """Set the number of rounds to examine, from `fragments`. No weights are sampled yet.
 
         The check is off from the start if the script has declared that there are no weight copies, or `sync_every` is
         below `MIN_CHECKED_ROUND_STEPS`.
         """
-        self._replica = replica
         self._link = link
         self._parameters = parameters
         self._copies = copies
-        is_off = copies.named.denies_copies or sync_every < MIN_CHECKED_ROUND_STEPS
+        is_off = copies.named.denies_copies or link.status.sync_every < MIN_CHECKED_ROUND_STEPS
         self._tries = 0 if is_off else 2 * (fragments or 1) + 2
         """The number of rounds left to examine, or 0 once the check is over.
 
@@ -131,7 +121,7 @@ class RoundCheck:
         )
 
         # Sum each field over the replica's processes, so that all reach the same decision.
-        by_process = self._replica.run_on_all_ranks(lambda: list(local_evidence))
+        by_process = self._link.replica.run_on_all_ranks(lambda: list(local_evidence))
         evidence = Evidence(*(sum(values) for values in zip(*by_process, strict=True)))
 
         self._tries = 0 if evidence.is_enough else self._tries - 1

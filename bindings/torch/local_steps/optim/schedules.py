@@ -27,7 +27,6 @@ from kvstore.bindings.torch.edits.hooks import StepObserver, unwrap
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.optim.hooks import Action, OptimizerHooks
 from kvstore.bindings.torch.local_steps.optim.schedule_reports import MAX_SCHEDULERS, SchedulerReport
-from kvstore.bindings.torch.local_steps.replica.layout import Layout
 from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
 from kvstore.errors import ConfigError, ParameterError
 from torch.optim import Optimizer
@@ -140,12 +139,11 @@ class Schedules(StepObserver):
     Every process of a replica has one, and they all make the same calls.
     """
 
-    def __init__(self, layout: Layout, link: WorkerLink, hooks: OptimizerHooks) -> None:
+    def __init__(self, link: WorkerLink, hooks: OptimizerHooks) -> None:
         """Start without schedulers, and read the scheduler reports in the checkpoint that the job has resumed from.
 
         The leader shares those with its replica, so every process of the replica must call this.
         """
-        self._layout = layout
         self._link = link
         self._entries: dict[Any, _Entry] = {}
         self._hooks = hooks
@@ -159,7 +157,8 @@ class Schedules(StepObserver):
         self._has_new_step = False
         """Whether `local.step()` was called since the last optimizer step."""
 
-        recorded = layout.replica.leader_value(layout.store and layout.store.checkpoints.library_state.schedulers)
+        store = link.layout.store
+        recorded = link.replica.leader_value(store and store.checkpoints.library_state.schedulers)
         self._recorded = msgspec.json.decode(recorded or "[]", type=list[SchedulerReport])
         """The reports in the checkpoint that the job has resumed from."""
 
@@ -240,9 +239,10 @@ class Schedules(StepObserver):
                 entry.observe()
             if is_round and entry.is_unknown_to_job and entry.is_stale and not entry.is_per_step:
                 raise ConfigError(
-                    f"worker {self._layout.rank} cannot join the job, since it would train at a wrong learning rate: "
-                    f"its {type(entry.scheduler).__name__} does not step with each local.step(), and no other worker "
-                    f"reports its position. Register the same schedulers, at most {MAX_SCHEDULERS}, on all workers"
+                    f"worker {self._link.placement.rank} cannot join the job, since it would train at a wrong learning "
+                    f"rate: its {type(entry.scheduler).__name__} does not step with each local.step(), and no other "
+                    f"worker reports its position. Register the same schedulers, at most {MAX_SCHEDULERS}, on all "
+                    "workers"
                 )
         if is_round and self._entries:
             self._send_reports()
@@ -386,7 +386,7 @@ class Schedules(StepObserver):
         # Only a worker receives the reports, so the leader passes them to its followers.
         worker = self._link.worker
         indices = range(len(self._entries))
-        received, has_joined = self._layout.replica.leader_value(
+        received, has_joined = self._link.replica.leader_value(
             worker and (list(map(worker.schedule_reports.received, indices)), _has_joined_after_a_round(worker))
         )
         pairs = msgspec.convert(received, list[tuple[SchedulerReport | None, SchedulerReport | None]])
@@ -411,7 +411,7 @@ class Schedules(StepObserver):
         log.warning(
             "worker %d continues at the job's step %d, but its %s is at step %d of its own and may be behind: it does "
             "not step with each local.step(), and no worker that has taken all steps has reported its position",
-            self._layout.rank,
+            self._link.placement.rank,
             self._link.steps,
             type(entry.scheduler).__name__,
             entry.scheduler.last_epoch,

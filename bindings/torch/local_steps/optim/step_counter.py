@@ -26,14 +26,14 @@ class OptimizerStepCounter(StepObserver):
         has_uncounted: Whether an optimizer has stepped since the last `LocalSteps.step`, `finish` or load.
     """
 
-    def __init__(self, link: WorkerLink, parameters: Parameters, optimizers: InnerOptimizers, replicas: int) -> None:
+    def __init__(self, link: WorkerLink, parameters: Parameters, optimizers: InnerOptimizers) -> None:
         """Start observing the optimizers. A job of one replica has nothing to merge, so it is not observed."""
         self.has_uncounted = False
         self._link = link
         self._parameters = parameters
         self._copies = optimizers.copies
         self._since_round: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
-        if replicas > 1:
+        if link.placement.count > 1:
             optimizers.observe(Action.STEP_COUNT, self)
 
     def before_step(self, optimizer: Optimizer) -> None:

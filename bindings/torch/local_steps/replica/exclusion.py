@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 from kvstore.bindings.torch.internals import has_delayed_all_reduce
 from kvstore.bindings.torch.local_steps.replica.wrappers import Wrappers, ranks_of
@@ -12,12 +11,13 @@ from kvstore.bindings.torch.model.parameters import Exclude, Parameters, Source,
 from kvstore.errors import ConfigError
 from kvstore.wording import setting
 from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
 
 
 def parameters_of(
-    model: Source, exclude: Exclude, ddp: Any, in_optimizers: OutsideParameters
-) -> tuple[Parameters, Wrappers, list[Any]]:
-    """Return the model's `Parameters`, its `Wrappers`, and the list of its current DDP wrappers.
+    model: Source, exclude: Exclude, ddp: nn.Module | Iterable[nn.Module] | None, in_optimizers: OutsideParameters
+) -> tuple[Parameters, Wrappers]:
+    """Return the model's `Parameters` and its `Wrappers`.
 
     Besides `exclude`, the parameters exclude the tensors that DDP ignores, and the untrained ones outside of the
     part that it wraps. Trained ones there raise `ConfigError`, unless an empty `exclude` says to share that rest.
@@ -41,10 +41,10 @@ def parameters_of(
     ignored = [tensor for tensor in _ignored_by(ddps) if _shared_names(parameters, [tensor])]
     if outside_names or ignored:
         parameters = Parameters(parameters.source, [*excluded, *outside, *ignored], outside=in_optimizers)
-    return parameters, wrappers, ddps
+    return parameters, wrappers
 
 
-def check_left_alone(parameters: Parameters, ddps: Iterable[Any]) -> None:
+def check_left_alone(parameters: Parameters, ddps: Iterable[DistributedDataParallel]) -> None:
     """Raise `ConfigError` if a DDP wrapper, narrowed to its replica, would still average an excluded parameter."""
     # A wrapper over a single process averages nothing.
     for ddp in (ddp for ddp in ddps if len(ranks_of(ddp)) > 1):
@@ -63,7 +63,7 @@ def _shared_names(parameters: Parameters, parts: Iterable[nn.Module | Tensor]) -
     return [name for name, tensor in (parameters.tensors | parameters.frozen).items() if id(tensor) in wanted_ids]
 
 
-def _ignored_by(ddps: Iterable[Any]) -> list[Tensor]:
+def _ignored_by(ddps: Iterable[DistributedDataParallel]) -> list[Tensor]:
     """Return the parameters and buffers that these wrappers are set to ignore."""
     return [
         tensor
@@ -74,7 +74,7 @@ def _ignored_by(ddps: Iterable[Any]) -> list[Tensor]:
     ]
 
 
-def _outside_of(ddps: Iterable[Any], source: Source) -> list[nn.Module | Tensor]:
+def _outside_of(ddps: Iterable[DistributedDataParallel], source: Source) -> list[nn.Module | Tensor]:
     """Return the largest submodules, and the single tensors, of `source` that none of the wrappers contains.
 
     The list is empty if there are no wrappers.

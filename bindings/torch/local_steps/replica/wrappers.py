@@ -1,11 +1,10 @@
-"""Tracks the DDP wrappers and FSDP2 sharding of a model, and checks that DDP can be narrowed to one replica."""
+"""Tracks the DDP wrappers and FSDP2 sharding of a model, and narrows DDP to one replica."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Container, Iterable
-from typing import Any
-from weakref import WeakKeyDictionary
+from collections.abc import Container, Iterable, Sequence
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch.distributed as dist
 from kvstore.bindings.torch.internals import (
@@ -15,12 +14,18 @@ from kvstore.bindings.torch.internals import (
     is_under_fsdp1,
     mesh_of,
     observe_ddp,
+    set_ddp_process_group,
     stop_observing_ddp,
 )
+from kvstore.bindings.torch.local_steps.replica.placement import RankGroups
 from kvstore.bindings.torch.model.parameters import Parameters, is_split, refused
 from kvstore.bindings.torch.model.sharding import independent_shards
 from kvstore.errors import ConfigError
+from kvstore.launchers.process_group import group_timeout, new_subgroups
+from kvstore.terminal import inform
 from torch import nn
+from torch.distributed import ProcessGroup
+from torch.nn.parallel import DistributedDataParallel
 
 _MESH_REMEDY = (
     "Shard it within each machine only: mesh = init_device_mesh('cuda', (machines, devices), "
@@ -36,7 +41,7 @@ class Wrappers:
 
     def __init__(self, given: nn.Module | Iterable[nn.Module], parameters: Parameters) -> None:
         """Add the `given` wrappers. Raises `ParameterError` if one is not a DDP wrapper of these parameters."""
-        self._given: WeakKeyDictionary[Any, None] = WeakKeyDictionary()
+        self._given: WeakKeyDictionary[DistributedDataParallel, None] = WeakKeyDictionary()
         """The known wrappers as an ordered set, since all processes must handle them in the same order."""
         if isinstance(given, nn.Module) or not isinstance(given, Iterable):
             given = [given]
@@ -56,7 +61,9 @@ class Wrappers:
             raise refused("ddp", "the wrapper of another model", "one that has some of the trained parameters")
         self._given.update(dict.fromkeys(ddps))
 
-    def of(self, parameters: Parameters, known: Container[Any] = ()) -> list[Any]:
+    def of(
+        self, parameters: Parameters, known: Container[DistributedDataParallel] = ()
+    ) -> list[DistributedDataParallel]:
         """Return the live DDP wrappers that all-reduce some of these parameters, except the `known` ones.
 
         Wrappers inside the model are recorded first. Without a process group, the list is empty.
@@ -97,7 +104,7 @@ class UnknownWrapperCheck:
         """Stop checking, until the next `start`."""
         stop_observing_ddp(self._before_forward)
 
-    def _before_forward(self, ddp: Any) -> None:
+    def _before_forward(self, ddp: DistributedDataParallel) -> None:
         """Raise `ConfigError` if `ddp` has trained parameters, and is neither recorded nor a part of the model."""
         if ddp in self._wrappers or not _reduces_some(ddp, self._parameters):
             return
@@ -109,19 +116,75 @@ class UnknownWrapperCheck:
             )
 
 
-def contained_in(model: object) -> list[Any]:
+class Narrowing:
+    """Restricts the all-reduce of each DDP wrapper that spans all processes to this process's group.
+
+    Attributes:
+        groups: The ranks that still share a narrowed wrapper. Without any, all wrappers are left alone.
+        seen: The wrappers that `narrow` has been given.
+    """
+
+    def __init__(self, groups: RankGroups = ()) -> None:
+        """Start without wrappers. The process groups are created for the first wrapper that needs them."""
+        self.groups = groups
+        self.seen: WeakSet[DistributedDataParallel] = WeakSet()
+        self._narrowed: WeakSet[DistributedDataParallel] = WeakSet()
+        self._process_group: ProcessGroup | None = None
+
+    @property
+    def own_group(self) -> Sequence[int]:
+        """The ranks that may communicate with this process in every step, or none if wrappers are left alone."""
+        return next((ranks for ranks in self.groups if dist.get_rank() in ranks), ())
+
+    def narrow(self, ddps: Sequence[DistributedDataParallel]) -> int:
+        """Narrow the new wrappers among `ddps`, and return the most processes that still share one of them.
+
+        Every process must call this. Raises `ConfigError` if a wrapper cannot be narrowed, before any is changed.
+        """
+        new_ddps = [ddp for ddp in ddps if ddp not in self.seen]
+        size = sum(map(len, self.groups))
+        spanning = [ddp for ddp in new_ddps if len(ranks_of(ddp)) == size]
+        for ddp in spanning:
+            _check_narrowable(ddp)
+
+        for ddp in spanning:
+            if self._process_group is None:
+                backend = None if ddp.process_group == dist.group.WORLD else dist.get_backend(ddp.process_group)
+                self._process_group = new_subgroups(self.groups, group_timeout(ddp.process_group), backend)
+                self._inform(size)
+            set_ddp_process_group(ddp, self._process_group)
+            self._narrowed.add(ddp)
+
+        self.seen.update(new_ddps)
+        return max((len(ranks_of(ddp)) for ddp in new_ddps), default=1)
+
+    def check_hooks(self) -> None:
+        """Raise `ConfigError` if a narrowed wrapper has got a communication hook, which has its own process group."""
+        for ddp in self._narrowed:
+            if hooks := comm_hooks(ddp):
+                _refuse_hook(hooks[0].__qualname__)
+
+    def _inform(self, size: int) -> None:
+        """Tell the user, on rank 0, that DDP over `size` processes has been narrowed to replicas."""
+        if dist.get_rank() == 0:
+            sizes = " or ".join(map(str, sorted(set(map(len, self.groups)))))
+            effect = "each process trains on its own" if sizes == "1" else f"it all-reduces within replicas of {sizes}"
+            inform("LocalSteps took over from DDP, which spanned all %d processes: between rounds, %s", size, effect)
+
+
+def contained_in(model: object) -> list[DistributedDataParallel]:
     """Return the DDP wrappers among a module and its submodules."""
     if not isinstance(model, nn.Module):
         return []
-    return [module for module in model.modules() if isinstance(module, nn.parallel.DistributedDataParallel)]
+    return [module for module in model.modules() if isinstance(module, DistributedDataParallel)]
 
 
-def _reduces_some(ddp: Any, parameters: Parameters) -> bool:
+def _reduces_some(ddp: DistributedDataParallel, parameters: Parameters) -> bool:
     """Return whether the wrapper contains any of the trained parameters."""
     return any(id(tensor) in parameters.names for tensor in ddp.parameters())
 
 
-def ranks_of(ddp: Any) -> list[int]:
+def ranks_of(ddp: DistributedDataParallel) -> list[int]:
     """Return the sorted ranks of a wrapper's process group, or an empty list if the group has been destroyed."""
     try:
         return sorted(dist.get_process_group_ranks(ddp.process_group))
@@ -129,13 +192,7 @@ def ranks_of(ddp: Any) -> list[int]:
         return []
 
 
-def check_hooks(ddp: Any) -> None:
-    """Raise ConfigError if a wrapper has a communication hook, which would keep its own process group."""
-    if hooks := comm_hooks(ddp):
-        _refuse_hook(hooks[0].__qualname__)
-
-
-def check_narrowable(ddp: Any) -> None:
+def _check_narrowable(ddp: DistributedDataParallel) -> None:
     """Raise `ConfigError` if `ddp` has a communication hook, or a SyncBatchNorm layer over all processes.
 
     Narrowing the wrapper to one replica would leave their collectives in every step.

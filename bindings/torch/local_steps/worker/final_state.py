@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from kvstore.bindings.torch.checkpoint.registered import shared_buffers
 from kvstore.bindings.torch.communication.horovod_api import equalize_workers
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
-from kvstore.bindings.torch.local_steps.checkpoint.per_process import shared_buffers
 from kvstore.bindings.torch.local_steps.worker.batch_norm import pool_on_root, running_statistics
 from kvstore.bindings.torch.model.parameters import Parameters, as_stored
 from kvstore.store import KVStore

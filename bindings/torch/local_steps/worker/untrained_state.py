@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState
@@ -42,7 +42,6 @@ class UntrainedState:
 
     Attributes:
         frozen: The modified frozen parameters, as checkpoints hold them.
-        after_handover: A callback for when registered modules have received another worker's state.
     """
 
     def __init__(
@@ -80,7 +79,6 @@ class UntrainedState:
         self._handover.is_stale = store.replaces
         self._restored: list[str] = []
         self._settled: set[str] = set()
-        self.after_handover: Callable[[], object] | None = None
 
     @property
     def is_stale(self) -> bool:
@@ -117,13 +115,11 @@ class UntrainedState:
     def after_round(self) -> bool:
         """Serve or complete the round's handover requests, and return whether this worker has received state.
 
-        If it has, the restored tensors are recorded for `take_restored`, and `after_handover` is called.
+        If it has, the restored tensors are recorded for `take_restored`.
         """
         has_received = self._handover.after_round()
         if has_received:
             self._restored = sorted(self.frozen.loaded)
-            if self.after_handover is not None:
-                self.after_handover()
         return has_received
 
     def equalize(self, names: Iterable[str]) -> None:

@@ -17,6 +17,7 @@ from kvstore.bindings.torch.local_steps.checkpoint.worker import WorkerCheckpoin
 from kvstore.bindings.torch.local_steps.data.own_data import OwnDataChecks
 from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.optim.schedule_reports import ScheduleReports
+from kvstore.bindings.torch.local_steps.replica.requests import LeaderRequests
 from kvstore.bindings.torch.local_steps.worker.batch_norm import running_statistics
 from kvstore.bindings.torch.local_steps.worker.final_state import FinalState
 from kvstore.bindings.torch.local_steps.worker.recovery import RECOVERY, recover
@@ -29,10 +30,14 @@ from kvstore.local_steps.loop_engine import EngineStatus, LoopEngine
 from kvstore.local_steps.resume.run_order import CurrentRun
 from kvstore.local_steps.rounds.facts import RoundFacts
 from kvstore.local_steps.settings import Settings
+from kvstore.local_steps.step_result import StepResult
 from kvstore.store import KVStore
 from torch.profiler import record_function
 
 log = logging.getLogger("kvstore")
+
+DISTRIBUTE_MODULES = "distribute modules"
+"""The request by which a leader passes the registered modules that it has got from another worker to its followers."""
 
 
 class LocalStepsWorker:
@@ -55,16 +60,20 @@ class LocalStepsWorker:
         settings: Settings,
         run: CurrentRun,
         description: JobDescription,
+        requests: LeaderRequests | None,
+        detect_edits: Callable[[], None],
     ) -> None:
         """Claim the store, create the engine, and give the model rank 0's values, or those of a resumed job.
 
-        All workers must call it.
+        All workers must call it. `requests` reaches the followers, if there are any. `detect_edits` is called before
+        the worker's state is read for a checkpoint, since the store's own `save` bypasses `LocalSteps`.
         """
         self.kvstore = store
         self.description = description
         self._parameters = parameters
         self._tensors = partial(trained_tensors, parameters)
         self._optimizers = optimizers
+        self._requests = requests
         self._keys = BindingKeys(store, succeeds=True)
         self._keys.claim_optimizer()
 
@@ -106,6 +115,8 @@ class LocalStepsWorker:
 
         self._times_left_out = 0
         """How often the servers have left this worker out of a round as faulty, as far as it has recovered."""
+        self._result = StepResult()
+        """The events since the last `take_result`."""
         self._has_new_statistics = True
         """Whether training, and not a load or `finish`, was the last to change the weights."""
         self._was_sharded = any(map(is_split, parameters.tensors.values()))
@@ -129,6 +140,7 @@ class LocalStepsWorker:
             facts=self.facts,
             written=self._written,
             hooks=optimizers.hooks,
+            before_state_dict=detect_edits,
         )
         self._note_if_merged()
         self.leave_store = partial(_leave_store, self._keys, self.engine.departure, self.checkpoints.completeness)
@@ -153,13 +165,19 @@ class LocalStepsWorker:
         loaded.clear()
         return written
 
+    def take_result(self) -> StepResult:
+        """Return and forget the events of all steps and rounds since the last call, including idle steps."""
+        result = self._result
+        self._result = StepResult()
+        return result
+
     def before_resumed_step(self) -> None:
         """Prepare the first step of a resumed job: mark all trained tensors for a broadcast to the followers."""
         # The followers' script may have loaded its initial weights again, over those of the resumed job.
         self._written.update(self._parameters.tensors)
 
-    def step(self) -> bool:
-        """Count one local step, run the rounds that are due, and return whether the trained parameters were written.
+    def step(self) -> StepResult:
+        """Count one local step, run the rounds that are due, and return what has happened.
 
         Around a round, it also serves handovers of untrained state, and recovers if the servers have left this worker
         out. If a checkpoint has copied the step's state, it starts watching for late changes by the script.
@@ -171,18 +189,17 @@ class LocalStepsWorker:
 
         # Fast path: this step neither starts nor completes a round.
         if not self.engine.syncs_next:
-            return self.engine.take_step(self._tensors()).has_written
+            return self.engine.take_step(self._tensors())
 
         self._before_round()
-        has_written = self.engine.take_step(self._tensors()).has_written
-        self._after_round(has_written)
+        result = self._after_round(self.engine.take_step(self._tensors()))
         if self.engine.is_merged and not running_statistics(self._parameters):
             self._note_if_merged()
 
         # A checkpoint has copied this step's state, so watch for changes that the script still makes.
         if self.engine.is_at_round and self.kvstore.checkpoints.steps.has_copy:
             self.checkpoints.late_changes.watch()
-        return has_written
+        return result
 
     def has_uncounted_update(self) -> bool:
         """Return whether the weights have changed since a round sent all progress, although no step was counted."""
@@ -210,7 +227,7 @@ class LocalStepsWorker:
         self.engine.reach_last_step(self._tensors(), idle_step, stops_others)
         self._before_round()
         self.engine.finish(self._tensors())
-        self._after_round(has_written=True)
+        self._after_round(StepResult(has_written=True))
         self._has_new_statistics = has_new_statistics  # Idle steps do not count.
 
     def restart(self, steps: int) -> None:
@@ -292,13 +309,14 @@ class LocalStepsWorker:
         self.checkpoints.release_loaded()
         self.untrained.before_round()
 
-    def _after_round(self, has_written: bool) -> None:
+    def _after_round(self, result: StepResult) -> StepResult:
         """Record the written tensors, recover if this worker was left out, and run any handover of untrained state.
 
-        It also checks the checkpoints' completeness, and logs the warnings of the job's checks.
+        It also checks the checkpoints' completeness, and logs the warnings of the job's checks. It returns the engine's
+        `result`, with the recovery from any earlier round whose call has failed.
         """
         self.own_data.check()
-        if has_written:
+        if result.has_written:
             self._written.update(self._parameters.tensors)
 
         # The servers leave a faulty push out of a round, and the fault may have corrupted this worker's other state
@@ -310,12 +328,18 @@ class LocalStepsWorker:
             recover(self._parameters, self._optimizers)
 
         has_received = self.untrained.after_round()
+        if has_received and self._requests is not None:
+            self._requests.run(DISTRIBUTE_MODULES)
         if (was_left_out or has_received) and self.engine.is_at_round:
             self.kvstore.checkpoints.steps.copy_again()  # A checkpoint of this step must get the repaired state.
 
         self.checkpoints.completeness.after_round()
         for text in self.checks.take_warnings():
             log.warning("%s", text)
+
+        result |= StepResult(was_left_out=was_left_out)
+        self._result |= result
+        return result
 
 
 def _leave_store(keys: BindingKeys, departure: Departure, completeness: CheckpointCheck) -> None:

@@ -541,7 +541,7 @@ def test_an_interrupted_round_does_not_count_as_undone(make_job):
     def train(store):
         run = Run(store, "inside", sync_every=10)
         with (
-            patch.object(run.local._steps, "round", side_effect=KeyboardInterrupt),
+            patch.object(run.local._steps, "_run_round", side_effect=KeyboardInterrupt),
             pytest.raises(KeyboardInterrupt),
         ):
             run.train(10)

@@ -43,7 +43,7 @@ while local.steps < int(sys.argv[2]):
     moments_by_step[local.steps] = moments()
     teachers[local.steps] = flat(update_teacher(net)).tolist()
     if machine.position == 0:
-        wait_for_snapshot(local._layout.store)
+        wait_for_snapshot(local._link.layout.store)
     if is_joiner:
         machine.signal("joined")
     elif joiner and local.steps == began + 5:

@@ -7,8 +7,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
-from kvstore.bindings.torch.local_steps.replica.layout import _check_sharded, split_into_replicas  # noqa: E402
-from kvstore.errors import ConfigError, ParameterError  # noqa: E402
+from kvstore.errors import ConfigError  # noqa: E402
 from tests.launched import GRADKV, run_to_end  # noqa: E402
 
 pytestmark = pytest.mark.slow
@@ -20,21 +19,6 @@ PROGRAM = str(Path(__file__).with_name("machines.py"))
 def test_two_machines_with_two_processes_each(tmp_path, preloaded, launcher):
     output = run_to_end(*launcher, *preloaded, PROGRAM, tmp_path, *(["nested"] if launcher else []))
     assert len(list(tmp_path.glob("done*"))) == 4, output
-
-
-def test_replicas_are_machines_unless_there_is_one_or_a_size_is_given():
-    assert split_into_replicas("abab", None) == [[0, 2], [1, 3]]
-    assert split_into_replicas("aab", None) == [[0, 1], [2]]
-    assert split_into_replicas("aa", None) == split_into_replicas("ab", None) == [[0], [1]]
-    assert split_into_replicas("aaaa", 2) == [[0, 1], [2, 3]]
-    for size in 3, 4:
-        with pytest.raises(ParameterError, match="a divisor of the 4 processes"):
-            split_into_replicas("aabb", size)
-
-
-def test_replicas_with_different_numbers_of_shards_are_refused():
-    with pytest.raises(ConfigError, match=r"sharded over \[2, 3\] processes"):
-        _check_sharded([[0, 1], [2, 3, 4]], None)
 
 
 @pytest.mark.filterwarnings("ignore:FSDP is switching to use `NO_SHARD`")
