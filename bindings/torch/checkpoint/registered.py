@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack
 from functools import cached_property, partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeGuard
 from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
 
 import torch
@@ -590,7 +590,7 @@ def is_shareable(stateful: Any) -> bool:
     return isinstance(stateful, NamedTensors | torch.nn.Module | torch.optim.Optimizer | LRScheduler)
 
 
-def is_schedule(stateful: Any) -> bool:
+def is_schedule(stateful: object) -> TypeGuard[LRScheduler]:
     """Return whether the object is a scheduler whose state depends only on the number of its steps.
 
     That is any `LRScheduler` with a `last_epoch`, except for `ReduceLROnPlateau`.

@@ -40,7 +40,7 @@ class Average:
                 "unsharded tensors: under FSDP2, make the average a frozen part of the model",
             )
 
-    def state_dict(self) -> Any:
+    def state_dict(self) -> object:
         """Return the wrapped object's `state_dict()`, or the wrapped list or dict itself."""
         return self._given.state_dict() if self._is_stateful else self._given
 
@@ -48,7 +48,7 @@ class Average:
         """Return the average's tensors, which share memory with the wrapped object's."""
         return list(_tensors_in(self.state_dict()).values())
 
-    def load_state_dict(self, state: Any) -> None:
+    def load_state_dict(self, state: object) -> None:
         """Copy the tensors of `state` into the average in place, and load its other entries.
 
         Raises `ValueError` if the paths or shapes of the tensors differ.
@@ -87,7 +87,7 @@ class Average:
             link.replica.broadcast(tensors.values())
         self._load_other_entries(deserialize(other_entries.numpy(), "another worker's average")[0], own_tensors)
 
-    def _load_other_entries(self, state: Any, own: Mapping[str, Tensor]) -> None:
+    def _load_other_entries(self, state: object, own: Mapping[str, Tensor]) -> None:
         """Load the non-tensor entries of `state` into the wrapped object, with its `own` tensors in place of the rest.
 
         This does nothing for a plain list or dict.
@@ -96,24 +96,24 @@ class Average:
             self._given.load_state_dict(_replace_tensors(state, lambda path, _: own[path]))
 
 
-def _shapes(tensors: Mapping[str, Tensor]) -> dict[str, Any]:
+def _shapes(tensors: Mapping[str, Tensor]) -> dict[str, torch.Size]:
     """Return the shape of each tensor, by path."""
     return {path: tensor.shape for path, tensor in tensors.items()}
 
 
-def _tensors_in(state: Any) -> dict[str, Tensor]:
+def _tensors_in(state: object) -> dict[str, Tensor]:
     """Return the detached tensors in the nested `state`, keyed by their paths, such as "/shadow/0"."""
     tensors: dict[str, Tensor] = {}
     _replace_tensors(state, lambda path, tensor: tensors.setdefault(path, tensor.detach()))
     return tensors
 
 
-def _replace_tensors(state: Any, replace: Callable[[str, Tensor], Tensor], path: str = "") -> Any:
+def _replace_tensors(state: object, replace: Callable[[str, Tensor], Tensor], path: str = "") -> object:
     """Return a copy of nested mappings, lists and tuples in which each tensor is `replace(path, tensor)`."""
     if isinstance(state, Tensor):
         return replace(path, state)
     if isinstance(state, Mapping):
         return {key: _replace_tensors(value, replace, f"{path}/{key}") for key, value in state.items()}
-    if type(state) in (list, tuple):
+    if type(state) is list or type(state) is tuple:
         return type(state)(_replace_tensors(value, replace, f"{path}/{index}") for index, value in enumerate(state))
     return state

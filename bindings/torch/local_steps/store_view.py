@@ -16,6 +16,7 @@ from kvstore.errors import CheckpointError, ConfigError, PeerLeftError, PeerLost
 from kvstore.launchers.place import foreign_local_rank
 from kvstore.local.store import LocalStore
 from kvstore.store import KVStore
+from kvstore.values.progress import UserState
 
 _PROCESS_METHODS = ("stats", "metrics", "log", "num_dead_node", "is_capable", "average", "on_change", "close")
 """The methods that each process answers from its own store. A follower's store has sent nothing."""
@@ -81,12 +82,12 @@ class StoreView:
         return self._placement.position if launcher_rank is None else launcher_rank
 
     @property
-    def user_state(self) -> dict[str, Any]:
+    def user_state(self) -> UserState:
         """The `user_state` of this process's store. A follower's is the copy that `refresh` has made."""
         return self._store.user_state
 
     @user_state.setter
-    def user_state(self, state: dict[str, Any]) -> None:
+    def user_state(self, state: UserState) -> None:
         """Replace the `user_state` of this process's store, without any communication."""
         self._store.user_state = state
 

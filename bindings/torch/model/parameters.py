@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 import torch
 from kvstore.bindings.torch.internals import (
@@ -21,6 +21,9 @@ from kvstore.errors import ArrayError, ConfigError, NotSupportedError, Parameter
 from kvstore.values.dtypes import DTYPES
 from torch import Tensor, nn
 from torch.utils.weak import WeakTensorKeyDictionary
+
+if TYPE_CHECKING:  # It is slow to import.
+    from torch.distributed.tensor import DTensor
 
 STORED_DTYPES = frozenset(getattr(torch, name) for name in DTYPES)
 
@@ -366,7 +369,7 @@ def _selected(item: str | nn.Module | Tensor, named: list[tuple[str, Tensor]]) -
     }
 
 
-def is_sharded(tensor: Tensor) -> bool:
+def is_sharded(tensor: Tensor) -> TypeGuard[DTensor]:
     """Return whether the tensor is a DTensor."""
     return local_part(tensor) is not tensor
 

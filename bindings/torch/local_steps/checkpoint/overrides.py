@@ -16,7 +16,7 @@ _LIBRARIES = frozenset(
 """The packages whose methods gradkv may call. All other code counts as the script's."""
 
 
-def is_overridden(owner: Any, name: str) -> bool:
+def is_overridden(owner: object, name: str) -> bool:
     """Return whether the script has its own version of the method `name`, in a subclass or by assignment.
 
     It has if any definition of `name`, on `owner` or its classes, comes from outside the `_LIBRARIES`. A missing method
@@ -25,7 +25,7 @@ def is_overridden(owner: Any, name: str) -> bool:
     return not all(map(_is_of_library, _definitions(owner, name)))
 
 
-def library_method(owner: Any, name: str) -> Callable[..., Any] | None:
+def library_method(owner: object, name: str) -> Callable[..., Any] | None:
     """Return the libraries' version of the method `name`, bound to `owner`, bypassing all of the script's versions.
 
     The result is None if the libraries have no version beneath the script's.
@@ -42,13 +42,13 @@ def library_method(owner: Any, name: str) -> Callable[..., Any] | None:
     return method
 
 
-def _definitions(owner: Any, name: str) -> list[Any]:
+def _definitions(owner: object, name: str) -> list[Any]:
     """Return all definitions of `name` on `owner` and its classes, in the order in which Python looks them up."""
     namespaces = [getattr(owner, "__dict__", {}), *map(vars, type(owner).__mro__)]
     return [namespace[name] for namespace in namespaces if name in namespace]
 
 
-def _is_of_library(function: Any) -> bool:
+def _is_of_library(function: object) -> bool:
     """Return whether `function`, and every function that it wraps, is defined in one of the `_LIBRARIES`."""
     # `functools.wraps` copies `__module__`, so each wrapper's globals say where it is defined.
     module = getattr(function, "__globals__", {}).get("__name__", "")

@@ -43,7 +43,7 @@ class ExcludedState:
         self._modified = ModifiedFrozen(frozen, parameters.tensors.values)
         self._modified.record(frozen)
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> Mapping[str, object]:
         """Return the state, in the format of `NamedTensors`, of the excluded tensors that have to be saved.
 
         These are the trained ones, the persistent buffers, and the frozen ones that are now found to be modified.
@@ -86,7 +86,7 @@ class PerProcess:
         requests.add(self._collect, self._send_own)
         requests.add(self._distribute, self._receive_own)
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> Mapping[str, object]:
         """Collect the serialized state of every process of the replica, and return it as a list of byte tensors.
 
         Raises `CheckpointError` if the followers cannot be asked, or one cannot serialize its state.

@@ -1,14 +1,11 @@
-"""`WorkerCheckpoints`: a worker's part in periodic checkpoints, in the store's `save` and in `save_checkpoint`.
-
-A worker's *progress* in a checkpoint is its weights, and the `state_dict` of `kvstore.LocalSteps`.
-"""
+"""`WorkerCheckpoints`: a worker's part in periodic checkpoints, in the store's `save` and in `save_checkpoint`."""
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from typing import Any, cast
+from typing import Any, NotRequired, TypedDict, cast
 
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors, RegisteredState
 from kvstore.bindings.torch.communication.store import BindingKeys
@@ -23,6 +20,7 @@ from kvstore.local_steps.loop_engine import LoopEngine
 from kvstore.local_steps.resume.periodic_checkpoint import with_unsent_progress
 from kvstore.local_steps.resume.step_count import steps_after
 from kvstore.local_steps.rounds.facts import RoundFacts
+from kvstore.shared_types import Key
 from kvstore.values.arrays import Template, host_view, like
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import LAST_ROUND, UserState
@@ -32,6 +30,24 @@ PROGRESS = "local steps"
 """The name of the progress in `Checkpoint.registered`."""
 _ARRAYS = ("sent", "loaded")
 """The entries of the engine's `state_dict` that hold arrays."""
+
+
+class Progress(TypedDict):
+    """A worker's weights and step count, in the format in which checkpoints store them.
+
+    Attributes:
+        counts: The engine's `state_dict` without its arrays.
+        arrays: Those arrays, as pairs of key and value, since a key may look like a number.
+        weights: The state of a `NamedTensors` with the trained parameters.
+        frozen: The state of the `FrozenState`, if a frozen parameter was modified.
+        stale: Whether this worker's untrained state was not the job's.
+    """
+
+    counts: dict[str, Any]
+    arrays: dict[str, list[tuple[Key, Tensor]]]
+    weights: dict[str, list[tuple[str, Tensor]]]
+    frozen: NotRequired[dict[str, Any]]
+    stale: NotRequired[bool]
 
 
 class WorkerCheckpoints:
@@ -86,7 +102,7 @@ class WorkerCheckpoints:
         if store.checkpoints.resuming:
             untrained.compare_loaded(has_own_state=not store.checkpoints.start.lacks_own_file)
 
-    def register(self, stateful_objects: Iterable[Any], is_excluded_state: bool) -> None:
+    def register(self, stateful_objects: Iterable[object], is_excluded_state: bool) -> None:
         """Add objects to the registered state or, with `is_excluded_state`, to this rank's own excluded state."""
         (self._excluded if is_excluded_state else self.registered).add(*stateful_objects)
 
@@ -110,7 +126,7 @@ class WorkerCheckpoints:
         # By default `torch.load` refuses NumPy arrays.
         return state | {part: {key: _as_tensor(array) for key, array in state[part].items()} for part in _ARRAYS}
 
-    def progress(self) -> dict[str, Any]:
+    def progress(self) -> Progress:
         """Return this worker's progress with its modified frozen parameters, and a flag if those are stale.
 
         It waits for a round in flight.
@@ -122,17 +138,17 @@ class WorkerCheckpoints:
             progress["stale"] = True
         return progress
 
-    def _trained_progress(self) -> dict[str, Any]:
+    def _trained_progress(self) -> Progress:
         """Return the worker's progress without the frozen parameters, which the store's `save` keeps separately."""
         return self._progress_of(self.state_dict())
 
-    def _progress_of(self, state: dict[str, Any]) -> dict[str, Any]:
+    def _progress_of(self, state: dict[str, Any]) -> Progress:
         """Return a progress dict: the engine's `state`, split into "counts" and "arrays", and the current "weights"."""
         counts = {name: value for name, value in state.items() if name not in _ARRAYS}
-        arrays = {part: list(state[part].items()) for part in _ARRAYS}  # Pairs, since names may look like numbers.
+        arrays = {part: list(state[part].items()) for part in _ARRAYS}
         return {"counts": counts, "arrays": arrays, "weights": NamedTensors(self._tensors).state_dict()}
 
-    def checkpoint_id(self, progress: Mapping[str, Any]) -> str:
+    def checkpoint_id(self, progress: Progress) -> str:
         """Return an id that is equal on all workers at this `progress`: the global weights' checksum and the step.
 
         Under `balance`, the step is left out, because the workers are at different step counts.
@@ -155,7 +171,7 @@ class WorkerCheckpoints:
         """
         return [name for name in self._parameters.tensors if name in saved_names or not name.startswith(OUTSIDE)]
 
-    def _load_weights(self, progress: Mapping[str, Any]) -> None:
+    def _load_weights(self, progress: Progress) -> None:
         """Copy the weights of `progress` into the trained tensors."""
         tensors = self._tensors()
         required = self._required_in(dict(progress["weights"]["tensors"]))
@@ -171,7 +187,7 @@ class WorkerCheckpoints:
         self._store.user_state = user_state
         self._engine.follow_checkpoint()
 
-    def restore(self, progress: Mapping[str, Any]) -> None:
+    def restore(self, progress: Progress) -> None:
         """Restore the engine's state, the weights and the frozen parameters from a result of `progress`.
 
         Call this once the store has loaded the servers' state. All trained tensors are marked as written.
@@ -181,7 +197,7 @@ class WorkerCheckpoints:
         self._untrained.compare_loaded(has_own_state=not progress.get("stale"))
         self._written.update(self._parameters.tensors)
 
-    def restart_from(self, progress: Mapping[str, Any], user_state: UserState, restart: Callable[[int], None]) -> None:
+    def restart_from(self, progress: Progress, user_state: UserState, restart: Callable[[int], None]) -> None:
         """Restore `progress` and `user_state` without the servers' state, by making its weights the global ones.
 
         `restart` is called with the saved step count. All workers must pass the same values.
@@ -198,7 +214,7 @@ class WorkerCheckpoints:
         )  # gradkv 0.6 saved only these.
         self.restore({**progress, **self._progress_of(engine_state)})
 
-    def _restore_progress(self, progress: Mapping[str, Any]) -> None:
+    def _restore_progress(self, progress: Progress) -> None:
         """Load the engine's state and the trained weights from `progress`, and correct those of another dtype."""
         arrays = {part: dict(pairs) for part, pairs in progress["arrays"].items()}
         self._engine.load_state_dict({**progress["counts"], **arrays})
@@ -213,7 +229,7 @@ class WorkerCheckpoints:
         self.restore(self.registered.saved_state(PROGRESS, checkpoint) or self._progress_at_last_round(checkpoint))
         self.has_loaded_state = True
 
-    def _progress_at_last_round(self, checkpoint: Checkpoint) -> dict[str, Any]:
+    def _progress_at_last_round(self, checkpoint: Checkpoint) -> Progress:
         """Return a progress dict with the servers' weights, plus any unsent progress, at the last round's step.
 
         This serves a checkpoint in which the worker has saved no progress of its own.
@@ -226,7 +242,7 @@ class WorkerCheckpoints:
         return {
             "counts": {"steps": steps_after(store, store.round, self._engine.status().sync_every)},
             "arrays": {"sent": []},
-            "weights": {"tensors": [(name, _as_tensor(array)) for name, array in weights.items()]},
+            "weights": {"tensors": [(name, _as_tensor(weights[name])) for name in names]},
             "stale": not checkpoint.registered,  # This worker has no file.
         }
 

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterable, Sized
 from dataclasses import dataclass, replace
 from fractions import Fraction
-from typing import Annotated, Any, cast
+from typing import Annotated, cast
 
 from msgspec import UNSET, Meta
 
@@ -22,6 +22,7 @@ from kvstore.bindings.torch.local_steps.data.stream import Stream
 from kvstore.local_steps.auto_scale.division import StepSize
 from kvstore.validation import convert_value, wrong_parameter
 from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -89,7 +90,7 @@ class DataSettings:
             may_split,
         )
 
-    def with_split_batches(self, loader: DataLoader[Any], data: Data, model: nn.Module | None) -> DataSettings:
+    def with_split_batches(self, loader: DataLoader[object], data: Data, model: nn.Module | None) -> DataSettings:
         """Return the settings with the `batch_units` of `loader`, if its batches may be split for this `model`.
 
         `data` is the result of `check_loader`. Raises ParameterError if `splits` is True but cannot apply.
@@ -134,7 +135,7 @@ class DataSettings:
 
 
 def check_loader(
-    loader: Any, settings: DataSettings, has_deadline: bool, job_batch_size: Callable[[int], int]
+    loader: object, settings: DataSettings, has_deadline: bool, job_batch_size: Callable[[int], int]
 ) -> tuple[Data, int | Fraction]:
     """Validate `loader`, and return the items that the job divides and the number of items in one batch.
 
@@ -173,7 +174,7 @@ def check_loader(
     return SharedBatches(loader, settings.seed), 1
 
 
-def _only_shuffles(loader: DataLoader[Any]) -> bool:
+def _only_shuffles(loader: DataLoader[object]) -> bool:
     """Return whether `loader` only shuffles or shards the samples, so that the job may form the batches itself.
 
     That holds for plain batching of a `RandomSampler` that yields each sample once, of the loader's default
@@ -198,15 +199,12 @@ def _only_shuffles(loader: DataLoader[Any]) -> bool:
     return isinstance(sampler, DistributedSampler)
 
 
-def check_schedulers(given: Any) -> list[Any]:
+def check_schedulers(given: LRScheduler | Iterable[LRScheduler]) -> list[LRScheduler]:
     """Return the argument `scheduler`, which is one scheduler or several, as a list.
 
     Raises ParameterError unless each is a scheduler that depends only on its number of steps.
     """
-    schedulers = [given]
-    if isinstance(given, Iterable):
-        schedulers = list(given)
-
+    schedulers = list(given) if isinstance(given, Iterable) else [given]
     for scheduler in schedulers:
         if not is_schedule(scheduler):
             allowed = "a scheduler of torch.optim.lr_scheduler that depends only on its number of steps"

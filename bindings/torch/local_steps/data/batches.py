@@ -9,10 +9,10 @@ from __future__ import annotations
 import operator
 import zlib
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sized
+from collections.abc import Iterable, Iterator, Sequence, Sized
 from fractions import Fraction
 from functools import lru_cache
-from itertools import chain, cycle, islice, starmap
+from itertools import batched, chain, cycle, islice, starmap
 from typing import Any, cast
 
 from msgspec import msgpack
@@ -29,13 +29,17 @@ _BATCHES_REPEATED = 8
 _EPOCHS_KEPT = 3
 """The number of epochs whose batches are cached. Epochs overlap, and a lost worker may leave earlier batches."""
 
+type Indices = int | Batch
+type Batch = Sequence[Indices]
+"""The indices of a batch's samples. A batch of packed sequences has a list for each sequence."""
 
-def samples_in(loader: DataLoader[Any]) -> int:
+
+def samples_in(loader: DataLoader[object]) -> int:
     """Return the length of the loader's dataset, which must have one."""
     return len(cast(Sized, loader.dataset))
 
 
-def batch_sampler_of(loader: DataLoader[Any]) -> BatchSampler:
+def batch_sampler_of(loader: DataLoader[object]) -> BatchSampler:
     """Return the loader's batch sampler, which the caller knows to form its batches as `BatchSampler` does."""
     return cast(BatchSampler, loader.batch_sampler)
 
@@ -48,7 +52,7 @@ class SharedBatches:
         checksum: The CRC-32 of the first epoch's batches.
     """
 
-    def __init__(self, loader: DataLoader[Any], seed: int) -> None:
+    def __init__(self, loader: DataLoader[object], seed: int) -> None:
         """List and check the first epoch's batches. Raises `ParameterError` if they cannot be shared."""
         # Errors name the script's own sampler, which a plain `BatchSampler` only wraps.
         assert loader.batch_sampler is not None
@@ -71,12 +75,13 @@ class SharedBatches:
         self.size = BatchCount(len(first_epoch), samples_in(loader))
         self.checksum = zlib.crc32(b"".join(first_epoch))
 
-    def at(self, epoch: int, position: int) -> Any:
+    def at(self, epoch: int, position: int) -> Batch:
         """Return the indices of the batch at `position` in `epoch`. A position beyond the epoch's end wraps around."""
         batches = self._of_epoch(epoch)
-        return msgpack.decode(batches[position % len(batches)])
+        batch: Batch = msgpack.decode(batches[position % len(batches)])
+        return batch
 
-    def read(self, positions: Iterator[tuple[int, int]], begun: Fraction) -> Iterator[Any]:
+    def read(self, positions: Iterator[tuple[int, int]], begun: Fraction) -> Iterator[Batch]:
         """Return a lazy iterator over the batches at these (epoch, position) pairs, as lists of sample indices.
 
         No sample is loaded. `begun` is the share of the first batch that this process has already trained on. Only
@@ -95,7 +100,7 @@ class SharedBatches:
                     sampler.set_epoch(epoch)
             return [msgpack.encode(self._plain(batch)) for batch in islice(self._batch_sampler, limit or self._limit)]
 
-    def _plain(self, indices: Any) -> Any:
+    def _plain(self, indices: Any) -> Indices:
         """Convert `indices` to nested lists of Python integers, or raise `ParameterError` for other types.
 
         A batch of packed sequences is a list of lists.
@@ -142,7 +147,7 @@ class InOrder(BatchSampler):
 class DivisibleBatches(SharedBatches):
     """The batches of an `InOrder` sampler at the job's batch size, which each process regroups to its own size."""
 
-    def __init__(self, loader: DataLoader[Any], seed: int, job_size: int) -> None:
+    def __init__(self, loader: DataLoader[object], seed: int, job_size: int) -> None:
         """List and check the batches of the loader's sampler at `job_size`, and remember this process's batch size."""
         own_sampler = batch_sampler_of(loader)
         super().__init__(
@@ -151,7 +156,7 @@ class DivisibleBatches(SharedBatches):
         self.size = BatchCount(self.size, self.size.samples, parts=job_size)
         self._own_size = own_sampler.batch_size
 
-    def read(self, positions: Iterator[tuple[int, int]], begun: Fraction) -> Iterator[Any]:
+    def read(self, positions: Iterator[tuple[int, int]], begun: Fraction) -> Iterator[Batch]:
         """Return an iterator over the sample indices of the batches at `positions`, in lists of this process's size.
 
         If that size differs from the job's, a short batch is filled by repeating it, and the share `begun` of the first
@@ -164,14 +169,13 @@ class DivisibleBatches(SharedBatches):
 
         filled = (islice(cycle(batch), job_size) for batch in batches)  # An epoch's last batch may be short.
         indices = islice(chain.from_iterable(filled), int(begun * job_size), None)
-        own_batches: Iterable[Any] = BatchSampler(indices, self._own_size, drop_last=False)
-        return iter(own_batches)
+        return map(list, batched(indices, self._own_size, strict=False))
 
 
-def _flattened(indices: Any) -> Iterator[int]:
+def _flattened(indices: Indices) -> Iterator[int]:
     """Yield the integers of arbitrarily nested lists."""
-    if isinstance(indices, list):
+    if isinstance(indices, int):
+        yield indices
+    else:
         for inner in indices:
             yield from _flattened(inner)
-    else:
-        yield indices

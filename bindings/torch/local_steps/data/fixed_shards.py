@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from kvstore.errors import ConfigError
 from kvstore.store import KVStore
 from kvstore.wording import remedy, setting
 from torch.utils.data import DataLoader
 
 
-def count_shards(source: Any) -> int:
+def count_shards(source: object) -> int:
     """Return the `num_replicas` of the `DistributedSampler`, or the like, in a loader or sampler, or 1 without one."""
     if isinstance(shards := getattr(source, "num_replicas", None), int):
         return shards

@@ -14,11 +14,11 @@ from weakref import WeakMethod
 
 from torch.utils.data import DataLoader, DistributedSampler
 
-_OBSERVERS: set[WeakMethod[Callable[[Any], None]]] = set()
+_OBSERVERS: set[WeakMethod[Callable[[object], None]]] = set()
 """The methods that `observe_passes` has registered."""
 
 
-def observe_passes(method: Callable[[Any], None]) -> None:
+def observe_passes(method: Callable[[object], None]) -> None:
     """Call a bound method with each `DataLoader` or `DistributedSampler` of this process that begins a pass.
 
     It lasts until `stop_observing_passes`, or until the method's object is freed.
@@ -28,7 +28,7 @@ def observe_passes(method: Callable[[Any], None]) -> None:
     _OBSERVERS.add(WeakMethod(method, _OBSERVERS.discard))
 
 
-def stop_observing_passes(method: Callable[[Any], None]) -> None:
+def stop_observing_passes(method: Callable[[object], None]) -> None:
     """Undo `observe_passes`, if it was called with this method."""
     _OBSERVERS.discard(WeakMethod(method))
 
@@ -39,7 +39,7 @@ def _wrap_iteration(kind: Any) -> None:
     original = kind.__iter__
 
     @functools.wraps(original)
-    def iterate(source: Any) -> Any:
+    def iterate(source: object) -> object:
         """Call the observers, and then PyTorch's method."""
         for reference in _OBSERVERS.copy():  # Another thread may change the set.
             if (method := reference()) is not None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 import torch
 from kvstore.bindings.torch.edits.hooks import StepObserver
@@ -68,6 +67,6 @@ class OwnDataChecks(SameBatchCheck, StepObserver):
         self._hooks.stop(Action.GRADIENTS)
         return [sample.cpu().numpy() for sample in self._samples]
 
-    def _note_source(self, source: Any) -> None:
+    def _note_source(self, source: object) -> None:
         """Note the shards of a loader or sampler, but not the object, which could keep another model in memory."""
         self._shards = max(self._shards, count_shards(source))

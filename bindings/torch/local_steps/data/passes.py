@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Generator, Iterator
 from itertools import cycle, islice
-from typing import Any
 
 from kvstore.bindings.torch.internals import count_autograd_nodes
 from kvstore.bindings.torch.local_steps.data.arguments import DataSettings
@@ -39,7 +38,7 @@ class PassTracker:
     """
 
     def __init__(
-        self, batches: Callable[[float], Iterator[Any]], settings: DataSettings, samples: Samples, link: WorkerLink
+        self, batches: Callable[[float], Iterator[object]], settings: DataSettings, samples: Samples, link: WorkerLink
     ) -> None:
         """Start before the first pass, and have `samples` call `_count_step` before it counts each step.
 
@@ -109,7 +108,7 @@ class PassTracker:
         """
         return math.ceil(steps * (self._settings.epochs or 1))
 
-    def new_pass(self) -> Generator[Any, None, str]:
+    def new_pass(self) -> Generator[object, None, str]:
         """Yield the batches of one pass, up to the end of the current epoch or of the job, and return `END_OF_PASS`.
 
         A finished job gives an empty pass. After a checkpoint, the first step's batches are repeated for a script that
@@ -157,7 +156,7 @@ class PassTracker:
 
         return math.inf if epochs is None or epoch + 1 >= epochs else epoch + 1
 
-    def _repeat_until_step(self, batches: Iterator[Any]) -> Iterator[Any]:
+    def _repeat_until_step(self, batches: Iterator[object]) -> Iterator[object]:
         """Yield the first step's batches in a cycle until the script takes a step, since it may be fast-forwarding.
 
         The job is already at the checkpoint's position. Wherever the script stops skipping, the next batches of the

@@ -72,7 +72,7 @@ class SharedLoader:
     """
 
     def __init__(
-        self, loader: DataLoader[Any], data: Data, settings: DataSettings, samples: Samples, link: WorkerLink
+        self, loader: DataLoader[object], data: Data, settings: DataSettings, samples: Samples, link: WorkerLink
     ) -> None:
         """Build the inner `DataLoader`, which is like `loader` but reads only the samples assigned to this process.
 
@@ -298,13 +298,13 @@ def passes_of(loader: SharedLoader) -> PassTracker:
 class _Sampler:
     """A sampler for the inner `DataLoader` that calls `new_iterator` at the start of each pass."""
 
-    def __init__(self, new_iterator: Callable[[], Iterator[Any]]) -> None:
+    def __init__(self, new_iterator: Callable[[], Iterator[object]]) -> None:
         self._new_iterator = new_iterator
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[object]:
         return self._new_iterator()
 
 
-def loader_like(loader: DataLoader[Any], **sampling: Any) -> DataLoader[Any]:
+def loader_like(loader: DataLoader[object], **sampling: Any) -> DataLoader[object]:
     """Return a new loader with the dataset and the `LOADER_OPTIONS` of `loader`, and the given `sampling` arguments."""
     return DataLoader(loader.dataset, **sampling, **{name: getattr(loader, name) for name in LOADER_OPTIONS})

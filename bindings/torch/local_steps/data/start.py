@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from fractions import Fraction
-from typing import Any
 
 from kvstore.bindings.torch.description.data import summarize_samples
 from kvstore.bindings.torch.local_steps.data.arguments import Data, DataSettings
@@ -56,7 +55,7 @@ def _agree_on_batch_size(store: KVStore, own_size: int) -> int:
     return size
 
 
-def compare_data(link: WorkerLink, loader: DataLoader[Any], data: Data) -> None:
+def compare_data(link: WorkerLink, loader: DataLoader[object], data: Data) -> None:
     """Describe this process's dataset, and compare it within the replica and with the other workers'.
 
     A stream is described by its shards and seed, and other data by its length and some samples. Shared batches add

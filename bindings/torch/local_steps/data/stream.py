@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from fractions import Fraction
 from itertools import islice
-from typing import Any, cast
+from typing import Any
 
 from kvstore.bindings.torch.local_steps.data.datasets_internals import check_stream, files_mixed
 from kvstore.bindings.torch.local_steps.data.samples import Samples
@@ -36,7 +36,7 @@ _END = object()
 class _OpenShard:
     """The iterator of a shard that is being read, and the offset of the sample that it yields next."""
 
-    items: Iterator[Any]
+    items: Iterator[object]
     offset: int = 0
 
 
@@ -66,7 +66,7 @@ class Stream:
         self._shard_seed = seed
         self._open: dict[tuple[int, int], _OpenShard] = {}
         """The open shards by shard and epoch, the least recently read first."""
-        self._items: dict[Sample, Any] = {}
+        self._items: dict[Sample, object] = {}
 
     def exists(self, sample: Sample) -> bool:
         """Read `sample` and cache it for `item`, and return False if its shard ends before it.
@@ -98,7 +98,7 @@ class Stream:
             del self._open[next(iter(self._open))]
         return True
 
-    def item(self, sample: Sample) -> Any:
+    def item(self, sample: Sample) -> object:
         """Return a shallow copy of the sample's item, since a collate function may change it.
 
         An item that is not cached is first read from its shard, through `exists`.
@@ -120,14 +120,14 @@ class Stream:
         """Drop the cached items that lie before their shard's cursor, which rounds have counted."""
         self.keep_only({(shard, cursor) for shard, cursor in self._items if cursor >= cursors[shard]})
 
-    def _shard(self, shard: int, epoch: int) -> Iterable[Any]:
+    def _shard(self, shard: int, epoch: int) -> Iterable[object]:
         """Return the part of the dataset that the ledger's `shard` maps to by a seeded permutation, set to `epoch`."""
         count = min(int(self.size), SHARDS)
-        part: Any = self._dataset.shard(count, shuffled(shard, count, self._shard_seed, 0))
+        part: Iterable[object] = self._dataset.shard(count, shuffled(shard, count, self._shard_seed, 0))
         if hasattr(part, "set_epoch"):
             # On the whole dataset, it would move samples between shards that are in different epochs.
             part.set_epoch(max(epoch, 0))
-        return cast(Iterable[Any], part)
+        return part
 
 
 class StreamSamples(Samples):
@@ -151,7 +151,7 @@ class StreamSamples(Samples):
         super().__init__(link, ledger, per_step, script_step)
         self._stream = stream
 
-    def loader_like(self, loader: DataLoader[Any]) -> DataLoader[Any]:
+    def loader_like(self, loader: DataLoader[object]) -> DataLoader[object]:
         """Return a loader of this process's items that batches and collates them as `loader` does.
 
         It has no worker processes, even if `loader` has some.
@@ -161,7 +161,7 @@ class StreamSamples(Samples):
             log.debug(text, loader.num_workers)
         return DataLoader(_Items(self), loader.batch_size, collate_fn=loader.collate_fn, pin_memory=loader.pin_memory)
 
-    def items(self) -> Iterator[Any]:
+    def items(self) -> Iterator[object]:
         """Yield this process's items of the stream without end."""
         # A place is an index into the samples that the whole replica has drawn.
         for place in self._places():
@@ -201,12 +201,12 @@ class StreamSamples(Samples):
             )
 
 
-class _Items(IterableDataset[Any]):
+class _Items(IterableDataset[object]):
     """The iterable dataset of the inner loader, which yields `StreamSamples.items`."""
 
     def __init__(self, samples: StreamSamples) -> None:
         self._samples = samples
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[object]:
         """Return a new, endless iterator over this process's items of the stream."""
         return self._samples.items()

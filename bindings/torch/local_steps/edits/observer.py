@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable
-from typing import Any
+from typing import Protocol
 
 from kvstore.bindings.torch.local_steps.edits.process_edits import ProcessEdits
 from kvstore.bindings.torch.local_steps.replica.gathered import GatheredParameters
@@ -20,6 +20,12 @@ from kvstore.bindings.torch.model.parameters import Change, Parameters
 from kvstore.errors import ConfigError
 from kvstore.local_steps.rounds.facts import Fact
 from kvstore.wording import setting
+
+
+class _InEveryShard(Protocol):
+    """The signature of `EditObserver._in_every_shard`."""
+
+    def __call__[*Arguments, T](self, method: Callable[[*Arguments], T], *arguments: *Arguments) -> list[T]: ...
 
 
 def serve_leader(edits: ProcessEdits, gathered: GatheredParameters) -> None:
@@ -140,7 +146,7 @@ class EditObserver:
             self.accept()
             self._frozen.accept_restored()
 
-    def _in_every_shard(self, method: Callable[..., Any], *arguments: Any) -> list[Any]:
+    def _in_every_shard[*Arguments, T](self, method: Callable[[*Arguments], T], *arguments: *Arguments) -> list[T]:
         """Call a method of `ProcessEdits` in each process that holds a part of the model, and return the results.
 
         For a sharded model, the worker's writes are scattered first, and the list is empty outside of a call.
@@ -170,7 +176,7 @@ class _FrozenObserver:
         worker: LocalStepsWorker,
         parameters: Parameters,
         edits: ProcessEdits,
-        in_every_shard: Callable[..., list[Any]],
+        in_every_shard: _InEveryShard,
     ) -> None:
         """Start without a pending edit, and reset the worker's facts about frozen edits.
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import cache
-from typing import Any
 from weakref import WeakMethod, WeakValueDictionary
 
 import torch
@@ -67,7 +66,7 @@ class OptimizerAdoption:
         _OPEN.pop(id(self), None)
 
 
-def _assigned_settings(group: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
+def _assigned_settings(group: Mapping[str, object], defaults: Mapping[str, object]) -> dict[str, object]:
     """Return the entries of a parameter group that are not the very objects which the constructor was given."""
     return {name: value for name, value in group.items() if name in defaults and value is not defaults[name]}
 
@@ -78,7 +77,7 @@ def _register_hook() -> None:
     register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))
 
 
-def _before_step(optimizer: Optimizer, *_: Any) -> None:
+def _before_step(optimizer: Optimizer, *_: object) -> None:
     """Offer the optimizer to the newest instance first, since an earlier run of the same model may still be alive."""
     for reference in reversed(_OPEN.valuerefs()):
         if (adoption := reference()) is not None and adoption.claim(optimizer):

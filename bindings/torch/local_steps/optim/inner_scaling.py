@@ -190,7 +190,7 @@ class _ScaledAdam:
             self._scale(optimizer)
             return args, kwargs
 
-        def closure_then_scale() -> Any:
+        def closure_then_scale() -> object:
             """Run the closure with the script's values, then scale the parameter groups, and return the loss."""
             self.restore()
             loss = closure()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -55,7 +55,7 @@ class _Watched:
 
     groups: list[dict[str, Any]]
     """The `param_groups` list that the optimizer had when it was added. `load_state_dict` replaces that list."""
-    betas: list[Any]
+    betas: list[Sequence[object] | None]
     """The script's betas, by parameter group."""
     had_state: bool
     script_settings: _Loaded
@@ -87,7 +87,7 @@ class OptimizerSettings:
         """Offer no settings in the next agreement, because the framework has loaded another checkpoint than the job."""
         self._lack_checkpoint = True
 
-    def add(self, stateful_objects: Iterable[Any]) -> None:
+    def add(self, stateful_objects: Iterable[object]) -> None:
         """Start watching the optimizers among these objects. Call this before they load a checkpoint.
 
         It records each new optimizer's `param_groups` list, its betas and whether it has state, from which `agree`
@@ -167,7 +167,7 @@ class OptimizerSettings:
             if watched.adopted and all("initial_lr" in group for group in optimizer.param_groups):
                 self._schedules.recompute(optimizer, [float(group["initial_lr"]) for group in optimizer.param_groups])
 
-    def _repair(self, optimizer: Optimizer, script_betas: list[Any]) -> None:
+    def _repair(self, optimizer: Optimizer, script_betas: list[Sequence[object] | None]) -> None:
         """Undo a scaled beta1 in a loaded optimizer, and then recompute its learning rates from the schedulers.
 
         gradkv 0.6.0 saved the values of `auto_scale`, which raises beta1 to a power and multiplies the rate. They are
@@ -227,19 +227,19 @@ def _read(group: dict[str, Any]) -> dict[str, float | tuple[float, ...]]:
     # Keep only the values that are a finite number, or a sequence of them.
     settings: dict[str, float | tuple[float, ...]] = {}
     for name, value in values.items():
-        if all(isinstance(element, float | int | Tensor) for element in _as_tuple(value)):
-            numbers = tuple(map(float, _as_tuple(value)))
-            if all(map(math.isfinite, numbers)):
-                settings[name] = numbers if isinstance(value, tuple | list) else numbers[0]
+        elements = _as_tuple(value)
+        numbers = tuple(float(element) for element in elements if isinstance(element, float | int | Tensor))
+        if len(numbers) == len(elements) and all(map(math.isfinite, numbers)):
+            settings[name] = numbers if isinstance(value, tuple | list) else numbers[0]
     return settings
 
 
-def _as_tuple(value: Any) -> tuple[Any, ...]:
+def _as_tuple(value: object) -> tuple[object, ...]:
     """Return a tuple or list as a tuple, and wrap any other value, including None, in a tuple of one."""
     return tuple(value) if isinstance(value, tuple | list) else (value,)
 
 
-def _number(value: Any) -> float:
+def _number(value: object) -> float:
     """Return a number or a one-element CPU tensor as a float, and NaN for anything else.
 
     Reading a tensor on a device would have to wait for that device.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
 from contextlib import suppress
-from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
 from kvstore.bindings.torch.edits.hooks import StepObserver, unwrap
@@ -49,7 +48,7 @@ class InnerOptimizers:
         self._update_hooks()
         return self.follow_copies(optimizers)
 
-    def follow_copies(self, stateful_objects: Iterable[Any]) -> bool:
+    def follow_copies(self, stateful_objects: Iterable[object]) -> bool:
         """Pass the optimizers among these objects to `copies`, and return whether one is new to it.
 
         Wrappers are unwrapped, and one with state of its own, such as Lookahead, is passed too. Other objects are

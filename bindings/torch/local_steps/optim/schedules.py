@@ -16,7 +16,6 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Any
 
 import msgspec
 
@@ -30,6 +29,7 @@ from kvstore.bindings.torch.local_steps.optim.schedule_reports import MAX_SCHEDU
 from kvstore.bindings.torch.local_steps.worker.worker import LocalStepsWorker
 from kvstore.errors import ConfigError, ParameterError
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 log = logging.getLogger("kvstore")
 
@@ -44,7 +44,7 @@ A script may leave out the steps that its `GradScaler` skips.
 class _Entry:
     """One scheduler, with the observations of how the script steps it and whether it lags behind the job."""
 
-    scheduler: Any
+    scheduler: LRScheduler
     chain: SchedulerChain
     position: Callable[[], int] | None = None
     """Returns the position for a scheduler that `Schedules.drive` controls."""
@@ -145,7 +145,7 @@ class Schedules(StepObserver):
         The leader shares those with its replica, so every process of the replica must call this.
         """
         self._link = link
-        self._entries: dict[Any, _Entry] = {}
+        self._entries: dict[LRScheduler, _Entry] = {}
         self._hooks = hooks
         self._step_jumps = 0
         """How many of the worker's `step_jumps` this object has already handled."""
@@ -163,7 +163,7 @@ class Schedules(StepObserver):
         """The reports in the checkpoint that the job has resumed from."""
 
     @contextmanager
-    def registering(self, stateful_objects: Iterable[Any]) -> Iterator[None]:
+    def registering(self, stateful_objects: Iterable[object]) -> Iterator[None]:
         """Enclose the registration of these objects, in which the schedulers among them may load a checkpoint.
 
         Afterwards, a scheduler that has loaded nothing, or belongs to a worker that has skipped steps, is moved to the
@@ -194,7 +194,7 @@ class Schedules(StepObserver):
             elif not is_new_to_job:
                 entry.first_step = self._link.steps - entry.last_position // entry.stride
 
-    def describe(self, scheduler: Any, stride: int, steps_later: bool) -> None:
+    def describe(self, scheduler: LRScheduler, stride: int, steps_later: bool) -> None:
         """Declare how a framework steps `scheduler`. Call this before the scheduler is registered.
 
         Args:
@@ -206,7 +206,7 @@ class Schedules(StepObserver):
         entry.stride = stride
         entry.steps_later = steps_later
 
-    def drive(self, scheduler: Any, position: Callable[[], int], per_epoch_remedy: str | None = None) -> None:
+    def drive(self, scheduler: LRScheduler, position: Callable[[], int], per_epoch_remedy: str | None = None) -> None:
         """Set `scheduler` to `position()` now and before each step of its optimizer, whatever the script does.
 
         With `per_epoch_remedy`, the script has to step it in every step too, or an early optimizer step raises
@@ -338,7 +338,7 @@ class Schedules(StepObserver):
         for scheduler in positions:
             self._entries[scheduler].last_position = scheduler.last_epoch
 
-    def _entry(self, scheduler: Any) -> _Entry:
+    def _entry(self, scheduler: LRScheduler) -> _Entry:
         """Return the entry of `scheduler`. A new one joins its optimizer's chain, and that optimizer is hooked."""
         if scheduler not in self._entries:
             # The schedulers of one optimizer share a chain.

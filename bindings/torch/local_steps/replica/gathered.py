@@ -278,10 +278,10 @@ def _is_gathered(frozen: Tensor) -> bool:
     return has_elements(frozen) and (is_sharded(frozen) or isinstance(frozen, nn.Parameter))
 
 
-def _local(tensor: Any) -> Tensor:
+def _local(tensor: Tensor) -> Tensor:
     """Return this process's detached shard of a DTensor, or an ordinary tensor detached."""
-    local: Tensor = tensor.detach().to_local() if is_sharded(tensor) else tensor.detach()
-    return local
+    detached = tensor.detach()
+    return detached.to_local() if is_sharded(detached) else detached
 
 
 def _placeholder(tensor: Tensor) -> Tensor:

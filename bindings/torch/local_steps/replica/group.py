@@ -39,7 +39,7 @@ class Replica(Group):
         size: The number of processes in the replica.
     """
 
-    def __init__(self, replicas: Sequence[Sequence[int]] = (), device_group: Any = None) -> None:
+    def __init__(self, replicas: Sequence[Sequence[int]] = (), device_group: dist.ProcessGroup | None = None) -> None:
         """Find this process's replica, and create Gloo subgroups if any replica has several processes.
 
         Args:
@@ -89,7 +89,7 @@ class Replica(Group):
         texts = {name: _as_text(value) for name, value in settings.items()}
         super().check_settings(f"{owner} within one replica", texts)
 
-    def leader_value(self, value: Any) -> Any:
+    def leader_value(self, value: object) -> Any:
         """Return the leader's `value`, which must be serializable as JSON. Every process must call this."""
         return self.run_on_all_ranks(lambda: value)[0]
 
@@ -207,9 +207,9 @@ class Replica(Group):
             stored.copy_(total / self.size)
         return any(differs)
 
-    def _survey(
-        self, tensors: Collection[torch.Tensor], describe: Callable[[], list[Any]]
-    ) -> tuple[list[tuple[Any, ...]], list[tuple[str, ...]]]:
+    def _survey[T](
+        self, tensors: Collection[torch.Tensor], describe: Callable[[], list[T]]
+    ) -> tuple[list[tuple[T, ...]], list[tuple[str, ...]]]:
         """Gather each process's `describe()` entry and device for each tensor, and return them as two lists of tuples.
 
         The lists are by tensor, and the tuples by position. Callers need the devices because all processes must use the
@@ -221,7 +221,7 @@ class Replica(Group):
         # Transpose both from lists by process to lists by tensor.
         return list(zip(*descriptions, strict=True)), list(zip(*devices, strict=True))
 
-    def _group_for(self, tensor: torch.Tensor) -> Any:
+    def _group_for(self, tensor: torch.Tensor) -> dist.ProcessGroup | None:
         """Return the replica's Gloo group for a CPU tensor, and otherwise its device group."""
         return self._group if tensor.device.type == "cpu" else self._device_group
 

@@ -22,14 +22,14 @@ class _Request(msgspec.Struct):
     """The name and arguments of a function that the leader asks all processes to run."""
 
     name: str
-    arguments: list[Any]
+    arguments: list[object]
 
 
 class _Message(msgspec.Struct):
     """One process's contribution to the all-gather: either a request from the leader, or its outcome of the call."""
 
     request: _Request | None = None
-    outcome: Any = None
+    outcome: object = None
 
 
 class LeaderRequests:
@@ -43,9 +43,9 @@ class LeaderRequests:
         """Start with no functions, and outside of a call. Nothing is communicated."""
         self.are_served = False
         self._replica = replica
-        self._functions: dict[str, Callable[..., Any]] = {}
+        self._functions: dict[str, Callable[..., object]] = {}
 
-    def add(self, name: str, function: Callable[..., Any]) -> None:
+    def add(self, name: str, function: Callable[..., object]) -> None:
         """Register `function` under `name`. Every process must add its own function under the same name.
 
         Arguments and results must be serializable as JSON.
@@ -69,7 +69,7 @@ class LeaderRequests:
         finally:
             self.are_served = False
 
-    def run(self, name: str, *arguments: Any) -> list[Any]:
+    def run(self, name: str, *arguments: object) -> list[Any]:
         """Run the function `name` in all processes, and return their results by position. Only the leader calls this.
 
         It raises if the function fails in any process.
@@ -81,7 +81,7 @@ class LeaderRequests:
         self._replica.all_gather(_Message(request=request), _TOPIC)
         return self._execute(request)
 
-    def exchange_outcomes(self, own: Any) -> list[Any]:
+    def exchange_outcomes(self, own: object) -> list[object]:
         """Gather and return every process's outcome of a call, as JSON data.
 
         Until the leader sends its outcome, a follower runs the leader's requests here.

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Hashable, Iterable, Iterator, Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.bindings.torch.model.parameters import as_stored, is_sharded
 from kvstore.values.buckets import buckets, copy_all
 from torch import Tensor
+
+if TYPE_CHECKING:  # It is slow to import.
+    from torch.distributed.tensor import DTensor
 
 
 def all_gather(items: Iterable[tuple[str, Tensor, Tensor]]) -> Iterator[tuple[str, Tensor]]:
@@ -27,7 +30,7 @@ def all_gather(items: Iterable[tuple[str, Tensor, Tensor]]) -> Iterator[tuple[st
         yield from zip(names, wholes, strict=True)
 
 
-def scatter(pairs: Iterable[tuple[Any, Tensor | None]], replica: Replica) -> None:
+def scatter(pairs: Iterable[tuple[DTensor, Tensor | None]], replica: Replica) -> None:
     """Set each DTensor's local shard from the leader's whole tensor, in buckets.
 
     `pairs` has the DTensor and the whole tensor, for which followers pass None.
@@ -58,7 +61,7 @@ def _whole_bytes(tensor: Tensor) -> int:
     return int(tensor.numel() * tensor.element_size())
 
 
-def _row_sharding(tensor: Any) -> Hashable:
+def _row_sharding(tensor: Tensor) -> Hashable:
     """Return the key by which `buckets` groups a DTensor that is sharded by rows: its mesh, placements and dtype.
 
     The result is None unless exactly one mesh dimension divides the tensor's rows, as by FSDP2's default.
@@ -73,7 +76,7 @@ def _row_sharding(tensor: Any) -> Hashable:
     return tensor.device_mesh, tensor.placements, tensor.dtype
 
 
-def _gather_one(tensor: Any, part: Tensor) -> Tensor:
+def _gather_one(tensor: Tensor, part: Tensor) -> Tensor:
     """Return the whole tensor from every process's `part` of the DTensor `tensor`, or `part` if it is not sharded."""
     if not is_sharded(tensor):
         return part
@@ -85,7 +88,7 @@ def _gather_one(tensor: Any, part: Tensor) -> Tensor:
     return shards.full_tensor()
 
 
-def _gather_rows(tensors: Sequence[Any], parts: Sequence[Tensor]) -> list[Tensor]:
+def _gather_rows(tensors: Sequence[DTensor], parts: Sequence[Tensor]) -> list[Tensor]:
     """Gather several DTensors that are sharded by rows in one collective, and return the whole tensors.
 
     Each of this process's `parts` is padded to the size of the first process's part. Only the last parts of a tensor

@@ -8,7 +8,6 @@ taken from one worker.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 from kvstore.bindings.torch.checkpoint.registered import shared_buffers
 from kvstore.bindings.torch.communication.horovod_api import equalize_workers
@@ -36,9 +35,9 @@ class FinalState:
         self._deadline = round_deadline if store.checkpoints.workers_replaceable else None
         self._parameters = parameters
         self._modified = modified
-        self.note: Any = None
+        self.note: object = None
         """A value, serializable as JSON, that `equalize` sends to all workers."""
-        self.notes: dict[int, Any] = {}
+        self.notes: dict[int, object] = {}
         """The notes of the last `equalize`, by rank. All workers have the weights of the first of those ranks."""
 
     def equalize(self, is_stale: bool, has_trained: bool, in_job_dtypes: Mapping[str, NDArray]) -> list[str]:
@@ -92,7 +91,7 @@ class FinalState:
         # This is the first collective after the last round. Later ones do not wait for a worker that misses its
         # deadline.
         group = self._store.group_at_round(self._deadline)
-        by_rank = group.all_gather((modified_here, self.note), "the end of training", tuple[set[str], Any])
+        by_rank = group.all_gather((modified_here, self.note), "the end of training", tuple[set[str], object])
         self.notes = {rank: note for rank, (_, note) in by_rank.items()}
         changed = set[str]().union(*(names for names, _ in by_rank.values()))
         return [name for name in self._parameters.frozen if name in changed]

@@ -34,7 +34,7 @@ class Handover:
     """
 
     def __init__(
-        self, store: KVStore, facts: RoundFacts, frozen: FrozenState, modules: Callable[[], Mapping[int, Any]]
+        self, store: KVStore, facts: RoundFacts, frozen: FrozenState, modules: Callable[[], Mapping[int, object]]
     ) -> None:
         """Start with state that is not stale. `modules` returns the registered, untrained modules by their number."""
         self.is_stale = False
