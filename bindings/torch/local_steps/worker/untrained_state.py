@@ -20,7 +20,7 @@ from kvstore.bindings.torch.description.model import describe_weights
 from kvstore.bindings.torch.edits import norms
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
 from kvstore.bindings.torch.local_steps.replica.gathered import GatheredParameters
-from kvstore.bindings.torch.local_steps.worker.handover import Handover
+from kvstore.bindings.torch.local_steps.worker.handover import Handover, Outcome
 from kvstore.bindings.torch.model.parameters import Parameters, trained_tensors
 from kvstore.group.description import Subject
 from kvstore.local_steps.rounds.facts import RoundFacts
@@ -76,14 +76,15 @@ class UntrainedState:
             registered.add_buffers(parameters.source, after_step=dict)  # This does not shift the script's objects.
 
         self._handover = Handover(store, facts, self.frozen, registered.untrained_modules)
-        self._handover.is_stale = store.replaces
+        self._may_differ = store.replaces
+        """Whether any untrained state that this worker has, or registers later, may differ from the job's."""
         self._restored: list[str] = []
         self._settled: set[str] = set()
 
     @property
     def is_stale(self) -> bool:
         """Whether this worker has untrained state that may differ from the job's, and waits for a `Handover`."""
-        return self._handover.is_stale and self._handover.has_state
+        return self._may_differ and self._handover.has_state
 
     def check_stale(self) -> bool:
         """Mark this worker as stale if its trained weights contain NaN, and return `is_stale`.
@@ -91,9 +92,9 @@ class UntrainedState:
         Call it before a round, so that the round which leaves the worker out already carries its request for a
         handover. The check is skipped in a job that leaves no worker out.
         """
-        if self._may_be_left_out and self._handover.has_state and not self._handover.is_stale:
+        if self._may_be_left_out and self._handover.has_state and not self._may_differ:
             # A norm is NaN if any element of its tensor is.
-            self._handover.is_stale = any(map(math.isnan, norms(list(trained_tensors(self._parameters).values()))))
+            self._may_differ = any(map(math.isnan, norms(list(trained_tensors(self._parameters).values()))))
         return self.is_stale
 
     def before_round(self) -> None:
@@ -101,7 +102,7 @@ class UntrainedState:
 
         It also removes the frozen weights that were modified from the job's description.
         """
-        self._handover.before_round()
+        self._handover.before_round(self.is_stale)
         self._description.forget_weights(self.frozen.modified.known)
 
     def mark_stale(self) -> None:
@@ -110,17 +111,19 @@ class UntrainedState:
         Its untrained state may be corrupt too. This only sets a flag, and the next round carries the request for a
         handover.
         """
-        self._handover.is_stale = self._handover.has_state
+        self._may_differ = self._handover.has_state
 
     def after_round(self) -> bool:
         """Serve or complete the round's handover requests, and return whether this worker has received state.
 
         If it has, the restored tensors are recorded for `take_restored`.
         """
-        has_received = self._handover.after_round()
-        if has_received:
+        outcome = self._handover.after_round(self._may_differ)
+        if outcome is not Outcome.NONE:
+            self._may_differ = False
+        if outcome is Outcome.RECEIVED:
             self._restored = sorted(self.frozen.loaded)
-        return has_received
+        return outcome is Outcome.RECEIVED
 
     def equalize(self, names: Iterable[str]) -> None:
         """Give all workers rank 0's values of these frozen tensors, and record them as settled for checkpoints.
@@ -174,7 +177,7 @@ class UntrainedState:
         """
         report = (has_own_state, self.frozen.notes.get(_SETTLED, []))
         by_rank = self._store.group.all_gather(report, "the loaded state", tuple[bool, list[str]])
-        self._handover.is_stale = not has_own_state and any(has_state for has_state, _ in by_rank.values())
+        self._may_differ = not has_own_state and any(has_state for has_state, _ in by_rank.values())
         self._settled = {name for _, names in by_rank.values() for name in names}
 
     def _compare_initial(self, were_sent: bool) -> None:
