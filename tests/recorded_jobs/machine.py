@@ -24,7 +24,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_post_hook
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 from kvstore.bindings import accelerate, huggingface, lightning
 from kvstore.bindings.torch import LocalSteps
@@ -56,6 +56,21 @@ class Net(torch.nn.Module):
         inputs = (number[:, None] * torch.arange(3, 11) % 17) / 8 - 1
         outputs = self.last(self.first(inputs + torch.rand(inputs.shape) / 8).tanh())
         return {"loss": (outputs - inputs[:, :4] * inputs[:, 4:]).square().mean()}
+
+
+class Stream(IterableDataset):
+    """The samples as a stream of shards."""
+
+    num_shards = 12
+
+    def __init__(self, samples=DATA):
+        self._samples = samples
+
+    def shard(self, num_shards, index):
+        return Stream(self._samples[index::num_shards])
+
+    def __iter__(self):
+        return iter(self._samples)
 
 
 class Observer:
@@ -142,6 +157,9 @@ def own_loop():
     if OPTIONS.get("own_data"):
         local.register_state(optimizer, scheduler)
         loader = DataLoader(DATA[local.replica :: local.num_replicas][local.steps * BATCH :], BATCH)
+    elif OPTIONS.get("stream"):
+        stream = DataLoader(Stream(), BATCH)
+        loader = local.share_data(stream, steps=STEPS, scheduler=scheduler, accumulation_steps=ACCUMULATION)
     else:
         division = {"accumulation_steps": ACCUMULATION, "divide_accumulation": OPTIONS.get("divides", False)}
         loader = local.share_data(DataLoader(DATA, BATCH), epochs=epochs, scheduler=scheduler, **division)
@@ -158,6 +176,8 @@ def own_loop():
             optimizer.zero_grad()
             local.step()
             scheduler.step()  # after the round, so a periodic checkpoint has to copy it again
+            if OPTIONS.get("teacher"):
+                net.first.bias.lerp_(net.last.weight.detach().mean(0), 0.1)
             if OPTIONS.get("own_checkpoints") and local.steps == INTERVAL:
                 local.save_checkpoint(HOME / "own", optimizer)
     local.finish()
@@ -230,5 +250,6 @@ warnings.simplefilter("ignore")
 transformers.logging.set_verbosity_error()
 transformers.set_seed(0)
 net, observer = Net(), Observer()
+net.first.requires_grad_(not OPTIONS.get("teacher") and not OPTIONS.get("frozen_base"))
 LOOPS[OPTIONS["loop"]]()
 observer.write()
