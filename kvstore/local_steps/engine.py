@@ -9,6 +9,7 @@ import logging
 import math
 from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 from enum import Enum, auto
 from typing import Any
 
@@ -16,9 +17,7 @@ import msgspec
 
 from kvstore.checkpoint.format import USER_STATE, Checkpoint
 from kvstore.errors import ConfigError, KVStoreError, is_aborted
-from kvstore.local_steps.arrays import device_weights, flatten, validate, write
-from kvstore.local_steps.auto_scale.direction import Direction
-from kvstore.local_steps.auto_scale.machine_count import MachineCounter
+from kvstore.local_steps.arrays import broadcast_to_host, device_weights, flatten, validate, write
 from kvstore.local_steps.footprint import Footprint
 from kvstore.local_steps.ownership import check_owner, check_store, is_owner, keep_auto_scale, outer_obstacle, take_over
 from kvstore.local_steps.resume.catch_up import CatchUp
@@ -28,6 +27,8 @@ from kvstore.local_steps.resume.step_count import record_round, steps_after
 from kvstore.local_steps.rounds.bits import bits_for, is_default_codec
 from kvstore.local_steps.rounds.fragment import Fragment
 from kvstore.local_steps.rounds.partition import Partition
+from kvstore.local_steps.rounds.piggybacks import Piggybacks
+from kvstore.local_steps.run_config import Milestones, RunConfig
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.timing.first_length import agree_on_first_length
 from kvstore.local_steps.timing.reports import ScheduleReporter
@@ -120,7 +121,8 @@ class Engine:
         # A run is one training of the script, such as one fold of a cross-validation.
         self._current_run = run or begin_run(kv, settings.run_name)
         kv.participation.shares_data = False
-        self._begin(arrays)
+        replaceable = kv.checkpoints.workers_replaceable
+        self._begin(arrays, RunConfig(settings=settings, slots=kv.num_slots, workers_replaceable=replaceable))
         kv.checkpoints.after_load(self._follow_store_load)
         check_at_exit(kv)
 
@@ -159,7 +161,7 @@ class Engine:
         for text in filter(None, [memory_warning, footprint.disk_warning(placement.room_on_disk())]):
             log.warning("%s", text)
 
-    def _begin(self, arrays: Arrays) -> None:
+    def _begin(self, arrays: Arrays, config: RunConfig) -> None:
         """Set up a training run from `arrays`: configure the store, broadcast the weights and find the first step.
 
         This creates the schedule, the partition and their helpers, and sets `start`. The constructor and `restart` call
@@ -171,24 +173,28 @@ class Engine:
 
         # The token shows later whether a newer `LocalSteps` has taken over the store.
         self._token = take_over(kv, settings.outer, settings.compression_params)
-        self.schedule = schedule = Schedule(settings, kv.rank, kv.num_slots, self.clock())
-        self._reports = ScheduleReporter(kv, schedule, settings)
         self._planned_end: int | None = None  # The job's last step, known only with shared data.
         if not kv.checkpoints.resuming:
             # The round length depends on an earlier run's steps and costs, which do not hold for this run.
             del kv.checkpoints.library_state.round_length
 
-        # Creating the partition broadcasts the weights. That time must not count as training.
-        device = None
-        with schedule.time.blocking(self.clock):
-            if not settings.cpu_offload:
-                device = device_weights(kv, named, settings.compression_params, schedule.max_delay > 0)
-            self._partition = Partition(kv, named, schedule, settings.outlier_factor, device)
-            self._set_up_scaling()
+        began = self.clock()
+        global_weights = broadcast_to_host(kv, named)
+        obstacle = outer_obstacle(kv, settings.outer) if config.has_auto_scale else None
+        config = replace(config, outer_obstacle=obstacle, milestones=Milestones())
+        self.schedule = schedule = Schedule(config, kv.rank, len(kv.workers), began)
+        self._reports = ScheduleReporter(kv, schedule)
 
-            # A time source that is a piggyback has a small table of its own, which is sent with the rounds.
-            if isinstance(self._times, Piggyback):
-                self._partition.attach(self._times, is_resumed=False)
+        # The time of the broadcasts must not count as training.
+        schedule.time.block(began)
+        self._piggybacks = Piggybacks(kv, schedule)
+        if isinstance(self._times, Piggyback):
+            self._piggybacks.attach(self._times)
+        device = None
+        if not settings.cpu_offload:
+            device = device_weights(kv, named, settings.compression_params, schedule.max_delay > 0)
+        self._partition = Partition(kv, named, global_weights, schedule, self._piggybacks, device)
+        schedule.time.unblock(self.clock())
 
         self._phase = ResumePhase.TRAINING
         self._synced = True
@@ -215,19 +221,6 @@ class Engine:
                 fragment.local_steps = schedule.steps - fragment.last_start(schedule.steps)
         self.start = write(arrays, self._periodic.resumed_weights(may_differ=has_fragments).items())
 
-    def _set_up_scaling(self) -> None:
-        """Enable `auto_scale` if the settings have it and the job has several workers.
-
-        The schedule's piggybacks are attached in any case.
-        """
-        kv = self.kvstore
-        schedule = self.schedule
-        if self.settings.is_scaled and kv.num_slots > 1:
-            auto_scale = MachineCounter(kv.rank, kv.num_slots, len(kv.workers), schedule.time)
-            auto_scale.outer_obstacle = outer_obstacle(kv, self.settings.outer)
-            schedule.scale_by(auto_scale, Direction())
-        self._partition.attach_schedule()
-
     def restart(self, arrays: Arrays, steps: int) -> Arrays:
         """Begin again at step count `steps`, from rank 0's `arrays` and with a new outer optimizer state.
 
@@ -250,10 +243,10 @@ class Engine:
 
         # Free the old copies of the model before `_begin` allocates new ones.
         del self._partition, self._periodic, self._catch_up
-        self._begin(arrays)
+        self._begin(arrays, self.schedule.config)
 
         # The new partition lacks the caller's piggybacks, and the new schedule lacks the step count.
-        self._partition.attach(*self._attached, is_resumed=self.steps > 0)
+        self._piggybacks.attach(*self._attached)
         self.schedule.move_to(steps)
         self._partition.follow_schedule()
         record_round(kv, steps)
@@ -266,12 +259,12 @@ class Engine:
         """
         for piggyback in piggybacks:
             self._check_new(piggyback)
-        self._partition.attach(*piggybacks, is_resumed=self.steps > 0)
+        self._piggybacks.attach(*piggybacks)
         self._attached += piggybacks
 
     def _check_new(self, piggyback: Piggyback) -> None:
         """Raise `ConfigError` if training has begun, or a piggyback of the same name is already attached."""
-        attached = self._partition.first.piggybacks
+        attached = self._piggybacks
 
         # A worker announces its step count to the servers in its first step, so `has_announced` means that training has
         # begun.
@@ -289,6 +282,7 @@ class Engine:
     def set_round_deadline(self, duration: object) -> None:
         """Validate `duration`, and use it as the `round_deadline` of this worker's next rounds."""
         self.settings = self.settings.with_setting("round_deadline", duration)
+        self.schedule.reconfigure(settings=self.settings)
         self._catch_up.round_deadline = self.settings.round_deadline
 
     # Steps and rounds
@@ -329,7 +323,7 @@ class Engine:
 
         Call this before any preparation for `step`, which counts as the overhead of a round.
         """
-        self._times.note_step(self.steps, self.schedule.auto.script_step, self.schedule.parts_at(self.steps))
+        self._times.note_step(self.steps, self.schedule.config.script_step, self.schedule.parts_at(self.steps))
 
     def step(self, arrays: Arrays) -> Arrays:
         """Count one step, start and end the rounds that are due, and return the arrays to continue from.
@@ -457,14 +451,12 @@ class Engine:
         Any push requires the previous checkpoint to be completed first. A round of the first fragment also announces
         the next checkpoint.
         """
-        deadline = self.settings.round_deadline
         last_step = self._planned_end
         agree_on_first_length(
             kv=self.kvstore,
             schedule=self.schedule,
             parameters=self._partition.size,
             last_step=last_step,
-            round_deadline=deadline,
             clock=self.clock,
         )
 
@@ -685,7 +677,7 @@ class Engine:
             schedule.time.blocking(clock),
             schedule.time.waiting(clock),
         ):
-            entry = self._catch_up.enter(self.steps, schedule.length_adapts, is_too_late)
+            entry = self._catch_up.enter(self.steps, schedule.config.length_adapts, is_too_late)
 
             # At its first catch-up, a replacement checks that the job is in the same training run of the script.
             if self.kvstore.replaces and self.catch_ups == 0:
@@ -700,8 +692,7 @@ class Engine:
 
             # The workers' weights are equal only after a final round, or at a round that synchronizes all of them.
             self._synced = entry.is_final or (schedule.is_at_round and schedule.rounds_synchronize_all)
-            if schedule.balancer is not None:
-                schedule.balancer.after_catch_up(entry.keeps_step, parts)
+            schedule.after_catch_up(entry.keeps_step, parts)
 
             if entry.keeps_step:
                 return None
@@ -778,16 +769,16 @@ class Engine:
 
         An explicit `auto_scale=True` overrides the loaded optimizer.
         """
-        if self.schedule.auto_scale is not None:
+        if self.schedule.config.has_auto_scale:
             keep_auto_scale(self.kvstore, self.settings.outer)
-            self.schedule.auto_scale.outer_obstacle = outer_obstacle(self.kvstore, self.settings.outer)
+            self.schedule.reconfigure(outer_obstacle=outer_obstacle(self.kvstore, self.settings.outer))
 
         # Reload the workers' agreement on the round length, if checkpoints save it for this schedule.
         auto = self.schedule.auto
         if auto.is_saved:
             self._partition.join()
-            auto.define(self.kvstore)
-            auto.after_round()
+            self.schedule.tables.rows.define(self.kvstore)
+            self.schedule.follow_agreement(self.schedule.result())
 
     def _follow_store_load(self, checkpoint: Checkpoint) -> None:
         """Follow a checkpoint that `kv.load` has just loaded, unless a newer `LocalSteps` owns the store.

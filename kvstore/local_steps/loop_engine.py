@@ -30,7 +30,6 @@ from kvstore.local_steps.rounds.fragment import Fragment
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.step_result import StepResult
-from kvstore.local_steps.timing.balance import Balancer
 from kvstore.piggyback import is_piggyback_key
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
@@ -104,13 +103,6 @@ class LoopEngine(Engine):
         self._checks = checks
         self._ledger: LedgerPiggyback | None = None
 
-        # What is known about the script's loop, from which `_configure_from_loop` configures the schedule.
-        self._may_skip = settings.balance is not None
-        self._may_lose_workers = kv.checkpoints.workers_replaceable or settings.round_deadline is not None
-        self._intervals: set[float] = set()  # Stragglers must not skip the multiples of these.
-        self._job_runs_loop = False
-        self._inner_obstacle: str | None = None
-
         # The state of `reach_last_step`. `_forget_finish` below also sets `_has_asked`: whether this `finish` has asked
         # the scheduler for the furthest step.
         self._stops_others = True
@@ -134,35 +126,30 @@ class LoopEngine(Engine):
         self._forget_finish()
         kv.participation.tally = kv.participation.throughput = None  # These describe an earlier run.
         self.departure.trained_keys.update(self._partition.templates)
-        self._configure_from_loop()
 
     # The script's loop and its data
 
     def visit_multiples(self, interval: float) -> None:
         """Require that stragglers do not skip the step counts that are multiples of `interval`.
 
-        This only adds `interval` to a set that the balancer reads, and validates nothing.
-
         `interval` is a number of steps or, if it is below 1, a fraction of the job's steps.
         """
-        self._intervals.add(interval)
+        self.schedule.reconfigure(intervals=self.schedule.config.intervals | {interval})
 
     def allow_skipping(self, is_allowed: bool = True) -> None:
         """Set whether a straggler may skip step counts, except the multiples that were passed to `visit_multiples`.
 
         Allow it if the script misses nothing at the other step counts. While any worker forbids it, none skips.
         """
-        self._may_skip = is_allowed
-        self._configure_from_loop()
+        self.schedule.reconfigure(allows_skipping=is_allowed)
 
     def note_obstacle(self, reason: str | None) -> None:
         """Record why `auto_scale` cannot be applied to the inner optimizer, or None if it can.
 
         While there is a reason, the servers do not scale the outer optimizer either.
         """
-        self._inner_obstacle = reason
-        if self.schedule.auto_scale is not None:
-            self.schedule.auto_scale.inner_obstacle = reason
+        if reason != self.schedule.config.inner_obstacle:  # Bindings call this in every step.
+            self.schedule.reconfigure(inner_obstacle=reason)
 
     def share_samples(self, size: int, seed: int, job_runs_loop: bool, divides: bool) -> LedgerPiggyback:
         """Start sharing a dataset among the workers, and return the attached piggyback that assigns its samples.
@@ -185,44 +172,16 @@ class LoopEngine(Engine):
         self._check_new(ledger)
 
         # Sharing may turn on `balance`, which the constructor's comparison could not cover.
-        if self.schedule.length_adapts and job_runs_loop:
-            balances = self._balances_by_default or self.schedule.balancer is not None
+        if self.schedule.config.length_adapts and job_runs_loop:
+            balances = replace(self.schedule.config, job_runs_loop=True).balances
             kv.group.check_settings("LocalSteps with shared data", {"balance": balances})
 
         self.attach(ledger)
         self._ledger = ledger
         self._is_too_late_to_join = ledger.is_too_late_to_join
-        self._job_runs_loop = job_runs_loop
-        self._configure_from_loop()
+        self.schedule.reconfigure(job_runs_loop=job_runs_loop)
+        self._piggybacks.define_schedule_tables()
         return ledger
-
-    @property
-    def _balances_by_default(self) -> bool:
-        """Whether `balance` is unset, the round length is automatic, and there are several workers."""
-        return self.settings.balance is None and self.schedule.length_adapts and self.kvstore.num_slots > 1
-
-    def _configure_from_loop(self) -> None:
-        """Configure the schedule from what is known about the script's loop: scaling obstacle, balancing and standby.
-
-        This creates a balancer if the job balances by default. Call it whenever that knowledge changes, and whenever
-        the schedule has new components.
-        """
-        kv = self.kvstore
-        schedule = self.schedule
-        settings = self.settings
-        self.note_obstacle(self._inner_obstacle)
-
-        if schedule.balancer is None and self._balances_by_default and self._job_runs_loop:
-            # The balancer gets no key of its own, so that checkpoints load with and without it.
-            schedule.balance_by(Balancer(kv.rank, kv.num_slots, schedule.time, key=None))
-            self._partition.attach_schedule()
-
-        if (balancer := schedule.balancer) is not None:
-            # A worker on standby pushes a whole round early, which would start the deadline for the others.
-            may_idle = self._job_runs_loop and settings.round_deadline is None
-            balancer.allows_standby = may_idle and (schedule.length_adapts or settings.is_scaled)
-            balancer.intervals = self._intervals
-            balancer.may_skip = self._may_skip
 
     # The state
 
@@ -251,8 +210,8 @@ class LoopEngine(Engine):
             workers=self._workers,
             should_stop=bool(self._facts.result[:, Fact.STOP].any()) or self._others_have_finished,
             stands_by=schedule.stands_by,
-            shares_may_change=self._may_lose_workers or (schedule.balancer is not None and self._may_skip),
-            scaling=schedule.scaling if schedule.auto_scale else None,
+            shares_may_change=schedule.config.shares_may_change,
+            scaling=schedule.scaling if schedule.config.has_auto_scale else None,
         )
 
     @property
@@ -308,14 +267,14 @@ class LoopEngine(Engine):
 
         # The settings begin with the first group's learning rate and beta1.
         if optimizer_settings:
-            self.schedule.auto.note_optimizer(*optimizer_settings[:2])
+            self.schedule.note_optimizer(*optimizer_settings[:2])
 
         if self._ledger is not None:
             self._ledger.time_step(self.clock())
         if balancer is not None:
             job_seconds = time_split.training_seconds + time_split.blocked_seconds
             self._checks.note_duration(
-                time_split.seconds_in_step(self.clock()), balancer.is_common_step(steps), job_seconds
+                time_split.seconds_in_step(self.clock()), self.schedule.config.is_common_step(steps), job_seconds
             )
 
     def take_step(self, arrays: Arrays) -> StepResult:
@@ -533,10 +492,8 @@ class LoopEngine(Engine):
         self.departure.catch_up = self._catch_up
         self._byte_counts = None
         self._may_be_overlooked = self._catch_up.is_behind
-        self._configure_from_loop()
         if self._ledger is not None:
-            self._ledger.schedule = self.schedule
-            self._ledger.start_division()
+            self._ledger.after_restart(self.schedule)
         return arrays
 
     def release_keys(self) -> dict[Key, NDArray]:

@@ -51,7 +51,7 @@ class TimeSplit:
         last_idle: The `RoundTiming.idle_seconds` of the last round.
         least_idle: The smallest `last_idle` of all workers, which the caller sets. The slowest worker waits for no
             other, so this is the time of the network and the servers. The scheduler divides the time in the same way.
-        steps, own_steps: The job's steps and this worker's, which differ under `balance`. The caller counts them.
+        steps, own_steps: The job's steps and this worker's, which differ under `balance`.
         undivided_steps: `own_steps` in units of the samples in the script's whole step. A rate in this unit predicts
             the duration of steps with other parts until they are measured. It says nothing about a speed-up.
         is_overlapped: Whether a round is pending. The caller sets it within a block.
@@ -82,12 +82,16 @@ class TimeSplit:
         self._depth = 0  # The number of nested `block` calls. It is 0 during training.
         self._waited_in_block = 0.0
 
-    def count_own_step(self, parts: float = 1.0) -> None:
-        """Count a step that this worker has trained with the script's step divided into `parts`.
+    def count_step(self, job_steps: int, parts: float | None) -> None:
+        """Count one step of this worker, which has advanced the job's step count by `job_steps`.
 
-        It adds 1 to `own_steps` and `1 / parts` to `undivided_steps`, and counts the step as overlapped if a round is
-        pending. `steps` is not changed.
+        The worker has trained one of the `parts` of the script's step, or nothing if that is None. A trained step
+        counts as overlapped if a round is pending.
         """
+        self.steps += job_steps
+        if parts is None:
+            return
+
         self.own_steps += 1
         self.undivided_steps += 1 / parts
         if self.is_overlapped:

@@ -6,10 +6,9 @@ import numpy as np
 import pytest
 
 from kvstore.local_steps.auto_scale.division import StepSize, parts_for
-from kvstore.local_steps.auto_scale.machine_count import MachineCounter
+from kvstore.local_steps.auto_scale.messages import ScalingMessages
 from kvstore.local_steps.auto_scale.rule import count_machines, next_gain, scaling_for
 from kvstore.local_steps.outer.default_scaled_merge import scaled_merge
-from kvstore.local_steps.time_split import TimeSplit
 from kvstore.local_steps.timing.auto_length_rule import JobLoad, LengthRule
 from kvstore.local_steps.timing.speeds import Speeds, round_for_stragglers, worth_of
 
@@ -29,7 +28,7 @@ def test_the_factors_at_which_the_gain_settles(parts):
 
 def test_counting_the_machines():
     assert f"6, 6 and 3 steps, N is {count_machines([6, 6, 3])}" in RULES
-    assert MachineCounter(0, 8, 8, TimeSplit(0)).take_report(False, StepSize(), StepSize()) in GUIDE
+    assert ScalingMessages().take(8, None, False, StepSize(), StepSize()) in GUIDE
 
 
 def test_the_parts_for_each_number_of_machines():

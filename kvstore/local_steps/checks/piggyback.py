@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Sequence
-from typing import Any, NamedTuple, Protocol, SupportsFloat
+from typing import Annotated, Any, NamedTuple, Protocol, SupportsFloat
 
 import numpy as np
 
@@ -17,6 +17,7 @@ from kvstore.local_steps.checks.loss_curve import decode_first_loss, encode_firs
 from kvstore.local_steps.checks.optimizer_settings import WIDTH, SettingsComparison
 from kvstore.local_steps.checks.pauses import PauseTracker
 from kvstore.local_steps.checks.update_sizes import FACTOR, STEADY_ROUNDS, UpdateSizes, warning_factor
+from kvstore.local_steps.columns import Encoding, float32_from_bits, float32_to_bits, from_row, to_row
 from kvstore.piggyback import Piggyback
 from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
@@ -30,9 +31,11 @@ MARKED_EXCESS = 0.1
 """The fraction of the requested samples that a job may train in excess, beyond `EXCESS_STEPS`, without a warning."""
 EXCESS_STEPS = 2
 """The steps that a job may always train in excess, because all batches are full and all workers stop together."""
-_COUNTS = 5
-_NUMBERS = 4
-"""A row has `_COUNTS` integers, and then the bits of `_NUMBERS` float32 numbers and of the optimizer settings."""
+_SETTINGS = Encoding(
+    lambda settings: map(float32_to_bits, [*settings, *[math.nan] * WIDTH][:WIDTH]),
+    lambda cells: [float32_from_bits(next(cells)) for _ in range(WIDTH)],
+)
+"""A row has `WIDTH` optimizer settings. Those that a worker lacks are NaN."""
 
 
 class _Loss(SupportsFloat, Protocol):
@@ -45,7 +48,7 @@ class _Measurements(NamedTuple):
     """One worker's measurements for one round, which form its row in the table of `JobChecks`.
 
     Attributes:
-        is_present: 1 in every row that was sent.
+        is_present: True in every row that was sent.
         step: The step count before the worker's last step, in which it had the optimizer `settings`.
         own_steps: The steps that the worker has trained since its previous round.
         steps_with_loss: How many of those steps have contributed to `loss_sum`.
@@ -54,31 +57,16 @@ class _Measurements(NamedTuple):
             from the others' rows.
     """
 
-    is_present: int
-    step: int
-    own_steps: int
-    steps_with_loss: int
-    update_steps: int
-    update_norm: float
-    loss_sum: float
-    pause_seconds: float
-    first_loss: float
-    settings: Sequence[float]
-
-    def row(self) -> list[int]:
-        """Encode the measurements as integers: the counts, then the float32 bits of the rest, padded with NaN."""
-        numbers = np.full(_NUMBERS + WIDTH, math.nan, np.float32)
-        values = self.update_norm, self.loss_sum, self.pause_seconds, self.first_loss, *self.settings
-        with np.errstate(over="ignore"):
-            numbers[: len(values)] = values
-        counts = self.is_present, self.step, self.own_steps, self.steps_with_loss, self.update_steps
-        return [*counts, *numbers.view(np.int32).tolist()]
-
-    @classmethod
-    def of(cls, row: NDArray) -> _Measurements:
-        """Decode a row of the table. This is the inverse of `row`."""
-        numbers = row[_COUNTS:].astype(np.int32).view(np.float32).tolist()
-        return cls._make([*row[:_COUNTS].tolist(), *numbers[:_NUMBERS], numbers[_NUMBERS:]])
+    is_present: bool = True
+    step: int = 0
+    own_steps: int = 0
+    steps_with_loss: int = 0
+    update_steps: int = 0
+    update_norm: float = 0.0
+    loss_sum: float = 0.0
+    pause_seconds: float = 0.0
+    first_loss: float = math.nan
+    settings: Annotated[Sequence[float], _SETTINGS] = ()
 
 
 class JobChecks(Piggyback):
@@ -90,7 +78,7 @@ class JobChecks(Piggyback):
 
     def __init__(self, rank: int, workers: int) -> None:
         """Create a table with a row for each of the `workers`, and checks that have seen no round yet."""
-        super().__init__("checks", (workers, _COUNTS + _NUMBERS + WIDTH))
+        super().__init__("checks", (workers, len(to_row(_Measurements()))))
         self._rank = rank
         self._speaker = 0  # The rank that gives the job's warnings.
 
@@ -170,21 +158,18 @@ class JobChecks(Piggyback):
             self._first_loss = decode_first_loss(self._checkpoints.library_state.first_loss)
 
         step, settings = self._last_step
-        loss_sum = float(self._loss_sum)
-        pause_seconds = self._pauses.take_own()
-        update = self._update.steps, self._update.norm
         measurements = _Measurements(
-            True,
-            step,
-            self._own_steps,
-            self._steps_with_loss,
-            *update,
-            loss_sum,
-            pause_seconds,
-            self._first_loss,
-            settings,
+            step=step,
+            own_steps=self._own_steps,
+            steps_with_loss=self._steps_with_loss,
+            update_steps=self._update.steps,
+            update_norm=self._update.norm,
+            loss_sum=float(self._loss_sum),
+            pause_seconds=self._pauses.take_own(),
+            first_loss=self._first_loss,
+            settings=settings,
         )
-        self.own[self._rank] = measurements.row()
+        self.own[self._rank] = to_row(measurements)
         self._start_counting()
         return self.own
 
@@ -200,7 +185,8 @@ class JobChecks(Piggyback):
         super().after_round()
 
         # Decode the rows. The lowest rank among them speaks for the job.
-        present = {rank: row for rank, row in enumerate(map(_Measurements.of, self.result)) if row.is_present}
+        rows = [from_row(_Measurements, cells) for cells in self.result.tolist()]
+        present = {rank: row for rank, row in enumerate(rows) if row.is_present}
         self._speaker = min(present, default=self._speaker)
 
         trained = {rank: row for rank, row in present.items() if row.own_steps}

@@ -130,8 +130,8 @@ class CatchUp:
         # Loading an empty state drops the pending round. The piggybacks then read the tables that were just pulled.
         for fragment in fragments:
             fragment.load_state({}, {})
-            for piggyback in fragment.piggybacks:
-                piggyback.after_round()
+            if fragment.piggybacks is not None:
+                fragment.piggybacks.after_round()
 
         if not is_joiner:
             message = "worker %d was late for a round at step %d, and continues at step %d"

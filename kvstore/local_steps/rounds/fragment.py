@@ -28,12 +28,12 @@ from kvstore.local_steps.rounds.external_updates import (
     UpdateDetector,
     distance,
 )
+from kvstore.local_steps.rounds.piggybacks import Piggybacks
 from kvstore.local_steps.rounds.precision import in_job_dtype
 from kvstore.local_steps.rounds.pseudo_gradient import pseudo_gradients
 from kvstore.local_steps.rounds.round import RoundInFlight
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.local_steps.timing.source import Stopwatch
-from kvstore.piggyback import Piggyback
 from kvstore.runtime.handle import Handle
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
@@ -54,7 +54,7 @@ class Fragment:
 
     Attributes:
         index: The fragment's position in the schedule.
-        piggybacks: The tables that its rounds also carry.
+        piggybacks: The tables that its rounds also carry. Only the first fragment has them.
         pending: The round that was pushed and whose result has not been applied yet, if any.
     """
 
@@ -64,14 +64,14 @@ class Fragment:
         global_weights: dict[Key, NDArray],
         index: int,
         schedule: Schedule,
-        outlier_factor: float | None,
+        piggybacks: Piggybacks | None,
         device: DeviceWeights | None,
     ) -> None:
-        """Keep `global_weights` without copying them, and start with no pending round, piggybacks or steps."""
+        """Keep `global_weights` without copying them, and start with no pending round or steps."""
         self.global_weights = global_weights
         """The global weights on the host. Only pulls may write these arrays, since they may be the store's own copy."""
         self.index = index
-        self.piggybacks: list[Piggyback] = []
+        self.piggybacks = piggybacks
         self.local_steps = 0
         """The steps of this worker that its next pseudo-gradient contains. The caller counts them."""
         self.sent_norm = 0.0
@@ -83,7 +83,7 @@ class Fragment:
 
         self._kv = kv
         self._schedule = schedule
-        self._outlier_factor = outlier_factor
+        self._outlier_factor = schedule.config.settings.outlier_factor
         self._device = device
         self._detector = UpdateDetector()
         self._idle: set[Key] = set()
@@ -156,8 +156,8 @@ class Fragment:
                 on_device=on_device,
                 chunk_elements=chunk_elements,
             )
-            if self.index == 0 and self._schedule.direction is not None:
-                self._schedule.direction.sample(computed)
+            if self.index == 0 and self._schedule.config.has_auto_scale:
+                self._schedule.tables.direction.sample(computed, self._schedule.auto.direction)
             gradients.update(computed)
             return True
 
@@ -191,8 +191,7 @@ class Fragment:
         round.external_updates = self._take_external_updates(norms, frozen)
         self._make_pending(round)
 
-        # The piggybacks' tables are copied, since their owners may change them while the round is in flight.
-        tables = {piggyback.key: piggyback.before_round().copy() for piggyback in self.piggybacks}
+        tables = {} if self.piggybacks is None else self.piggybacks.before_round()
         outs = list(pull_targets([self]).values())
 
         def push() -> Handle:
@@ -269,7 +268,7 @@ class Fragment:
             self._read_tables(round)
 
     def _read_tables(self, round: RoundInFlight) -> None:
-        """Call each piggyback's `after_round` once for `round`, and put its user state into the store's checkpoints.
+        """Give the piggybacks the result of `round` once, and put their user state into the store's checkpoints.
 
         Entries that have changed are also amended in the checkpoint copy that waits for this round.
         """
@@ -279,9 +278,8 @@ class Fragment:
 
         checkpoints = self._kv.checkpoints
         old_state = dict(checkpoints.user_state)
-        for piggyback in self.piggybacks:
-            piggyback.after_round()
-            checkpoints.user_state.update(piggyback.user_state())
+        if self.piggybacks is not None:
+            checkpoints.user_state.update(self.piggybacks.after_round())
 
         # The state that the piggybacks record now describes the step at which the round began.
         changed = {name: value for name, value in checkpoints.user_state.items() if old_state.get(name) != value}
@@ -340,8 +338,8 @@ class Fragment:
         """
         self.pending = None
         self.local_steps = self.sent_steps = 0
-        for piggyback in self.piggybacks:
-            piggyback.after_reset()
+        if self.piggybacks is not None:
+            self.piggybacks.after_reset()
         return self.global_weights | self.external_updates
 
     def join(self) -> KVStoreError | None:
@@ -385,15 +383,6 @@ class Fragment:
             return {}, updates
         round.is_reusable = False  # The caller may keep the snapshot.
         return round.sent | dict(read(round.sent)), updates
-
-    def piggyback_states(self, aborted: bool) -> dict[str, Any]:
-        """Return the piggybacks' states as `wait` will leave them, by name. No round may be in flight.
-
-        Piggybacks whose state is None are left out.
-        """
-        arrived = self.awaits_tables and not aborted
-        states = {piggyback.name: piggyback.state(arrived) for piggyback in self.piggybacks}
-        return {name: state for name, state in states.items() if state is not None}
 
     def load_state(self, sent: Mapping[Key, Any], external_updates: Mapping[Key, Any]) -> None:
         """Replace the pending round and the external updates with this fragment's keys of the results of `state`.
@@ -518,8 +507,8 @@ class Fragment:
         self.pending = round.fallback
         self.external_updates = round.external_updates | self.external_updates
         self.local_steps += round.steps
-        for piggyback in self.piggybacks:
-            piggyback.after_abort()
+        if self.piggybacks is not None:
+            self.piggybacks.after_abort()
 
 
 def pull_targets(fragments: Iterable[Fragment]) -> dict[Key, NDArray]:
@@ -527,7 +516,7 @@ def pull_targets(fragments: Iterable[Fragment]) -> dict[Key, NDArray]:
     targets: dict[Key, NDArray] = {}
     for fragment in fragments:
         targets |= fragment.global_weights
-        for piggyback in fragment.piggybacks:
+        for piggyback in fragment.piggybacks or ():
             targets[piggyback.key] = piggyback.table
     return targets
 

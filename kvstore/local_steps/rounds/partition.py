@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any
 from kvstore.errors import is_aborted
 from kvstore.local_steps.arrays import broadcast_to_host, checksum, read
 from kvstore.local_steps.rounds.assignment import even_split, fragment_of
-from kvstore.local_steps.rounds.fragment import Fragment
+from kvstore.local_steps.rounds.fragment import Fragment, pull_targets
+from kvstore.local_steps.rounds.piggybacks import Piggybacks
 from kvstore.local_steps.rounds.precision import in_job_dtype, with_same_progress
 from kvstore.local_steps.timing.auto_length_rule import STALENESS_DIVISOR
 from kvstore.local_steps.timing.schedule import Schedule
-from kvstore.piggyback import Piggyback, define_all
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
 from kvstore.values.arrays import Template, describe, host_view
@@ -42,28 +42,24 @@ class Partition:
         self,
         kv: KVStore,
         arrays: Mapping[Key, Any],
+        global_weights: Mapping[Key, NDArray],
         schedule: Schedule,
-        outlier_factor: float | None,
+        piggybacks: Piggybacks,
         device: DeviceWeights | None,
     ) -> None:
-        """Broadcast rank 0's `arrays` as the global weights, and divide them into fragments.
-
-        All ranks must call this.
-        """
+        """Divide the `global_weights` of this worker's `arrays` into fragments, without copying them."""
         self._kv = kv
-        items = list(broadcast_to_host(kv, arrays).items())
         self._schedule = schedule
-        self._outlier_factor = outlier_factor
+        self._piggybacks = piggybacks
         self._device = device
 
         # Deal the arrays out round-robin.
+        items = list(global_weights.items())
         count = schedule.fragments
         self._fragments = [self._new_fragment(dict(items[index::count]), index) for index in range(count)]
         self._seed: int | None = None
         """The seed of `fragment_of`, or None while the arrays are assigned round-robin."""
         self.first = self._fragments[0]
-        self._piggyback_states: Mapping[str, Any] = {}
-        """The piggybacks' states from the last `load_state`, for piggybacks that are attached after it."""
         self._describe(arrays)
 
     def _describe(self, arrays: Mapping[Key, Any]) -> None:
@@ -76,8 +72,8 @@ class Partition:
         self.size = sum(sizes.values())
 
         # If the job may split the model later, find in advance a seed that gives even fragments.
-        if self._schedule.auto.may_split:
-            self._schedule.auto.split = even_split(sizes, STALENESS_DIVISOR)
+        if self._schedule.config.settings.may_split:
+            self._schedule.reconfigure(split=even_split(sizes, STALENESS_DIVISOR))
         if self._device is not None:
             self._device.note_dtypes(self.global_weights())
 
@@ -129,7 +125,7 @@ class Partition:
             global_weights=global_weights,
             index=index,
             schedule=self._schedule,
-            outlier_factor=self._outlier_factor,
+            piggybacks=self._piggybacks if index == 0 else None,
             device=self._device,
         )
 
@@ -142,7 +138,7 @@ class Partition:
         starting = []
         ending = []
         for fragment in self:
-            if not fragment.global_weights and not fragment.piggybacks:
+            if not fragment.global_weights and not pull_targets([fragment]):
                 continue  # It has nothing to send.
             starts, ends = self._schedule.due(fragment.index, fragment.pending is not None)
             if starts:
@@ -174,34 +170,6 @@ class Partition:
         self.join()
         global_weights = self.global_weights()
         self._kv.pull(list(global_weights), out=list(global_weights.values()))
-
-    def attach(self, *piggybacks: Piggyback, is_resumed: bool) -> None:
-        """Create these piggybacks' keys, and send them with the first fragment's rounds. All ranks must call this.
-
-        A piggyback other than the balancer also gets the job's current table, if the job has completed rounds.
-        Otherwise, if `is_resumed`, it gets its state from the last `load_state`.
-        """
-        define_all(self._kv, piggybacks)
-        for piggyback in piggybacks:
-            self.first.piggybacks.append(piggyback)
-            if piggyback is self._schedule.balancer:
-                # The balancer ignores a checkpoint's speeds, which may be those of other machines.
-                continue
-            if piggyback.table.any():  # The job has completed rounds before this worker joined.
-                piggyback.after_round()
-            elif is_resumed:
-                piggyback.load_state(self._piggyback_states.get(piggyback.name))
-
-    def attach_schedule(self) -> None:
-        """Attach the schedule's piggybacks that are not attached yet, and move all of them to the front in its order.
-
-        The order matters because each reads the results of the earlier ones, and would otherwise see their previous
-        round.
-        """
-        of_schedule = self._schedule.piggybacks
-        attached = self.first.piggybacks
-        self.attach(*(piggyback for piggyback in of_schedule if piggyback not in attached), is_resumed=False)
-        attached[:] = [*of_schedule, *(piggyback for piggyback in attached if piggyback not in of_schedule)]
 
     def add_external_updates(self, weights: Mapping[Key, Any]) -> None:
         """Store host copies of `weights`, which replace the global weights of their keys in the next rounds."""
@@ -307,9 +275,8 @@ class Partition:
             sent, external_updates = fragment.state(aborted)
             state["sent"] |= sent
             state["loaded"] |= external_updates
-            piggyback_states = fragment.piggyback_states(aborted)
-            if piggyback_states:
-                state["riders"] = piggyback_states
+            if fragment is self.first and (riders := self._piggybacks.states(fragment.awaits_tables and not aborted)):
+                state["riders"] = riders
 
         state["checksum"] = self.checksum()
         state["dtypes"] = self.dtypes_checksum()
@@ -326,11 +293,7 @@ class Partition:
         )
         for fragment in self:
             fragment.load_state(sent, loaded)
-
-        # Keep the piggybacks' states, since some piggybacks may be attached only later.
-        self._piggyback_states = state.get("riders", {})
-        for piggyback in self.first.piggybacks:
-            piggyback.load_state(self._piggyback_states.get(piggyback.name))
+        self._piggybacks.load_states(state.get("riders", {}))
 
     def _in_own_dtypes(self, saved: Mapping[Key, Any]) -> dict[Key, NDArray]:
         """Return the `saved` arrays of this model's keys on the host, rounded to this worker's dtypes."""

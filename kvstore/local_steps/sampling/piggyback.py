@@ -15,6 +15,7 @@ from kvstore.errors import CheckpointError
 from kvstore.group.description import DATASET_LENGTH, STREAM_SHARDS
 from kvstore.group.mismatch import accepts_mismatch
 from kvstore.local_steps.auto_scale.division import INDIVISIBLE, StepSize, smallest
+from kvstore.local_steps.run_config import Milestones
 from kvstore.local_steps.sampling import plan
 from kvstore.local_steps.sampling.joiners import would_repeat
 from kvstore.local_steps.sampling.ledger import MAX_WORKERS, SHARDS, BatchCount, Goal, Ledger
@@ -61,7 +62,6 @@ class LedgerPiggyback(Piggyback):
     Attributes:
         reader: Draws this worker's samples, and holds the current ledger.
         step: The step count at the next round, which the caller sets. Only the plan needs it.
-        script_step: The script's step on this worker, as far as the job may divide it.
         repeats_goal: Whether the job has resumed from a checkpoint that was to end where this run does.
         limits: The step counts at which the script may leave its loop, in the belief that it has seen all data.
     """
@@ -119,7 +119,6 @@ class LedgerPiggyback(Piggyback):
         self._throughput = 0
         self._reported: ThroughputReport | None = None  # This worker's report in the round in flight.
         self._initial_throughputs: Mapping[int, int] = {}
-        self.script_step = INDIVISIBLE
         self._initial_script_steps: Mapping[int, StepSize] = {}
         self.repeats_goal = False
         self.limits: set[int] = set()
@@ -140,6 +139,11 @@ class LedgerPiggyback(Piggyback):
     def plan(self) -> ProgressPlan | None:
         """The current ledger's plan, or None unless the script has said when the job ends."""
         return self.reader.ledger.plan
+
+    @property
+    def script_step(self) -> StepSize:
+        """The script's step on this worker, as far as the job may divide it."""
+        return self.schedule.config.script_step
 
     def plan_job(
         self, epochs: float | None, steps: int | None, per_step: int | Fraction, script_step: StepSize, by_data: bool
@@ -183,7 +187,7 @@ class LedgerPiggyback(Piggyback):
         self._planner = planner
 
         # Only a job with `auto_scale` can divide its accumulation.
-        if self.schedule.direction is not None:
+        if self.schedule.config.has_auto_scale:
             self._initial_script_steps = self._gather_from_initial_workers(script_step, "step sizes")
             self.offer_step(script_step)
 
@@ -221,13 +225,14 @@ class LedgerPiggyback(Piggyback):
     def offer_step(self, script_step: StepSize) -> None:
         """Allow the job to divide this worker's step into the units of `script_step`.
 
-        The value is stored here and in `schedule.auto`, without communication. That also learns how the job ends: its
-        `ends_by_data` and `keeps_steps`.
+        The run's configuration gets this step, and learns how the job ends. Nothing is communicated.
         """
-        self.script_step = self.schedule.auto.script_step = script_step
         ends_by_steps = self._planner is not None and self._planner.epochs is None
-        self.schedule.auto.ends_by_data = self._planner is not None and not ends_by_steps
-        self.schedule.auto.keeps_steps = ends_by_steps and not self.divides
+        self.schedule.reconfigure(
+            script_step=script_step,
+            ends_by_data=self._planner is not None and not ends_by_steps,
+            keeps_steps=ends_by_steps and not self.divides,
+        )
 
     @property
     def divides(self) -> bool:
@@ -235,13 +240,18 @@ class LedgerPiggyback(Piggyback):
 
         It does if the schedule is adaptive, and every worker that began the job has offered a step of several units.
         """
-        return self.schedule.auto.is_scaled and smallest(self._initial_script_steps.values()).units > 1
+        return self.schedule.config.is_scaled and smallest(self._initial_script_steps.values()).units > 1
 
     def share_of(self, script_step: StepSize) -> Fraction:
         """Return the fraction of a worker's `script_step` that its next step has."""
         return Fraction(script_step.divided(self.schedule.parts_at(self.schedule.steps)).units, script_step.units)
 
-    def start_division(self) -> None:
+    def after_restart(self, schedule: Schedule) -> None:
+        """Continue with the `schedule` of a restarted run, and divide the script's step in it."""
+        self.schedule = schedule
+        self._start_division()
+
+    def _start_division(self) -> None:
         """Offer this worker's step again, and call `start_division` on `schedule.auto`.
 
         That gets the number of workers that began the job and their smallest step. Nothing is communicated. Call this
@@ -267,7 +277,7 @@ class LedgerPiggyback(Piggyback):
         self._first_step = self.step
         self._meter = ThroughputMeter()
         self._is_alone = len(self._initial_throughputs) == 1
-        self.start_division()
+        self._start_division()
 
         planner = self._planner = self._planner.with_target_of(self.plan, self.reader.ledger.size)
         if self.divides and planner.epochs is not None:
@@ -502,7 +512,7 @@ class LedgerPiggyback(Piggyback):
         """
         auto = self.schedule.auto
         plan = self.plan
-        if auto.is_scaled and plan is not None:
+        if self.schedule.config.is_scaled and plan is not None:
             # The division changes at the step `pivot`, so convert the steps after it, unless that makes them more.
             agreement = auto.agreement
             step_ratio = agreement.parts_after / agreement.parts_before
@@ -687,19 +697,18 @@ class LedgerPiggyback(Piggyback):
         self._set_ledger(ledger)
 
     def _set_ledger(self, ledger: Ledger) -> None:
-        """Make `ledger` the current one, and pass it on to the balancer, the checkpoints and the reported tally.
+        """Make `ledger` the current one, and pass it on to the schedule, the checkpoints and the reported tally.
 
         The reader's shards and cursors do not change.
         """
         self.reader.ledger = ledger
 
-        # The balancer needs to know where the job and its epochs end, since no straggler may skip those steps.
-        balancer = self.schedule.balancer
-        if balancer is not None and self._planner is not None and ledger.plan is not None:
-            balancer.end = ledger.plan.end
+        # The schedule needs to know where the job and its epochs end, since no straggler may skip those steps.
+        if self._planner is not None and ledger.plan is not None:
+            milestones = Milestones(ledger.plan.end)
             if self._planner.epochs is not None:
-                balancer.ends_epoch = ledger.ends_epoch
-                balancer.intervals_at = ledger.plan.intervals_at
+                milestones = Milestones(ledger.plan.end, ledger.ends_epoch, ledger.plan.intervals_at)
+            self.schedule.reconfigure(milestones=milestones)
 
         self._kv.checkpoints.library_state.ledger = SavedPosition.of(ledger).encode()
         tally = self.tally()

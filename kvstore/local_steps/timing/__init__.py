@@ -2,14 +2,15 @@
 
 | file | purpose |
 |---|---|
-| `schedule`, `grid` | the step count, and the steps at which rounds begin and end |
+| `schedule` | the step count, and the steps at which rounds begin and end |
 | `source` | the times of steps and exchanges: measured, or taken from the job's model of them |
-| `agreement`, `decision` | the job's shared state, and the one function that advances it after a round |
-| `agreement_formats` | that state as a row of integers, and as text in checkpoints |
-| `length_agreement` | the piggyback that measures a worker's costs and follows the agreement |
+| `round_report` | the report that each worker sends with a round, and the result that all receive |
+| `meter` | measures a worker's costs, and builds its report |
+| `agreement`, `decision` | the job's shared state, and the one function that advances it by a round's result |
+| `tracker`, `agreement_formats` | one worker's copy of that state, and its text in checkpoints |
 | `auto_length_rule` | the rule for the length of rounds and the number of fragments |
 | `first_length` | the length of a large model's rounds before any has been measured |
-| `speeds`, `balance` | the rule that gives stragglers fewer steps, and the piggyback with the workers' speeds |
+| `speeds`, `balance` | the rule that gives stragglers fewer steps, and the measurement of a worker's speed |
 | `advice`, `slow_links` | the messages and warnings about the schedule |
 | `reports` | logs that advice, and passes figures to the dashboard |
 """

@@ -9,8 +9,8 @@ from collections import deque
 from dataclasses import replace
 
 from kvstore.errors import listed_ranks
+from kvstore.local_steps.auto_scale.messages import ScalingMessages
 from kvstore.local_steps.auto_scale.shortfall import Shortfall, share_of_steps
-from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.local_steps.timing.slow_links import harmful_links
 from kvstore.wording import setting, settings
@@ -31,16 +31,12 @@ class Advisor:
     """Watches a worker's `Schedule`, and returns the text of each message or warning when it is due.
 
     Most methods return a text only once, and None otherwise. The caller logs it.
-
-    Attributes:
-        last_step: The step at which the run will end, if the script has said so.
     """
 
-    def __init__(self, schedule: Schedule, given: Settings) -> None:
-        """Start with nothing reported. `given` has the user's settings."""
-        self.last_step: int | None = None
+    def __init__(self, schedule: Schedule) -> None:
+        """Start with nothing reported."""
         self._schedule = schedule
-        self._given = given
+        self._scaling = ScalingMessages()
         self._choices: deque[tuple[int, int]] = deque(maxlen=STEADY_ROUNDS)  # The last lengths and fragment counts.
 
         # Each message is given once, so these record which were given, and for which lengths or ranks.
@@ -52,14 +48,15 @@ class Advisor:
         self._shortfall = Shortfall()
         self._has_reported_shortfall = False
 
-    def after_round(self, workers: int) -> str | None:
+    def after_round(self, workers: int, last_step: int | None) -> str | None:
         """Return the one warning that is due after a round of fragment 0, or None.
 
-        It is about too few rounds, or about steps that fall short. `workers` is the current number of workers.
+        It is about too few rounds, or about steps that fall short. `workers` is the current number of workers, and
+        `last_step` is the step at which the run will end, if the script has said so.
         """
         self._count_steps()
-        few_rounds = None if self.last_step is None else self.too_few_rounds(self.last_step, workers)
-        return few_rounds or self._early_shortfall()
+        few_rounds = None if last_step is None else self.too_few_rounds(last_step, workers)
+        return few_rounds or self._early_shortfall(last_step)
 
     def pinning_settings(self, is_last_chance: bool = False) -> str | None:
         """Return, once, a message with the settings that would fix the choices of "auto", to repeat the run exactly.
@@ -69,8 +66,8 @@ class Advisor:
         """
         schedule = self._schedule
         auto = self._schedule.auto
-        given = self._given
-        if self._has_reported_pin or not (schedule.length_adapts or (schedule.delay_adapts and schedule.max_delay)):
+        given = schedule.config.settings
+        if self._has_reported_pin or not schedule.is_timed:
             return None
 
         # Wait until the job has made the same choice in `STEADY_ROUNDS` rounds. The pivot is the step from which it
@@ -97,18 +94,19 @@ class Advisor:
     def scaling_message(self) -> str | None:
         """Return a description of the factors of `auto_scale` if they are new or have changed much.
 
-        The text comes from `auto_scale.take_report`. Otherwise, and without `auto_scale`, the result is None.
-
-        Call it each step.
+        Otherwise, and without `auto_scale`, the result is None. Call it each step.
         """
         schedule = self._schedule
-        if schedule.auto_scale is None:
+        config = schedule.config
+        if not config.has_auto_scale:
             return None
 
         # A division that ends with this round is not worth reporting.
         parts = schedule.parts_at(schedule.steps) if schedule.auto.agreement.parts_after > 1 else 1
-        script_step = schedule.auto.script_step
-        return schedule.auto_scale.take_report(schedule.is_at_round, script_step.divided(parts), script_step)
+        own_step = config.script_step.divided(parts)
+        return self._scaling.take(
+            schedule.machines, config.obstacle, schedule.is_at_round, own_step, config.script_step
+        )
 
     def standby_warning(self, rank: int) -> str | None:
         """Return, once, a warning that this worker is on standby, and has been for `LONG_STANDBY` rounds or more.
@@ -135,7 +133,7 @@ class Advisor:
         caller's.
         """
         auto = self._schedule.auto
-        if not self._schedule.length_adapts or not auto.costs:
+        if not self._schedule.config.length_adapts or not auto.costs:
             return None
         if self._schedule.time.training_seconds < WARN_AFTER_SECONDS:
             return None
@@ -169,7 +167,7 @@ class Advisor:
             return None
 
         remedy = f"Use {setting('sync_every', 'auto')} or a smaller number, or train longer"
-        if self._schedule.length_adapts:
+        if self._schedule.config.length_adapts:
             if self._schedule.time.training_seconds < WARN_AFTER_SECONDS:
                 return None  # A tiny model's rounds have many steps on any link.
             remedy = "Train longer, or shorten the rounds by a faster link or fewer trained parameters, as with LoRA"
@@ -186,8 +184,8 @@ class Advisor:
         Only a job that ends after an amount of shared data is known to take fewer.
         """
         schedule = self._schedule
-        if schedule.auto_scale is not None and schedule.auto.ends_by_data:
-            share = share_of_steps(schedule.auto_scale.machines, schedule.parts_at(schedule.steps))
+        if schedule.config.has_auto_scale and schedule.config.ends_by_data:
+            share = share_of_steps(schedule.machines, schedule.parts_at(schedule.steps))
             self._shortfall.note_round(schedule.length, share)
 
     def shortfall(self, remaining_steps: int = 0) -> str | None:
@@ -197,11 +195,11 @@ class Advisor:
         training.
         """
         schedule = self._schedule
-        if schedule.auto_scale is None or schedule.time.training_seconds < WARN_AFTER_SECONDS:
+        if not schedule.config.has_auto_scale or schedule.time.training_seconds < WARN_AFTER_SECONDS:
             return None
-        return self._shortfall.describe(remaining_steps, schedule.auto_scale.obstacle)
+        return self._shortfall.describe(remaining_steps, schedule.config.obstacle)
 
-    def _early_shortfall(self) -> str | None:
+    def _early_shortfall(self, last_step: int | None) -> str | None:
         """Return the warning of `shortfall` once, as soon as the remaining steps can no longer close the gap.
 
         A run whose end is unknown is assumed to continue for a few more rounds.
@@ -210,7 +208,7 @@ class Advisor:
             return None
 
         schedule = self._schedule
-        end = self.last_step or schedule.steps + 2 * FEW_ROUNDS * schedule.length
+        end = last_step or schedule.steps + 2 * FEW_ROUNDS * schedule.length
         text = self.shortfall(max(end - schedule.grid.next_start(schedule.steps), 0))
         self._has_reported_shortfall = text is not None
         return text
@@ -222,7 +220,7 @@ class Advisor:
         one.
         """
         auto = self._schedule.auto
-        if not self._schedule.length_adapts or workers < 2 or not auto.costs:
+        if not self._schedule.config.length_adapts or workers < 2 or not auto.costs:
             return None
 
         length = auto.agreement.length_after

@@ -4,14 +4,35 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
-from typing import Any
+from typing import Annotated, NamedTuple
 
-import numpy as np
+from kvstore.local_steps.columns import from_row, thousandths, to_row
 
-from kvstore.local_steps.timing.grid import Grid
-
-FIXED_POINT = 1000
+type _Fraction = Annotated[float, thousandths(round)]
 """Tables and checkpoints hold integers, so fractions are stored in thousandths."""
+
+
+class Grid(NamedTuple):
+    """The step counts at which rounds begin, with at most one change of their length.
+
+    A round begins at the step count `pivot`. Rounds have `before` steps up to there, and `after` steps from there on.
+    """
+
+    pivot: int
+    before: int
+    after: int
+
+    def length(self, step: int) -> int:
+        """Return the number of steps in the round that contains the step count `step`."""
+        return self.before if step < self.pivot else self.after
+
+    def last_start(self, step: int) -> int:
+        """Return the last step count, up to `step`, at which a round begins."""
+        return step - (step - self.pivot) % self.length(step)
+
+    def next_start(self, step: int) -> int:
+        """Return the first step count after `step` at which a round begins."""
+        return self.last_start(step) + self.length(step)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,13 +60,13 @@ class Agreement:
     backoff: int = 1
     """The `slack_rounds` after which rounds shrink. It quadruples whenever a shortening has to be undone."""
 
-    parts_before: float = 1.0
-    parts_after: float = 1.0
+    parts_before: _Fraction = 1.0
+    parts_after: _Fraction = 1.0
     """The number of optimizer steps into which each machine divides the script's step."""
     fragment_seed: int = 0
     """The seed of the hash that assigns arrays to fragments."""
 
-    gain: float = 1.0
+    gain: _Fraction = 1.0
     """The factor of the inner learning rate that follows the updates."""
     learning_rate: float = 0.0
     """The script's learning rate at the last round, rounded to float32, or 0 if it is unknown."""
@@ -59,56 +80,17 @@ class Agreement:
         """Return the number of parts for the step that follows the step count `step`."""
         return self.parts_before if step < self.pivot else self.parts_after
 
-    def to_integers(self) -> list[int]:
-        """Return the fields, in their order, as the integers that tables and checkpoints hold.
-
-        Fractions are in thousandths, flags are 0 or 1, and the learning rate is its float32 bits.
-        """
-        return [_to_integer(name, getattr(self, name)) for name in FIELDS]
-
     @classmethod
     def from_integers(cls, integers: Mapping[str, int]) -> Agreement:
         """Return the agreement with these stored fields, by name. Missing fields get the values of a new job."""
-        return cls(**{name: _from_integer(name, integer) for name, integer in integers.items()})
+        defaults = zip(FIELDS, to_row(cls(pivot=0, length_before=0, length_after=0)), strict=True)
+        return from_row(cls, (integers.get(name, default) for name, default in defaults))
 
 
 FIELDS = tuple(field.name for field in fields(Agreement))
-"""The names of the integers that `Agreement.to_integers` returns."""
-_FRACTIONS = frozenset({"parts_before", "parts_after", "gain"})
-"""The fields that are stored in thousandths."""
+"""The names of the integers in an agreement's row."""
 
 
 def quantize(value: float) -> float:
     """Round a fraction to the nearest thousandth."""
-    return _thousandths(value) / FIXED_POINT
-
-
-def float32_to_bits(value: float) -> int:
-    """Return the bits of `value` as a float32. For values that are not negative, these integers keep the order."""
-    return int(np.float32(value).view(np.int32))
-
-
-def float32_from_bits(bits: int) -> float:
-    """Return the float32 number whose bits are the integer `bits`."""
-    return float(np.int32(bits).view(np.float32))
-
-
-def _thousandths(value: float) -> int:
-    """Return `value` as a whole number of thousandths."""
-    return round(value * FIXED_POINT)
-
-
-def _to_integer(name: str, value: float) -> int:
-    """Return the stored form of the field `name`: float32 bits, thousandths, or the integer itself."""
-    if name == "learning_rate":
-        return float32_to_bits(value)
-    return _thousandths(value) if name in _FRACTIONS else int(value)
-
-
-def _from_integer(name: str, integer: int) -> Any:
-    """Return the value of the field `name` from its stored form. This is the inverse of `_to_integer`."""
-    if name == "learning_rate":
-        return float32_from_bits(integer)
-    if name in _FRACTIONS:
-        return integer / FIXED_POINT
-    return bool(integer) if name == "has_shrunk" else integer
+    return round(value * 1000) / 1000

@@ -1,30 +1,18 @@
-"""The stored forms of an `Agreement`: a worker's row in the round's table, and the text in checkpoints."""
+"""The text in which checkpoints store an `Agreement`, in the current format and all earlier ones."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from dataclasses import replace
 from typing import Annotated, Literal
 
 import msgspec
 
 from kvstore.errors import CheckpointError
-from kvstore.local_steps.auto_scale.coordinates import COORDINATES
-from kvstore.local_steps.auto_scale.division import StepSize
-from kvstore.local_steps.timing.agreement import (
-    FIELDS,
-    FIXED_POINT,
-    Agreement,
-    float32_from_bits,
-    float32_to_bits,
-    quantize,
-)
-from kvstore.local_steps.timing.auto_length_rule import RoundCosts
-from kvstore.local_steps.timing.decision import WorkerReport
+from kvstore.local_steps.auto_scale.direction import COORDINATES
+from kvstore.local_steps.columns import to_row
+from kvstore.local_steps.timing.agreement import FIELDS, Agreement, quantize
 
-NO_REPORT = WorkerReport(step=StepSize(0, 0), beta1=0.0)
-"""The report in a row that only carries an agreement, as at the start of a job. All its cells are 0."""
 _EARLIER_FIELDS = (
     *("pivot", "length_before", "length_after", "split_at", "has_shrunk", "slack_rounds", "backoff"),
     *(None, None, "parts_before", "parts_after", None, "fragment_seed", "gain", "learning_rate"),
@@ -37,41 +25,18 @@ _FORMAT_4_EXPONENT = 0.6
 """The power of the parts by which the rule of format 4 divided the learning rate."""
 
 
-def encode_row(agreement: Agreement, report: WorkerReport = NO_REPORT) -> list[int]:
-    """Return one worker's row of the table: its agreement, followed by its report, as integers.
-
-    Costs are rounded up to thousandths, and the learning rate is stored as its float32 bits.
-    """
-    costs = [math.ceil(cost * FIXED_POINT) for cost in report.costs]
-    optimizer = float32_to_bits(report.learning_rate), int(report.beta1 * FIXED_POINT)
-    return [*agreement.to_integers(), *report.step, *optimizer, *costs]
-
-
-def decode_row(cells: Sequence[int]) -> tuple[Agreement, WorkerReport]:
-    """Return the agreement and the report in a row that `encode_row` wrote."""
-    batches, batch_units, learning_rate, beta1, *costs = cells[len(FIELDS) :]
-
-    report = WorkerReport(
-        step=StepSize(batches, batch_units),
-        learning_rate=float32_from_bits(learning_rate),
-        beta1=beta1 / FIXED_POINT,
-        costs=RoundCosts._make(cost / FIXED_POINT for cost in costs),
-    )
-    return Agreement.from_integers(dict(zip(FIELDS, cells, strict=False))), report
-
-
 class _SavedAgreement(msgspec.Struct):
     """The JSON object in which a checkpoint holds the agreement. In format 5, the list has its `FIELDS`."""
 
     format: Literal[1, 2, 3, 4, 5]
     agreement: Annotated[list[int], msgspec.Meta(min_length=3, max_length=16)]
     direction: Annotated[bytes, msgspec.Meta(min_length=COORDINATES, max_length=COORDINATES)] | None = None
-    """The last round's mean pseudo-gradient at the sampled coordinates, as in `Direction.last`."""
+    """The last round's mean pseudo-gradient at the sampled coordinates, as in `UpdateStatistics.direction`."""
 
 
 def encode_checkpoint(agreement: Agreement, direction: bytes | None) -> str:
     """Return the JSON text that a checkpoint holds for the agreement and the direction of the last update."""
-    saved = _SavedAgreement(5, agreement.to_integers(), direction or None)
+    saved = _SavedAgreement(5, to_row(agreement), direction)
     return msgspec.json.encode(saved).decode()
 
 

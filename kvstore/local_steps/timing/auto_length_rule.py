@@ -11,8 +11,9 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from statistics import median_high
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
+from kvstore.local_steps.columns import thousandths
 from kvstore.local_steps.timing.agreement import Agreement
 from kvstore.local_steps.timing.speeds import Speeds, round_for_stragglers
 
@@ -43,29 +44,32 @@ SECONDS_PER_PARAMETER = 70e-9
 LINK_SECONDS_PER_PARAMETER = 28e-9
 """The time that each remote worker adds to an exchange, if the first machine's link has 100 Mbit/s."""
 
+type _Cost = Annotated[float, thousandths(math.ceil)]
+"""A table holds costs in thousandths. They are rounded up, since 0 would mean unmeasured."""
+
 
 class RoundCosts(NamedTuple):
     """The times that a round costs one worker, in steps. They are 0 until the worker has measured two rounds."""
 
-    flight: float = 0.0
+    flight: _Cost = 0.0
     """The time from the push to the result, for the slowest fragment. It includes the wait for stragglers."""
-    transfer: float = 0.0
+    transfer: _Cost = 0.0
     """The part of `flight` in which this worker sent or received. It is the recent maximum, which limits shrinking."""
-    overhead: float = 0.0
+    overhead: _Cost = 0.0
     """The work of the training thread itself, such as copying the weights and the optimizer's state."""
-    flight_seconds: float = 0.0
+    flight_seconds: _Cost = 0.0
     """`flight` in seconds."""
-    longest_flight: float = 0.0
+    longest_flight: _Cost = 0.0
     """The maximum of `flight` over the recent rounds."""
-    speed: float = 0.0
+    speed: _Cost = 0.0
     """The worker's entry in the table of `balance`, or 0 if the job does not balance."""
-    stands_by: float = 0.0
+    stands_by: _Cost = 0.0
     """1 if the worker is on standby, and so has taken no step in which it could measure the times."""
-    background: float = 0.0
+    background: _Cost = 0.0
     """The time by which steps were slower during the exchange, whose encoding and merging compete for the CPU."""
-    upload: float = 0.0
+    upload: _Cost = 0.0
     """The part of `flight` until the servers had this worker's push."""
-    fragment_share: float = 0.0
+    fragment_share: _Cost = 0.0
     """The share of the model that the largest fragment of a split would have, or 0 if that is unknown."""
 
 

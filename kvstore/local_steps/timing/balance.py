@@ -21,14 +21,13 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from statistics import median_high
+from typing import NamedTuple
 
 from kvstore.local_steps.time_split import LapTimer, TimeSplit
-from kvstore.local_steps.timing.grid import Grid
+from kvstore.local_steps.timing.agreement import Grid
 from kvstore.local_steps.timing.speeds import Speeds, steps_per_round
-from kvstore.piggyback import Piggyback
-from kvstore.values.dtypes import NDArray
 
 SPEEDS = "LocalSteps: speeds"
 """The store's key for the speeds under `balance=True`. Checkpoints contain it."""
@@ -48,46 +47,38 @@ WARM_UP_ROUNDS = 20
 """The maximum number of measured rounds in the warm-up."""
 
 
-class Balancer(Piggyback):
-    """The piggyback that exchanges the workers' speeds, and sets this worker's number of steps per round.
-
-    The table has each rank's steps per 1e6 seconds, or 0. Its key is in checkpoints under `balance=True`, so its shape
-    cannot change. That is why `held` is a second table.
+class Conditions(NamedTuple):
+    """The state of the job that decides, together with the workers' speeds, how many steps a straggler takes.
 
     Attributes:
-        may_skip: Whether this worker's script allows it to skip step counts.
-        held: A flag for whether any worker's script does not allow that. The owner sends it before this table.
+        is_held: Whether any worker's script forbids it to skip step counts.
         allows_standby: Whether the caller counts idle steps while `own_steps` is 0. If not, that is at least 1.
-        exchange, fragments: The values for `Speeds`. The owner keeps them and `job_step` up to date.
-        end, ends_epoch, intervals: The job's last step, a test for the end of an epoch, and the script's intervals.
-            They give the *common steps*, at which scripts evaluate and save, and which no worker skips.
-        intervals_at: Counts the intervals that have passed at a step, for an interval below 1, which is a share of the
-            job. It comes from the data plan.
+        exchange, fragments: The values for `Speeds`.
+        steps_left: The steps until the job's end. It is not positive if the end is unknown.
+    """
+
+    is_held: bool = False
+    allows_standby: bool = False
+    exchange: float = 0.0
+    fragments: int = 1
+    steps_left: int = 0
+
+
+class Balancer:
+    """Measures this worker's speed, and derives its number of steps per round from the speeds of all workers.
+
+    Attributes:
+        is_held: Whether the job was held in the last round.
         standby_rounds: The number of consecutive rounds in which this worker has taken no step.
     """
 
-    def __init__(self, rank: int, workers: int, time: TimeSplit, key: str | None = SPEEDS) -> None:
-        """Start with all workers equally fast, with skipping allowed and standby not allowed.
-
-        `time` supplies this worker's steps and training time. With `key` None, the table gets no key of its own in the
-        store.
-        """
-        super().__init__(SPEEDS, (workers,) if key else (workers, 1), key=key)
-        self.held = Piggyback("held", (1,), bool)
-        self.may_skip = True
-        self.allows_standby = False
-        self.exchange = 0.0
-        self.fragments = 1
-
-        self.intervals: set[float] = set()
-        self.intervals_at: Callable[[int, float], int] = lambda step, share: 0
-        self.ends_epoch: Callable[[int], bool] = lambda step: False
-        self.end: int | None = None
-        self.job_step = 0
+    def __init__(self, rank: int, workers: int, time: TimeSplit) -> None:
+        """Start with all workers equally fast. `time` supplies this worker's steps and training time."""
+        self.is_held = False
         self.standby_rounds = 0
 
         self._rank = rank
-        self._is_held = False
+        self._top_speed = 0  # The highest speed that a worker has sent with the last round.
         self._speed = 0  # In steps per 1e6 seconds, as it is sent.
         self._kept_seconds = 0.0  # Time from before a catch-up that counts towards the next measurement.
         self._time = time
@@ -104,24 +95,6 @@ class Balancer(Piggyback):
         self._previous = self._speeds, self._fewest_steps
 
     @property
-    def may_skip(self) -> bool:
-        """Whether this worker's script allows it to skip step counts."""
-        return not self.held.own[0]
-
-    @may_skip.setter
-    def may_skip(self, value: bool) -> None:
-        """Set this worker's flag in the `held` table to the opposite of `value`."""
-        self.held.own[0] = not value
-
-    @property
-    def speed(self) -> int:
-        """This worker's steps per 1e6 seconds, for choosing the length of rounds.
-
-        It is the median of the recent measurements. It is 0 before the first of them, and while the job is held.
-        """
-        return self._speed if self.may_skip and not self._is_held else 0
-
-    @property
     def relative_speed(self) -> float:
         """This worker's speed as a fraction of the fastest worker's."""
         return self._speeds.relative[self._rank]
@@ -129,11 +102,11 @@ class Balancer(Piggyback):
     def fastest_pace(self, own_pace: float) -> float:
         """Return the fastest worker's steps per second: `own_pace` divided by this worker's relative speed.
 
-        If that exceeds `SPEED_JUMP` times the highest speed in the last table, the relative speed is outdated. The
+        If that exceeds `SPEED_JUMP` times the highest speed of the last round, the relative speed is outdated. The
         result is then the larger of `own_pace` and that highest speed.
         """
         pace = own_pace / self.relative_speed
-        reported = float(self.result.max()) / SPEED_SCALE
+        reported = self._top_speed / SPEED_SCALE
         return pace if pace <= SPEED_JUMP * reported else max(own_pace, reported)
 
     def own_steps(self, length: int) -> int:
@@ -143,7 +116,7 @@ class Balancer(Piggyback):
         """
         return max(steps_per_round(self._speeds, length)[self._rank], self._fewest_steps)
 
-    def next_step(self, steps: int, grid: Grid) -> int:
+    def next_step(self, steps: int, grid: Grid, is_common_step: Callable[[int], bool]) -> int:
         """Return the step count after one more step of this worker. A slow worker skips counts, but no common step."""
         start = grid.last_start(steps)
         length = grid.length(steps)
@@ -154,37 +127,27 @@ class Balancer(Piggyback):
         following = start + min(taken + 1, own_steps) * length // own_steps
 
         # Stop earlier at a common step, if there is one on the way.
-        return next(filter(self.is_common_step, range(steps + 1, following)), following)
+        return next(filter(is_common_step, range(steps + 1, following)), following)
 
-    def is_common_step(self, step: int) -> bool:
-        """Return whether every worker must reach this step count: the end of the job, of an epoch or of an interval."""
-        return (
-            step == self.end or self.ends_epoch(step) or any(self._ends(interval, step) for interval in self.intervals)
-        )
-
-    def _ends(self, interval: float, step: int) -> bool:
-        """Return whether `step` ends an `interval`, which is a number of steps or, below 1, a share of the job."""
-        if interval < 1:
-            return self.intervals_at(step, interval) > self.intervals_at(step - 1, interval)
-        return step % interval == 0
-
-    def after_catch_up(self, keeps_step: bool = False, parts: float = 1.0) -> None:
+    def after_catch_up(self, speeds: Sequence[int], conditions: Conditions, keeps_step: bool, parts: float) -> None:
         """Restart the speed measurement after this worker has joined or caught up with the job.
 
         The time so far, in which it was starting or stalled, counts only with `keeps_step`. A worker without any
-        measurement estimates its speed from that time.
+        measurement estimates its speed from that time, for one of the `parts` of the script's step. It then calls
+        `after_round` with the job's `speeds` and `conditions`.
         """
         lap = self._laps.take()
         self._kept_seconds = lap.training_seconds if keeps_step else 0.0
-        if self.allows_standby and not self._recent:
+        if conditions.allows_standby and not self._recent:
             # A joiner has taken one step by now. Without this estimate, the job would wait for a whole round of them.
             self._note_speed(1 / parts, lap.training_seconds)
-            self.after_round()
+            self.after_round(speeds, conditions)
 
-    def before_round(self) -> NDArray:
-        """Measure this worker's speed in the round that has just ended, and return the table with its entry.
+    def measure(self) -> int:
+        """Measure the round that has just ended, and return this worker's recent speed in steps per 1e6 seconds.
 
-        A round without own steps is counted as one on standby, and the previous speed is sent again.
+        A round without own steps is counted as one on standby, and leaves the speed unchanged. It is 0 before the
+        first measurement.
         """
         # A lap is the time since the last round. It has steps but no own steps if this worker was on standby.
         lap = self._laps.take()
@@ -197,36 +160,36 @@ class Balancer(Piggyback):
         elif lap.steps:
             self._note_standby(lap.steps)
 
-        self.own[self._rank] = self._speed
-        return self.own
+        return self._speed
 
-    def after_round(self) -> None:
-        """Read all workers' speeds from the table, and set this worker's steps per round with immediate effect.
+    def after_round(self, reported: Sequence[int], conditions: Conditions) -> None:
+        """Set this worker's steps per round, with immediate effect, from the speeds that all ranks have `reported`.
 
         While the job is held, all present workers count as equally fast.
         This also decides whether this worker may go on standby, and keeps the old values for `keep_previous_steps`.
         """
-        super().after_round()
-        speeds = self.result.ravel().tolist()
+        self._top_speed = max(reported)
+        speeds = list(reported)
 
         # This worker's entry is 0 if the round has completed without it.
         speeds[self._rank] = self._speed or speeds[self._rank] or max(*speeds, 1)
 
         # While the job is held, all workers that are present count as equally fast.
-        self._is_held = not self.may_skip or bool(self.held.result.any())
-        if self._is_held:
+        self.is_held = conditions.is_held
+        if self.is_held:
             speeds = [min(speed, 1) for speed in speeds]
 
         self._previous = self._speeds, self._fewest_steps
 
         # Without standby, some fragments are late in any case.
-        fragments = self.fragments if self.allows_standby else 1
-        self._speeds = Speeds.of(speeds, self.exchange, fragments)
+        fragments = conditions.fragments if conditions.allows_standby else 1
+        self._speeds = Speeds.of(speeds, conditions.exchange, fragments)
 
         # A worker may go on standby only once it has enough measurements, and its warm-up is over.
-        self._fewest_steps = 0 if self.allows_standby and not (self._missing_laps or self._is_warming_up()) else 1
+        is_measured = not (self._missing_laps or self._is_warming_up(conditions.steps_left))
+        self._fewest_steps = 0 if conditions.allows_standby and is_measured else 1
 
-    def _is_warming_up(self) -> bool:
+    def _is_warming_up(self, steps_left: int) -> bool:
         """Return whether this worker is new enough that its measured speed must not put it on standby yet.
 
         It is while it has taken fewer than `WARM_UP_STEPS` steps or than `WARM_UP_SHARE` of the job's remaining time
@@ -237,7 +200,7 @@ class Balancer(Piggyback):
             return False
 
         # The warm-up also continues while a single step has been much faster than the measured speed.
-        affordable_steps = WARM_UP_SHARE * ((self.end or 0) - self.job_step) * self.relative_speed
+        affordable_steps = WARM_UP_SHARE * steps_left * self.relative_speed
         has_been_faster = self._step_seconds > SPEED_JUMP * self._time.shortest_step
         return has_been_faster or self._time.own_steps < max(WARM_UP_STEPS, affordable_steps)
 

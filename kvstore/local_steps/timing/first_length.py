@@ -19,7 +19,6 @@ def agree_on_first_length(
     schedule: Schedule,
     parameters: int,
     last_step: int | None,
-    round_deadline: float | None,
     clock: Callable[[], float],
 ) -> None:
     """Agree with all workers on a longer length for a large model's first rounds, estimated from its size.
@@ -32,7 +31,7 @@ def agree_on_first_length(
     """
     auto = schedule.auto
     parameters = kv.timings.parameters or parameters
-    if not (schedule.length_adapts and auto.is_at_first_round) or parameters < LARGE_MODEL:
+    if not (schedule.config.length_adapts and auto.is_first_round(schedule.steps)) or parameters < LARGE_MODEL:
         return
 
     rule = replace(auto.rule, parts=schedule.parts_at(schedule.steps))
@@ -44,8 +43,9 @@ def agree_on_first_length(
         length = min(length, auto.rule.round_up_length((last_step - schedule.steps) / 4))
 
     with schedule.time.waiting(clock):
-        lengths = kv.group_at_round(round_deadline).all_gather(length, "the length of the first rounds", int)
+        group = kv.group_at_round(schedule.config.settings.round_deadline)
+        lengths = group.all_gather(length, "the length of the first rounds", int)
 
     # Take the slowest worker's length, since speeds are not balanced before the first result.
-    auto.assume(min(lengths.values()))
+    auto.assume(schedule.steps, min(lengths.values()))
     kv.checkpoints.user_state.update(auto.user_state())

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 
-from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import LapTimer
 from kvstore.local_steps.timing.advice import Advisor
 from kvstore.local_steps.timing.schedule import Schedule
@@ -17,11 +16,11 @@ log = logging.getLogger("kvstore")
 class ScheduleReporter:
     """Logs one worker's advice about its schedule, and publishes its timing figures for the dashboard."""
 
-    def __init__(self, kv: KVStore, schedule: Schedule, settings: Settings) -> None:
-        """Create the `Advisor` of `schedule` and `settings`. The overhead is counted only from the first round."""
+    def __init__(self, kv: KVStore, schedule: Schedule) -> None:
+        """Create the `Advisor` of `schedule`. The overhead is counted only from the first round."""
         self._kv = kv
         self._schedule = schedule
-        self._advisor = Advisor(schedule, settings)
+        self._advisor = Advisor(schedule)
         self._laps: LapTimer | None = None
 
     def after_step(self) -> None:
@@ -37,7 +36,6 @@ class ScheduleReporter:
         kv = self._kv
         schedule = self._schedule
         advisor = self._advisor
-        advisor.last_step = last_step
 
         # The scheduler gets these figures through `participation`.
         self._count_overhead()
@@ -45,7 +43,7 @@ class ScheduleReporter:
         kv.participation.straggler_seconds = schedule.time.straggler_seconds
 
         self.log_for_job(advisor.chosen_length(len(kv.workers)), is_routine=True)
-        self.log_for_job(advisor.after_round(len(kv.workers)))
+        self.log_for_job(advisor.after_round(len(kv.workers), last_step))
         if len(kv.workers) > 1:  # One machine's choice would not suit the job once others have joined.
             self.log_for_job(advisor.pinning_settings(), is_routine=True)
 

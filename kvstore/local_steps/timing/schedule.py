@@ -1,7 +1,8 @@
 """`Schedule`: the steps at which one worker's rounds begin and end.
 
-It owns the step count, and the rounds' length, delay, balance, parts and fragments. The values that adapt follow its
-`piggybacks`, which the caller sends with the rounds of fragment 0.
+It owns the step count, and the rounds' length, delay, balance, parts and fragments. The values that adapt follow one
+cycle: `before_round` sends this worker's `RoundReport` with a round of fragment 0, and `after_round` derives them from
+the `RoundResult` that all workers receive.
 
 This module is pure: it uses no sockets, threads or clocks.
 """
@@ -10,16 +11,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
 
-from kvstore.local_steps.auto_scale.direction import Direction
-from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.auto_scale.rule import Scaling, scaling_for
-from kvstore.local_steps.settings import Delay, Settings, check_delay
+from kvstore.local_steps.run_config import RunConfig
+from kvstore.local_steps.settings import Delay, check_delay
 from kvstore.local_steps.time_split import RoundTiming, TimeSplit
+from kvstore.local_steps.timing.agreement import Grid
 from kvstore.local_steps.timing.auto_length_rule import LengthRule, longest_delay
-from kvstore.local_steps.timing.balance import Balancer
-from kvstore.local_steps.timing.grid import Grid
-from kvstore.local_steps.timing.length_agreement import AgreementPiggyback
+from kvstore.local_steps.timing.balance import Balancer, Conditions
+from kvstore.local_steps.timing.meter import WorkerMeter
+from kvstore.local_steps.timing.round_report import RoundResult, ScheduleTables
+from kvstore.local_steps.timing.tracker import AgreementTracker
 from kvstore.piggyback import Piggyback
 from kvstore.validation import wrong_parameter
 from kvstore.values.work import Work
@@ -32,58 +36,136 @@ class Schedule:
     """Counts one worker's steps, and decides which rounds begin and end in each step.
 
     Attributes:
+        config: The run's current configuration. Read it when it is needed, since `reconfigure` replaces it.
         steps: The job's step count. Under `balance`, one step of a slow worker advances it by several.
         fragments: The current number of fragments.
-        auto: The piggyback that holds the rounds' length and parts, even if they are fixed.
+        machines: N, the sum of the machines' speeds in the last round, with the fastest as 1.
+        exchange: The steps for which a round overlaps with training, if the job balances and has measured that.
+        auto: Holds the rounds' length and parts, even if they are fixed.
+        meter: Collects this worker's measurements for its next report.
+        tables: Carry the reports and the results.
         period: The steps over which a data plan counts throughput: a fixed `sync_every`, or about `AUTO_PERIOD`.
         is_idle: Whether the steps that are being counted are ones that only other workers train.
     """
 
-    def __init__(self, settings: Settings, rank: int, workers: int, now: float) -> None:
-        """Start at step 0 with the rounds that `settings` allow, and with a balancer if they ask for `balance`.
+    def __init__(self, config: RunConfig, rank: int, machines: int, now: float) -> None:
+        """Start at step 0, with the first rounds that `config` allows and with so many equal `machines`.
 
-        `auto_scale` is off until `scale_by` is called. `now` is the time from which training is measured.
+        `now` is the time from which training is measured.
         """
+        settings = config.settings
+        self.config = config
         self.steps = 0
         self.fragments = settings.fragments or 1
-        self.time = TimeSplit(now)
+        self.machines = float(machines)
+        self.exchange = 0.0
         self.is_idle = False
-        self.balancer: Balancer | None = None
-        self.auto_scale: MachineCounter | None = None
-        self.direction: Direction | None = None
-        self._delay = settings.delay
 
-        # A fixed `sync_every` is a rule that is pinned to one length. The table `auto` is needed if times affect a
-        # choice.
+        self.time = TimeSplit(now)
+        self.meter = WorkerMeter(self.time)
+        self._balancer = Balancer(rank, config.slots, self.time)
+
+        # A fixed `sync_every` is a rule that is pinned to one length.
         pinned = None if settings.sync_every == "auto" else settings.sync_every
         rule = LengthRule(settings.delay != 0, self.fragments, settings.may_split, pinned=pinned)
-        self.auto = AgreementPiggyback(rule, rank, workers, self.time)
+        self.auto = AgreementTracker(rule, config.has_auto_scale)
         self.period = rule.round_up_length(AUTO_PERIOD)
-        self._is_timed = self.length_adapts or (self.delay_adapts and self.max_delay > 0)
+        self.tables = ScheduleTables(config, rank, self.is_timed, self.auto.first_agreement)
 
-        if settings.balance:
-            self.balance_by(Balancer(rank, workers, self.time))
+    # The configuration
 
-    def balance_by(self, balancer: Balancer) -> None:
-        """Let `balancer` set this worker's steps per round from now on."""
-        self.balancer = self.auto.balancer = balancer
-        balancer.fragments = self.fragments
+    def reconfigure(self, **facts: Any) -> None:
+        """Replace `config` with a copy in which these fields have new values. Nothing else changes it."""
+        self.config = replace(self.config, **facts)
 
-    def scale_by(self, auto_scale: MachineCounter, direction: Direction) -> None:
-        """Turn on `auto_scale` with these piggybacks."""
-        self.auto_scale = self.auto.auto_scale = auto_scale
-        self.direction = self.auto.direction = direction
+    def set_delay(self, delay: Delay) -> None:
+        """Use a fixed delay from now on, and stop the job from splitting its model. The current value is ignored.
+
+        Raises `ParameterError` if `delay` is invalid or "auto", or if the length is not fixed.
+        """
+        if delay == self.config.settings.delay:
+            return
+
+        checked = check_delay(delay, self.length)
+        if self.config.length_adapts or checked == "auto":
+            allowed = "a number of steps, with a fixed sync_every; pass anything else to the constructor"
+            raise wrong_parameter("LocalSteps", "delay", delay, allowed)
+
+        self.reconfigure(settings=self.config.settings.with_setting("delay", checked))
+
+    @property
+    def is_timed(self) -> bool:
+        """Whether measured times decide the length of rounds, or their delay."""
+        return self.config.length_adapts or (self.config.settings.delay == "auto" and self.max_delay > 0)
+
+    @property
+    def balancer(self) -> Balancer | None:
+        """The balancer that sets this worker's steps per round, or None if the job does not balance."""
+        return self._balancer if self.config.balances else None
 
     @property
     def piggybacks(self) -> list[Piggyback]:
-        """The tables that the rounds have to carry, in order. Each may read the results of the earlier ones.
+        """The tables that the rounds of fragment 0 have to carry for this schedule."""
+        return self.tables.sent_under(self.config)
 
-        The order is the balancer's `held`, the balancer, `auto_scale`, `direction` and `auto`, as far as the job has
-        them. `auto` is included only if times affect a choice, or the gain adapts.
+    # Reports and results
+
+    def before_round(self) -> None:
+        """Write this worker's report into the tables, for the round of fragment 0 that begins."""
+        agreement = self.auto.proposal(self.steps, self.config.split.seed)
+        self.tables.write(self.meter.report(agreement, self.config, self.balancer, is_regular=self.is_at_round))
+
+    def result(self) -> RoundResult:
+        """Return the result of the last round whose tables were pulled. No pull may be in flight."""
+        return self.tables.read(self.config, self.machines)
+
+    def after_round(self, with_speeds: bool = True) -> None:
+        """Derive this worker's steps per round, the number of machines and the next agreement from a round's result.
+
+        A worker that starts passes `with_speeds=False`, since the speeds in a checkpoint may be other machines'.
         """
-        agreement_table = self.auto if self._is_timed or self.direction else None
-        tables = self.balancer and self.balancer.held, self.balancer, self.auto_scale, self.direction, agreement_table
-        return [table for table in tables if table is not None]
+        result = self.result()
+        if with_speeds and self.balancer is not None:
+            self.balancer.after_round(result.speeds, self._conditions(result))
+        self.machines = result.machines
+        self.follow_agreement(result)
+
+    def follow_agreement(self, result: RoundResult) -> None:
+        """Advance the agreement by `result`, and keep the duration of an exchange for the next round's balancing."""
+        self.auto.follow(result)
+        if self.config.balances and self.config.length_adapts and result.measured_costs():
+            self.exchange = self.auto.rule.overlapped_exchange(list(self.auto.costs.values()))
+
+    def after_catch_up(self, keeps_step: bool, parts: float) -> None:
+        """Restart the speed measurement of a worker that has caught up, as `Balancer.after_catch_up` describes."""
+        if self.balancer is not None:
+            result = self.result()
+            self.balancer.after_catch_up(result.speeds, self._conditions(result), keeps_step, parts)
+
+    def _conditions(self, result: RoundResult) -> Conditions:
+        """Return the state of the job that the balancer needs, after the round of `result`."""
+        return Conditions(
+            is_held=result.is_held or not self.config.may_skip,
+            allows_standby=self.config.allows_standby,
+            exchange=self.exchange,
+            fragments=self.fragments,
+            steps_left=(self.config.milestones.end or 0) - self.steps,
+        )
+
+    def note_optimizer(self, rate: float, beta1: float) -> None:
+        """Record the script's learning rate and beta1 in this step, for the next report.
+
+        A job that `keeps_steps` reports no rate. Its gain then never exceeds 1, because a warm-up could pass for a low
+        rate.
+        """
+        self.meter.note_optimizer(0.0 if self.config.keeps_steps else rate, beta1)
+
+    def note_round(self, flight: RoundTiming) -> None:
+        """Record the times of a completed exchange, for the statistics and for the choice of the length."""
+        self.time.note_round(flight)
+        self.meter.note_round(flight)
+
+    # Steps and rounds
 
     def parts_at(self, step: int) -> float:
         """Return the number of parts into which the accumulation is divided, for the step after this step count."""
@@ -92,9 +174,9 @@ class Schedule:
     @property
     def scaling(self) -> Scaling:
         """The factors of `auto_scale` for the next step. They change nothing if it is off or cannot apply."""
-        if self.auto_scale is None or self.auto_scale.obstacle:
+        if not self.config.is_scaled:
             return Scaling()
-        return scaling_for(self.auto_scale.machines, self.length, self.parts_at(self.steps), self.auto.agreement.gain)
+        return scaling_for(self.machines, self.length, self.parts_at(self.steps), self.auto.agreement.gain)
 
     @property
     def own_steps(self) -> int:
@@ -108,10 +190,10 @@ class Schedule:
         It should if the balancer gives it no steps in this round, the job's end is known and still ahead, and the
         current count is not a common step.
         """
-        balancer = self.balancer
-        if balancer is None or balancer.end is None or self.own_steps:
+        end = self.config.milestones.end
+        if end is None or self.own_steps:
             return False
-        return self.steps < balancer.end and not balancer.is_common_step(self.steps)
+        return self.steps < end and not self.config.is_common_step(self.steps)
 
     @contextmanager
     def idling(self) -> Iterator[None]:
@@ -128,7 +210,7 @@ class Schedule:
 
         It is None without `auto_scale` and `balance`, and then all workers count equally.
         """
-        if not self.auto.is_scaled and self.balancer is None:
+        if not self.config.is_scaled and self.balancer is None:
             return None
 
         # The step count has already advanced, so the round that is pushed is the one that contains the previous count.
@@ -136,20 +218,10 @@ class Schedule:
         return Work(
             steps=own_steps,
             length=self.grid.length(last_step),
-            is_scaled=self.auto.is_scaled,
+            is_scaled=self.config.is_scaled,
             parts=self.parts_at(last_step),
             gain=self.auto.agreement.gain,
         )
-
-    @property
-    def length_adapts(self) -> bool:
-        """Whether the job chooses the length of its rounds, as under `sync_every="auto"`."""
-        return self.auto.rule.pinned is None
-
-    @property
-    def delay_adapts(self) -> bool:
-        """Whether the job chooses its delay, as under `delay="auto"`."""
-        return self._delay == "auto"
 
     @property
     def grid(self) -> Grid:
@@ -178,8 +250,9 @@ class Schedule:
         so it never exceeds what the data plan has assumed. The first round is exempt from the second limit, since it
         comes early even if the exchange needs many steps.
         """
-        if self._delay != "auto":
-            return self._delay
+        delay = self.config.settings.delay
+        if delay != "auto":
+            return delay
 
         grid = self.grid
         start = grid.last_start(step)
@@ -193,23 +266,7 @@ class Schedule:
     def delay_at(self, step: int) -> int:
         """Return the delay, in steps, of the round at `step`: the fixed one, or what the link needs up to the limit."""
         longest = self.max_delay_at(step)
-        return min(self.auto.needed_delay, longest) if self.delay_adapts else longest
-
-    def set_delay(self, delay: Delay) -> None:
-        """Use a fixed delay from now on, and stop the job from splitting its model. The current value is ignored.
-
-        Raises `ParameterError` if `delay` is invalid or "auto", or if the length is not fixed.
-        """
-        if delay == self._delay:
-            return
-
-        checked = check_delay(delay, self.length)
-        if self.length_adapts or checked == "auto":
-            allowed = "a number of steps, with a fixed sync_every; pass anything else to the constructor"
-            raise wrong_parameter("LocalSteps", "delay", delay, allowed)
-
-        self._delay = checked
-        self.auto.may_split = False
+        return min(self.auto.needed_delay, longest) if self.config.settings.delay == "auto" else longest
 
     @property
     def rounds_synchronize_all(self) -> bool:
@@ -223,29 +280,25 @@ class Schedule:
         """
         if self.balancer is None or self.is_idle:
             return steps + 1
-        return self.balancer.next_step(steps, self.grid)
+        return self.balancer.next_step(steps, self.grid, self.config.is_common_step)
 
     def count_step(self) -> None:
         """Advance the step count by one step of this worker, and count the step for the time measurements."""
         steps = self.next_step(self.steps)
-        self.time.steps += steps - self.steps
-        if not self.is_idle:
-            self.time.count_own_step(self.parts_at(self.steps))
-        self.move_to(steps)
+        self.time.count_step(steps - self.steps, None if self.is_idle else self.parts_at(self.steps))
+        self.steps = steps
 
     def move_to(self, steps: int) -> None:
-        """Set the step count, here and in the piggybacks that follow it."""
-        self.steps = self.auto.job_step = steps
-        if self.balancer is not None:
-            self.balancer.job_step = steps
+        """Set the step count, without counting the steps in between as this worker's."""
+        self.steps = steps
 
     def common_step(self) -> int:
         """Return a step count, from the current one on, that no worker skips under `balance`.
 
-        It is the current count if there is no balancer, or if the balancer knows the job's end. Otherwise it is the
+        It is the current count if there is no balancer, or if the job's end is known. Otherwise it is the
         first count, from the current one on, at which a round begins.
         """
-        if self.balancer is None or self.balancer.end is not None:  # No worker skips the end of the job.
+        if self.balancer is None or self.config.milestones.end is not None:  # No worker skips the job's end.
             return self.steps
         return self.grid.next_start(self.steps - 1)
 
@@ -275,7 +328,7 @@ class Schedule:
 
         # With `balance`, a step may pass over the count at which a round begins.
         starts = start > self.steps
-        if fragment and self.auto.may_split and self.auto.fragments_at(start) == 1:
+        if fragment and self.config.settings.may_split and self.auto.fragments_at(start) == 1:
             # A straggler's step can reach the split from a count at which this fragment did not exist.
             starts = False
         if not (starts or is_pending):
@@ -285,25 +338,18 @@ class Schedule:
         is_last_chance = self.last_start(fragment, self.next_step(step)) > start
         return starts, is_last_chance or step >= start + self.delay_at(step)
 
-    def note_round(self, flight: RoundTiming) -> None:
-        """Record the times of a completed exchange, for the statistics and for the choice of the length."""
-        self.time.note_round(flight)
-        self.auto.note_round(flight)
-
     def update_fragments(self) -> bool:
         """Set `fragments` to the agreed number for the next step, and return whether it has changed.
 
-        It changes only in a job that may split its model. A change also goes to the balancer, and discards the measured
-        costs of earlier rounds.
+        It changes only in a job that may split its model. A change discards the measured costs of earlier rounds.
         """
-        if not self.auto.may_split:
+        if not self.config.settings.may_split:
             return False
         count = self.auto.fragments_at(self.next_step(self.steps))
         if count == self.fragments:
             return False
 
         self.fragments = count
-        if self.balancer is not None:
-            self.balancer.fragments = count
+        self.meter.forget_rounds()
         self.auto.forget_rounds()
         return True

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from kvstore.local_steps.auto_scale.coordinates import COORDINATES
+from kvstore.local_steps.auto_scale.direction import COORDINATES
 from scripts.accuracy.worth.typical import TYPICAL_PARAMETERS, TYPICAL_STEP_SECONDS
 from scripts.bench.network import PROFILES, Link, Network, execute, made
 

@@ -10,21 +10,18 @@ depend on how the rule is written. Only a deliberate change of the rule may chan
 import hashlib
 import json
 import random
-from types import SimpleNamespace
 
 import numpy as np
 
-from kvstore.local_steps.auto_scale.direction import Direction
 from kvstore.local_steps.auto_scale.division import StepSize
-from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.outer.optimizer import AUTO_SCALED_DEFAULT
 from kvstore.local_steps.rounds.assignment import Split
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import RoundTiming
-from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.optimizer.spec import create_optimizer
 from kvstore.values.contribution import PseudoGradient
 from kvstore.values.work import ChunkPushes
+from tests.kvstore.local_steps.schedules import deliver, initial_rows, new_schedule, pulled_by, receive, summed_reports
 
 SLOTS = 8
 ROUNDS = 36
@@ -63,40 +60,31 @@ class Job:
         self.persistence = self.random.choice([-0.8, 0, 0.5, 0.95, 0.95])
 
     def new_schedule(self, rank, machines, step):
-        schedule = Schedule(self.settings, rank, SLOTS, self.now)
-        schedule.scale_by(MachineCounter(rank, SLOTS, machines, schedule.time), Direction())
-        schedule.auto.script_step = StepSize(self.accumulation)
-        schedule.auto.split = Split(5, 0.4)
-        if schedule.balancer is not None:
-            schedule.balancer.allows_standby = True
+        facts = {"script_step": StepSize(self.accumulation), "split": Split(5, 0.4)}
+        facts["job_runs_loop"] = bool(self.settings.balance)  # This allows standby.
+        schedule = new_schedule(self.settings, rank, SLOTS, self.now, machines=machines, **facts)
         schedule.move_to(step)
         return schedule
 
     def start(self, machines, step, checkpoint, own_state=None):
         """Begin or resume the job. `own_state` is what a script's checkpoint has, in addition to the store's."""
-        store = SimpleNamespace(checkpoints=SimpleNamespace(library_state=SimpleNamespace(round_length=checkpoint)))
         self.schedules = {rank: self.new_schedule(rank, machines, step) for rank in range(machines)}
         for schedule in self.schedules.values():
             auto = schedule.auto
-            auto.table[:] = auto.initial_table(store)
-            auto.after_round()
+            schedule.tables.rows.table[:] = initial_rows(schedule, checkpoint)
+            schedule.after_round(with_speeds=False)
             auto.start_division(machines, StepSize(self.accumulation))
             if own_state is not None:
                 auto.load_state(own_state or None)
-                auto.after_round()
-
-    def receive(self, schedule, tables):
-        for piggyback, table in zip(schedule.piggybacks, tables, strict=True):
-            piggyback.table[:] = table
-            piggyback.after_round()
+                schedule.follow_agreement(schedule.result())
 
     def join(self):
         first = self.schedules[0]
         rank = min(set(range(SLOTS)) - set(self.schedules))
         schedule = self.new_schedule(rank, 1, first.steps)
-        self.receive(schedule, [piggyback.table for piggyback in first.piggybacks])
+        receive(schedule, pulled_by(first))
         if self.random.random() < 0.3:
-            schedule.auto.script_step = StepSize(max(self.accumulation // 2, 1))
+            schedule.reconfigure(script_step=StepSize(max(self.accumulation // 2, 1)))
         self.schedules[rank] = schedule
 
     def train(self, rank, schedule, end, seconds, common):
@@ -114,11 +102,11 @@ class Job:
         schedule.time.note_wait(seconds - trained)
         schedule.time.unblock(self.now + seconds + self.overhead_seconds)
 
-        schedule.auto.note_optimizer(self.rate, 0.9)
+        schedule.note_optimizer(self.rate, 0.9)
         update = 1e-3 * (common + self.draw_update()) * bool(own_steps)
         arrays = np.split(update, np.cumsum(list(SIZES.values()))[:-1])
         gradients = {key: PseudoGradient(one, np.zeros_like(one)) for key, one in zip(SIZES, arrays, strict=True)}
-        schedule.direction.sample(gradients)
+        schedule.tables.direction.sample(gradients, schedule.auto.direction)
         return schedule.work(own_steps)
 
     def round(self, may_miss):
@@ -132,15 +120,13 @@ class Job:
         work = [self.train(rank, schedule, end, seconds, common) for rank, schedule in self.schedules.items()]
         self.now += seconds + self.overhead_seconds
 
-        sent = [[piggyback.before_round() for piggyback in one.piggybacks] for one in self.schedules.values()]
-        tables = [sum(own) for own in zip(*sent, strict=True)]
-        for piggyback, table in zip(first.piggybacks, tables, strict=True):
-            piggyback.table[:] = table
-        self.state_in_flight = first.auto.state(round_arrived=True) or ""
+        tables = summed_reports(self.schedules.values())
+        deliver(first, tables)
+        self.state_in_flight = first.auto.state_after(first.result()) or ""
 
         for rank, schedule in self.schedules.items():
             if not (rank and may_miss and self.random.random() < 0.03):
-                self.receive(schedule, tables)
+                receive(schedule, tables)
             flight = self.exchange_seconds * self.random.uniform(0.9, 1.2) / schedule.fragments
             schedule.note_round(RoundTiming(flight, 0.1 * flight, 0.5 * flight))
         if self.random.random() < 0.05:
@@ -148,7 +134,7 @@ class Job:
                 schedule.auto.keep_parts()
 
         saved = next(iter(first.auto.user_state().values()), "{}")
-        exchange = first.balancer and first.balancer.exchange
+        exchange = first.balancer and first.exchange
         flights = {rank: cost.flight for rank, cost in first.auto.costs.items()}
         rest = saved, self.state_in_flight, tables[-1].tolist(), exchange, flights
         return {

@@ -6,13 +6,11 @@ from itertools import groupby
 import numpy as np
 import pytest
 
-from kvstore.local_steps.auto_scale.direction import Direction
 from kvstore.local_steps.auto_scale.division import StepSize, next_parts, parts_for
-from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.auto_scale.rule import scaling_for
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import RoundTiming
-from kvstore.local_steps.timing.schedule import Schedule
+from tests.kvstore.local_steps.schedules import new_schedule, pulled_by, receive, summed_reports
 
 SLOTS, STEP_SECONDS, EXCHANGE_SECONDS = 8, 12.0, 7.2
 AUTO = Settings("auto", "auto", fragments=1)
@@ -62,26 +60,16 @@ class Job:
         for _ in range(machines):
             self.join()
         for schedule in self.schedules:
-            schedule.auto_scale.machines = machines
+            schedule.machines = machines
             schedule.auto.start_division(machines, StepSize(accumulation))
 
     def join(self):
         rank = len(self.schedules)
-        schedule = Schedule(AUTO, rank, SLOTS, self.now)
-        schedule.scale_by(MachineCounter(rank, SLOTS, 1, schedule.time), Direction())
-        schedule.auto.script_step = StepSize(self.accumulation)
+        schedule = new_schedule(AUTO, rank, SLOTS, self.now, machines=1, script_step=StepSize(self.accumulation))
         if self.schedules and self.schedules[0].steps:
             schedule.move_to(self.schedules[0].steps)
-            self.receive(schedule, [piggyback.table for piggyback in self.piggybacks(self.schedules[0])])
+            receive(schedule, pulled_by(self.schedules[0]))
         self.schedules.append(schedule)
-
-    def piggybacks(self, schedule):
-        return schedule.auto_scale, schedule.direction, schedule.auto
-
-    def receive(self, schedule, tables):
-        for piggyback, table in zip(self.piggybacks(schedule), tables, strict=True):
-            piggyback.table[:] = table
-            piggyback.after_round()
 
     def round(self, agree, sign=1, rate=0.0):
         """Return the parts and the length of the round that has ended. `rate`: the script's learning rate."""
@@ -92,11 +80,13 @@ class Job:
                 schedule.count_step()
             schedule.time.block(self.now)
             schedule.time.unblock(self.now)
-            schedule.auto.note_optimizer(rate, 0.9)
-            schedule.direction.set_coordinates(sign * np.eye(SLOTS)[0 if agree else rank])
-        sent = [[piggyback.before_round() for piggyback in self.piggybacks(one)] for one in self.schedules]
+            schedule.note_optimizer(rate, 0.9)
+            schedule.tables.direction.set_coordinates(
+                sign * np.eye(SLOTS)[0 if agree else rank], schedule.auto.direction
+            )
+        tables = summed_reports(self.schedules)
         for schedule in self.schedules:
-            self.receive(schedule, list(map(sum, zip(*sent, strict=True))))
+            receive(schedule, tables)
             schedule.note_round(RoundTiming(EXCHANGE_SECONDS))
         return parts, length
 
@@ -137,7 +127,7 @@ def test_joiners_get_the_parts_and_raise_them():
 
 
 def test_keeping_the_parts_keeps_the_chosen_length():
-    auto = Schedule(Settings("auto"), 0, 2, 0.0).auto
+    auto = new_schedule(Settings("auto"), slots=2).auto
     auto.agreement = replace(auto.agreement, pivot=60, length_before=30, length_after=15, parts_before=2, parts_after=1)
     auto.keep_parts()
     assert (auto.agreement.length_after, auto.agreement.parts_after) == (15, 2)

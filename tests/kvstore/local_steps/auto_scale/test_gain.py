@@ -8,7 +8,7 @@ from kvstore.local_steps.auto_scale.rule import next_gain, persistence, scaling_
 from kvstore.local_steps.timing.advice import Advisor
 from kvstore.network.packing import Packer
 from kvstore.values.contribution import PseudoGradient
-from tests.kvstore.local_steps.auto_scale.test_division import AUTO, Job
+from tests.kvstore.local_steps.auto_scale.test_division import Job
 
 
 @pytest.mark.parametrize(
@@ -36,20 +36,18 @@ def test_the_gain_ends_when_the_other_machines_leave(gain):
 def test_the_table_takes_few_bytes_on_a_far_link():
     tables = [Direction() for _ in range(8)]
     for table, own in zip(tables, 1e-3 * np.random.default_rng(0).normal(1, 2, (8, 1024)), strict=True):
-        table.set_coordinates(own)
+        table.set_coordinates(own, None)
     assert sum(map(len, Packer().pack([b"", sum(table.own for table in tables).tobytes()]))) < 3000
 
 
 def cosine_of(rounds):
     """`rounds` has each worker's changes by key."""
-    workers = [Direction() for _ in rounds[0]]
+    workers, last = [Direction() for _ in rounds[0]], None
     for changes in rounds:
         for worker, change in zip(workers, changes, strict=True):
-            worker.sample({key: PseudoGradient(one, np.zeros_like(one)) for key, one in change.items()})
-        table = sum(worker.before_round() for worker in workers)
-        for worker in workers:
-            worker.result = table
-            worker.keep_direction()
+            worker.sample({key: PseudoGradient(one, np.zeros_like(one)) for key, one in change.items()}, last)
+        worker.table = sum(worker.before_round() for worker in workers)
+        last = worker.keep_direction()
     return worker.cosine()
 
 
@@ -119,7 +117,7 @@ def test_an_unknown_rate_is_not_raised():
 def test_a_job_that_lacks_no_steps_is_not_raised():
     job = Job(8, 1)
     for schedule in job.schedules:
-        schedule.auto.keeps_steps = True
+        schedule.reconfigure(keeps_steps=True)
     assert factors(job, [1e-4] * 3) == [1, 1, 1]
 
 
@@ -134,12 +132,11 @@ def test_joiners_get_the_gain_and_the_direction():
 
 def warnings(job, rounds, agree=True, turns=False, ends_by_data=True):
     """Return the rounds after which the job warns, and its warning at the end."""
-    advisor, found = Advisor(job.schedules[0], AUTO), []
-    advisor.last_step = 3 * rounds
-    job.schedules[0].auto.ends_by_data = ends_by_data
+    advisor, found = Advisor(job.schedules[0]), []
+    job.schedules[0].reconfigure(ends_by_data=ends_by_data)
     for number in range(rounds):
         job.round(agree, sign=(-1) ** (number * turns), rate=1e-4)
-        if "may be worse" in (advisor.after_round(8) or ""):
+        if "may be worse" in (advisor.after_round(8, last_step=3 * rounds) or ""):
             found.append(number)
     return found, advisor.shortfall()
 
@@ -158,7 +155,7 @@ def test_a_short_run_warns():
 def test_another_optimizer_warns_in_the_first_round():
     job = Job(8, 1)
     for schedule in job.schedules:
-        schedule.auto_scale.inner_obstacle = "the inner optimizer is SGD"
+        schedule.reconfigure(inner_obstacle="the inner optimizer is SGD")
     rounds, closing = warnings(job, 30)
     assert rounds == [0] and closing.endswith("let auto_scale apply: the inner optimizer is SGD")
 

@@ -1,13 +1,13 @@
 """A job resumes from each format of the stored agreement, and follows the scaling rule on workers and servers."""
 
 import json
-from types import SimpleNamespace
 
 import pytest
 
 from kvstore.local_steps.auto_scale.division import StepSize
 from tests.kvstore.local_steps.auto_scale.recorded_jobs import server_step
 from tests.kvstore.local_steps.auto_scale.test_division import Job
+from tests.kvstore.local_steps.schedules import initial_rows
 
 MACHINES = 8
 STEP = 36
@@ -26,12 +26,11 @@ each_release = pytest.mark.parametrize("text", WITHOUT_GAIN.values(), ids=WITHOU
 def resumed(text, accumulation=1):
     """Return a job that has resumed from this text, which only rank 0 has read."""
     job = Job(MACHINES, accumulation)
-    store = SimpleNamespace(checkpoints=SimpleNamespace(library_state=SimpleNamespace(round_length=text)))
-    table = job.schedules[0].auto.initial_table(store)
+    table = initial_rows(job.schedules[0], text)
     for schedule in job.schedules:
         schedule.move_to(STEP)
-        schedule.auto.table[:] = table
-        schedule.auto.after_round()
+        schedule.tables.rows.table[:] = table
+        schedule.after_round()
         schedule.auto.start_division(MACHINES, StepSize(accumulation))
     return job
 

@@ -7,8 +7,9 @@ from kvstore.checkpoint.interface import Checkpoints
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.sampling.plan import Planner
 from kvstore.local_steps.settings import Settings
-from kvstore.local_steps.timing.schedule import AUTO_PERIOD, Schedule
+from kvstore.local_steps.timing.schedule import AUTO_PERIOD
 from kvstore.values.participation import Participation
+from tests.kvstore.local_steps.schedules import new_schedule
 
 
 class Agreed(dict):
@@ -34,7 +35,7 @@ class Worker:
         store.participation, store.workers = Participation(), PresentRanks(job)
         timing = Settings(job.every, delay=job.delay, fragments=1, balance=job.speeds is not None)
         self.job, self.per_step, self.uncounted, self.is_pending = job, per_step, [], False
-        self.schedule = Schedule(timing, rank, job.slots, 0.0)
+        self.schedule = new_schedule(timing, rank, job.slots, 0.0)
         self.schedule.move_to(job.step)
         self.data = LedgerPiggyback(store, job.size, 0, self.schedule)
         self.data.step = job.step
@@ -67,9 +68,9 @@ class Worker:
         return self.data.before_round()
 
     def receive(self):
-        if balancer := self.schedule.balancer:
-            balancer.table[:] = [self.job.speeds.get(rank, 0) for rank in range(self.job.slots)]
-            balancer.after_round()
+        if self.job.speeds is not None:
+            self.schedule.tables.speeds.table[:] = [self.job.speeds.get(rank, 0) for rank in range(self.job.slots)]
+            self.schedule.after_round()
         self.data.table[:] = self.job.table
         self.data.after_round()
         self.is_pending = False

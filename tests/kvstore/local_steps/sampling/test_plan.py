@@ -14,9 +14,9 @@ from kvstore.local_steps.sampling.plan import Planner, ThroughputReport
 from kvstore.local_steps.sampling.progress import ProgressPlan
 from kvstore.local_steps.sampling.reader import SampleReader
 from kvstore.local_steps.settings import Settings
-from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.values.tally import Tally
 from tests.kvstore.local_steps.sampling.planned_job import Job, Worker
+from tests.kvstore.local_steps.schedules import new_schedule
 
 SLOTS, EVERY = 6, 10
 
@@ -205,7 +205,7 @@ def test_format_2_of_the_saved_state_is_read():
     earlier = '{"start":0,"start_samples":0,"end":9,"end_samples":8,"initial_steps":9,"throughput":4}'
     fields = f'"start":5,"start_samples":3,"end":7,"end_samples":8,"initial_steps":9,"throughput":6,"earlier":{earlier}'
     ledger = f'{{"size":4,"seed":0,"workers":1,"version":1,"cursors":[1,1,1,0],"owners":[0,0,0,0],"plan":{{{fields}}}}}'
-    piggyback = LedgerPiggyback(kvstore.create("device"), 4, 0, Schedule(Settings(10), 0, 1, 0.0))
+    piggyback = LedgerPiggyback(kvstore.create("device"), 4, 0, new_schedule(Settings(10)))
     piggyback.load_state(f'{{"format":2,"ledger":{ledger}}}')
     assert piggyback.reader.ledger.plan == ProgressPlan(5, 3, 7, 8, 9, 6, ProgressPlan(0, 0, 9, 8, 9, 4))
     assert piggyback.state(False).startswith(f'{{"format":2,"ledger":{ledger}')
@@ -215,7 +215,7 @@ def test_format_4_of_the_saved_state_is_read():
     plan = '{"start":0,"start_samples":0,"end":9,"end_samples":8,"initial_steps":9,"throughput":4}'
     fields = '"size":4,"seed":0,"workers":1,"version":1,"cursors":[1,1,1,0],"owners":[0,0,0,0]'
     state = f'{{"format":4,"ledger":{{{fields},"plan":{plan},"goal":{{"epochs":2,"tapering":32}}}}'
-    piggyback = LedgerPiggyback(kvstore.create("device"), 4, 0, Schedule(Settings(10), 0, 1, 0.0))
+    piggyback = LedgerPiggyback(kvstore.create("device"), 4, 0, new_schedule(Settings(10)))
     piggyback.load_state(state + "}")
     assert piggyback.reader.ledger.goal == Goal(2, 32)
     assert piggyback.state(False).startswith(state)
@@ -227,11 +227,11 @@ def test_progress_is_constant_outside_of_a_plan():
 
 def test_more_workers_than_the_ledger_has_shards_for_are_refused():
     with pytest.raises(kvstore.ParameterError, match=f"at most {MAX_WORKERS} workers"):
-        LedgerPiggyback(Mock(num_slots=MAX_WORKERS + 1), 10**6, 0, Schedule(Settings(10), 0, 1, 0.0))
+        LedgerPiggyback(Mock(num_slots=MAX_WORKERS + 1), 10**6, 0, new_schedule(Settings(10)))
 
 
 def test_after_an_aborted_round_a_worker_reads_all_its_shards_again():
-    piggyback = LedgerPiggyback(kvstore.create("device"), 8, 0, Schedule(Settings(10), 0, 1, 0.0))
+    piggyback = LedgerPiggyback(kvstore.create("device"), 8, 0, new_schedule(Settings(10)))
     piggyback.before_round()
     piggyback.after_abort()
     assert sorted(map(piggyback.reader.index, range(8))) == list(range(8))
@@ -240,7 +240,7 @@ def test_after_an_aborted_round_a_worker_reads_all_its_shards_again():
 def test_format_5_of_the_saved_state_is_read():
     fields = '"size":4,"seed":0,"workers":1,"version":1,"cursors":[1,1,1,0],"owners":[0,0,0,0]'
     state = f'{{"format":5,"ledger":{{{fields},"keeps_order":true}}'
-    piggyback = LedgerPiggyback(kvstore.create("device"), 4, 0, Schedule(Settings(10), 0, 1, 0.0))
+    piggyback = LedgerPiggyback(kvstore.create("device"), 4, 0, new_schedule(Settings(10)))
     piggyback.load_state(state + "}")
     assert piggyback.reader.index(0, lambda epoch: [10, 11, 12, 13]) in range(10, 14)
     assert piggyback.state(False).startswith(state)

@@ -13,7 +13,7 @@ from kvstore.local_steps.sampling.order import shuffled
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.sampling.reader import SampleReader
 from kvstore.local_steps.settings import Settings
-from kvstore.local_steps.timing.schedule import Schedule
+from tests.kvstore.local_steps.schedules import new_schedule
 
 
 class Simulation:
@@ -148,7 +148,7 @@ def test_format_1_of_the_saved_state_is_read():
     ledger = '{"size":4,"seed":0,"workers":1,"version":1,"cursors":[1,0,0,0],"owners":[0,0,0,0]}'
     reader = '"rank":0,"cursors":[1,1,0,0],"drawn":[[2,0]],"ahead":[],"next":{"0":1,"1":1,"2":1,"3":0},"skip":[]'
     state = f'{{"format":1,"ledger":{ledger},"reader":{{"ledger":{ledger},{reader},"current":null,"speed":1}}}}'
-    piggyback = LedgerPiggyback(kvstore.create("local"), 4, 0, Schedule(Settings(10), 0, 1, 0.0))
+    piggyback = LedgerPiggyback(kvstore.create("local"), 4, 0, new_schedule(Settings(10)))
     piggyback.load_state(state)
     piggyback.reader.draw_until(3)
     assert piggyback.reader.drawn == [(2, 0), (3, 0), (0, 1)]

@@ -12,7 +12,7 @@ from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.sampling.plan import Planner, ProgressPlan, ThroughputReport
 from kvstore.local_steps.sampling.stream import EMPTY, LENGTH, ShardCount, StreamLedger, StreamReader
 from kvstore.local_steps.settings import Settings
-from kvstore.local_steps.timing.schedule import Schedule
+from tests.kvstore.local_steps.schedules import new_schedule
 
 
 class Job:
@@ -214,7 +214,7 @@ def test_format_3_of_the_saved_state_is_read():
         '"skip":[],"current":2,"speed":0,"ends":[[1,3]],"ended":1,"last":2,"padding":null'
     )
     state = f'{{"format":3,"ledger":{ledger},"reader":{{"ledger":{ledger},{reader}}}}}'
-    piggyback = LedgerPiggyback(kvstore.create("device"), ShardCount(4), 7, Schedule(Settings(10), 0, 1, 0.0))
+    piggyback = LedgerPiggyback(kvstore.create("device"), ShardCount(4), 7, new_schedule(Settings(10)))
     piggyback.load_state(state)
     assert piggyback.state(False) == state.replace('"last":2', '"mixed":[]')
     piggyback.reader.read_until(4, lambda sample: sample != (2, 2))
@@ -230,7 +230,7 @@ def test_format_3_of_the_saved_state_is_read():
 
 
 def test_the_state_of_a_dataset_with_as_many_samples_is_not_taken_for_a_stream_s(caplog):
-    indexed = LedgerPiggyback(kvstore.create("device"), 4, 0, Schedule(Settings(10), 0, 1, 0.0))
-    stream = LedgerPiggyback(kvstore.create("device"), ShardCount(4), 0, Schedule(Settings(10), 0, 1, 0.0))
+    indexed = LedgerPiggyback(kvstore.create("device"), 4, 0, new_schedule(Settings(10)))
+    stream = LedgerPiggyback(kvstore.create("device"), ShardCount(4), 0, new_schedule(Settings(10)))
     stream.load_state(indexed.state(False))
     assert type(stream.reader) is StreamReader and "no state for a stream of 4 shards" in caplog.text

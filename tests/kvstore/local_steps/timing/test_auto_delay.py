@@ -10,10 +10,10 @@ import kvstore
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import RoundTiming
-from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.local_steps.timing.source import Stopwatch
 from kvstore.runtime.handle import Handle
 from tests.kvstore.conftest import make_job
+from tests.kvstore.local_steps.schedules import new_schedule, pulled_by, receive, summed_reports
 
 __all__ = ["make_job"]
 
@@ -26,7 +26,7 @@ class PinnedJob:
     def __init__(self, rounds, sync_every=EVERY, fragments=1, step_seconds=1.0):
         """Each of the `rounds` lists its duration on each worker, in steps."""
         settings, workers = Settings(sync_every, "auto", fragments=fragments), len(rounds[0])
-        self.schedules = [Schedule(settings, rank, workers, 0.0) for rank in range(workers)]
+        self.schedules = [new_schedule(settings, rank, workers, 0.0) for rank in range(workers)]
         self.delays = []
         for durations in rounds:
             for schedule in self.schedules:
@@ -34,10 +34,9 @@ class PinnedJob:
                     schedule.count_step()
                 schedule.time.block(schedule.steps * step_seconds)
                 schedule.time.unblock(schedule.steps * step_seconds)
-            table = sum(schedule.auto.before_round() for schedule in self.schedules)
+            tables = summed_reports(self.schedules)
             for schedule, steps in zip(self.schedules, durations, strict=True):
-                schedule.auto.table[:] = table
-                schedule.auto.after_round()
+                receive(schedule, tables)
                 schedule.note_round(RoundTiming(steps * step_seconds))
             (delay,) = {schedule.delay_at(schedule.steps) for schedule in self.schedules}
             self.delays.append(delay)
@@ -45,7 +44,7 @@ class PinnedJob:
 
 @pytest.mark.parametrize(("sync_every", "longest"), [(1, 0), (2, 1), (4, 1), (10, 3), (40, 13), (100, 33)])
 def test_the_longest_delay_is_about_a_third_of_a_round(sync_every, longest):
-    assert Schedule(Settings(sync_every, "auto"), 0, 1, 0.0).max_delay == longest
+    assert new_schedule(Settings(sync_every, "auto"), 0, 1, 0.0).max_delay == longest
 
 
 def test_the_delay_rises_at_once_and_falls_after_three_short_rounds():
@@ -59,10 +58,9 @@ def test_the_slowest_link_decides():
 
 
 def test_a_worker_that_joins_gets_the_delay_from_the_table():
-    job, joiner = PinnedJob([[2, 4]] * 3), Schedule(Settings(EVERY, "auto", fragments=1), 1, 2, 0.0)
+    job, joiner = PinnedJob([[2, 4]] * 3), new_schedule(Settings(EVERY, "auto", fragments=1), 1, 2, 0.0)
     joiner.move_to(3 * EVERY)
-    joiner.auto.table[:] = job.schedules[0].auto.table
-    joiner.auto.after_round()
+    receive(joiner, pulled_by(job.schedules[0]))
     assert joiner.delay_at(joiner.steps) == job.delays[-1] == 6
 
 

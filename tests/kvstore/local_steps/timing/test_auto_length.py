@@ -11,6 +11,7 @@ from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import RoundTiming
 from kvstore.local_steps.timing.advice import Advisor
 from kvstore.local_steps.timing.schedule import Schedule
+from tests.kvstore.local_steps.schedules import new_schedule, pulled_by, receive, summed_reports
 
 AUTO, SLOTS = Settings("auto", "auto", fragments=1), 8
 
@@ -56,10 +57,9 @@ class Job:
     def join(self, machine):
         first = self.machines[0] if self.machines else machine
         machine.now = first.now
-        machine.schedule = Schedule(self.timing, len(self.machines), SLOTS, machine.now)
+        machine.schedule = new_schedule(self.timing, len(self.machines), SLOTS, machine.now)
         machine.schedule.move_to(first.schedule.steps)
-        machine.schedule.auto.table[:] = first.schedule.auto.table
-        machine.schedule.auto.after_round()
+        receive(machine.schedule, pulled_by(first.schedule))
         self.machines.append(machine)
 
     def run(self, rounds):
@@ -68,7 +68,7 @@ class Job:
     def round(self):
         blocks = [machine.train_until(is_pending=False, rng=self.random) for machine in self.machines]
         ((_, length),) = {(machine.schedule.steps, machine.schedule.length) for machine in self.machines}
-        table = sum(machine.schedule.auto.before_round() for machine in self.machines)
+        tables = summed_reports([machine.schedule for machine in self.machines])
         noise = 1 + self.random.uniform(-self.jitter, self.jitter)
         complete = max(machine.now + machine.overhead + machine.busy + noise * machine.up for machine in self.machines)
         for machine, is_blocking in zip(self.machines, blocks, strict=True):
@@ -81,8 +81,7 @@ class Job:
                 machine.train_until(is_pending=True, rng=self.random)
             schedule.time.note_wait(max(arrival - machine.now, 0))
             machine.now = max(arrival, machine.now)
-            schedule.auto.table[:] = table
-            schedule.auto.after_round()
+            receive(schedule, tables)
             link = noise * (machine.up + machine.down)
             schedule.note_round(RoundTiming(seconds, seconds - link - machine.busy, noise * machine.up + machine.busy))
             schedule.time.unblock(machine.now)
@@ -138,7 +137,7 @@ def test_steps_of_varying_time_are_not_taken_for_background_work():
 def advice_on_links(machines):
     """Return what each worker says."""
     job, said = Job(*machines), {}
-    advisors = [Advisor(machine.schedule, AUTO) for machine in machines]
+    advisors = [Advisor(machine.schedule) for machine in machines]
     for _ in range(30):
         job.round()
         for rank, advisor in enumerate(advisors):
@@ -224,14 +223,14 @@ def test_the_model_is_split_only_if_that_shortens_the_rounds(costs, fragments):
 @pytest.mark.parametrize(("largest_share", "fragments"), [(0.4, 3), (0.9, 1)])
 def test_a_model_that_is_mostly_one_array_is_not_split(largest_share, fragments):
     job = Job(machine := Machine(up=40), timing=Settings("auto", "auto"))
-    machine.schedule.auto.split = Split(7, largest_share)
+    machine.schedule.reconfigure(split=Split(7, largest_share))
     job.run(3)
     assert machine.schedule.auto.fragments_at(12) == fragments
 
 
 def test_the_first_choice_and_large_changes_are_reported():
     job = Job(machine := Machine(up=3.9))
-    advisor, said = Advisor(machine.schedule, AUTO), []
+    advisor, said = Advisor(machine.schedule), []
     for seconds in [3.9] * 8 + [5.5] * 8 + [19.9] * 8:
         machine.up = seconds
         job.round()
@@ -246,7 +245,6 @@ def test_the_first_choice_and_large_changes_are_reported():
     [(100, 75, 8, True), (20, 75, 8, True), (20, 160, 8, False), (100, 75, 1, False), (4, 12, 8, False)],
 )
 def test_a_run_of_few_rounds_is_reported_once(length, steps, workers, warns):
-    advisor = Advisor(Schedule(Settings(length), 0, workers, 0.0), Settings(length))
-    advisor.last_step = steps
-    assert ("sync_every='auto'" in (advisor.after_round(workers) or "")) == warns
+    advisor = Advisor(new_schedule(Settings(length), slots=workers))
+    assert ("sync_every='auto'" in (advisor.after_round(workers, last_step=steps) or "")) == warns
     assert advisor.too_few_rounds(steps, workers) is None

@@ -12,9 +12,9 @@ import kvstore
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import TimeSplit
 from kvstore.local_steps.timing import balance
-from kvstore.local_steps.timing.grid import Grid
-from kvstore.local_steps.timing.schedule import Schedule
+from kvstore.local_steps.timing.agreement import Grid
 from tests.kvstore.conftest import make_job
+from tests.kvstore.local_steps.schedules import new_schedule
 
 __all__ = ["make_job"]
 
@@ -48,31 +48,32 @@ def test_nobody_waits_after_the_first_round(make_job: Any, settings: dict[str, A
 
 
 def test_a_step_that_reaches_the_split_begins_no_round_from_before_it():
-    schedule = Schedule(Settings("auto", "auto", balance=True), 0, 2, 0.0)
+    schedule = new_schedule(Settings("auto", "auto", balance=True), 0, 2, 0.0)
     schedule.auto.agreement = replace(schedule.auto.agreement, length_before=6, length_after=6, split_at=6)
-    schedule.balancer.table[:] = 1, 6
-    schedule.balancer.after_round()
+    schedule.balancer.after_round((1, 6), balance.Conditions())
     assert schedule.update_fragments()
     assert [schedule.due(fragment, False)[0] for fragment in range(3)] == [True, False, False]
 
 
+def no_common_step(step):
+    return False
+
+
 def test_speeds_that_come_late_count_at_once() -> None:
     balancer = balance.Balancer(0, 2, TimeSplit(0.0))
-    assert balancer.next_step(0, Grid(0, 10, 10)) == 1
-    balancer.table[:] = 20, 100
-    balancer.after_round()  # two steps to a round
+    assert balancer.next_step(0, Grid(0, 10, 10), no_common_step) == 1
+    balancer.after_round((20, 100), balance.Conditions())  # two steps to a round
     for steps, following in ((1, 10), (5, 10), (9, 10), (10, 15)):
-        assert balancer.next_step(steps, Grid(0, 10, 10)) == following
+        assert balancer.next_step(steps, Grid(0, 10, 10), no_common_step) == following
 
 
 def test_steps_add_up_to_rounds_at_any_pace() -> None:
     for speeds in ([7, 100], [100, 100], [1, 1000], [99, 100], [0, 5]):
         balancer = balance.Balancer(0, 2, TimeSplit(0.0))
-        balancer.table[:] = speeds
-        balancer.after_round()
+        balancer.after_round(speeds, balance.Conditions())
         steps, passed = 0, [0]
         while steps < 90:
-            steps = balancer.next_step(steps, Grid(0, 30, 30))
+            steps = balancer.next_step(steps, Grid(0, 30, 30), no_common_step)
             passed.append(steps)
         assert {30, 60, 90} <= set(passed), "it meets the others at every round"
         assert len(passed) - 1 == 3 * max(round(30 * (speeds[0] or 5) / max(speeds)), 1)
@@ -83,30 +84,30 @@ def test_a_joiners_first_step_that_counts_has_its_duration():
     time = TimeSplit(0.0)
     balancer = balance.Balancer(1, 2, time)
     time.block(2.0)
-    balancer.after_catch_up(keeps_step=True)
-    time.count_own_step()
-    assert balancer.before_round().tolist() == [0, balance.SPEED_SCALE / 2]
+    balancer.after_catch_up((0, 0), balance.Conditions(), keeps_step=True, parts=1)
+    time.count_step(1, parts=1)
+    assert balancer.measure() == balance.SPEED_SCALE / 2
 
 
 def steps_in_rounds(seconds, end):
     """Return a joiner's steps in 40 rounds of 3. Its n-th step takes `seconds(n)`, and the other worker's take 1."""
     time, now, taken = TimeSplit(0.0), seconds(0), []
     balancer = balance.Balancer(1, 2, time)
-    balancer.allows_standby, balancer.end = True, end
-    balancer.table[0] = balance.SPEED_SCALE
+    conditions = balance.Conditions(allows_standby=True, steps_left=end)
     time.block(now)
-    balancer.after_catch_up()
+    balancer.after_catch_up((balance.SPEED_SCALE, 0), conditions, keeps_step=False, parts=1)
     for _ in range(40):
         time.unblock(now)
         taken.append(balancer.own_steps(3))
         for _ in range(taken[-1]):
-            time.count_own_step()
+            time.count_step(0, parts=1)
             now += seconds(time.own_steps)
             time.note_step_end(now)
         time.block(now)
-        balancer.job_step = time.steps = time.steps + 3
-        balancer.table[1] = balancer.before_round()[1]
-        balancer.after_round()
+        time.count_step(3, parts=None)
+        balancer.after_round(
+            (balance.SPEED_SCALE, balancer.measure()), conditions._replace(steps_left=end - time.steps)
+        )
     return taken
 
 

@@ -4,14 +4,12 @@ from itertools import groupby
 
 import pytest
 
-from kvstore.local_steps.auto_scale.direction import Direction
 from kvstore.local_steps.auto_scale.division import StepSize
-from kvstore.local_steps.auto_scale.machine_count import MachineCounter
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import RoundTiming
-from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.local_steps.timing.source import source_for
 from kvstore.timings import parse_timings
+from tests.kvstore.local_steps.schedules import new_schedule, pulled_by, receive, summed_reports
 
 SLOTS, EXCHANGE_STEPS = 8, 4
 BATCH = StepSize(1, 16)
@@ -43,23 +41,17 @@ class Job:
         self.now, self.schedules = 0.0, []
         self.join(machines)
         for schedule in self.schedules:
-            schedule.auto_scale.machines = machines
+            schedule.machines = machines
             schedule.auto.start_division(machines, BATCH)
 
     def join(self, count):
         for rank in range(len(self.schedules), len(self.schedules) + count):
-            schedule = Schedule(Settings("auto", "auto", fragments=1, balance=True), rank, SLOTS, self.now)
-            schedule.scale_by(MachineCounter(rank, SLOTS, 1, schedule.time), Direction())
-            schedule.auto.script_step = BATCH
+            settings = Settings("auto", "auto", fragments=1, balance=True)
+            schedule = new_schedule(settings, rank, SLOTS, self.now, machines=1, script_step=BATCH)
             if self.now:
                 schedule.move_to(self.schedules[0].steps)
-                self.receive(schedule, [piggyback.table for piggyback in self.schedules[0].piggybacks])
+                receive(schedule, pulled_by(self.schedules[0]))
             self.schedules.append(schedule)
-
-    def receive(self, schedule, tables):
-        for piggyback, table in zip(schedule.piggybacks, tables, strict=True):
-            piggyback.table[:] = table
-            piggyback.after_round()
 
     def round(self):
         """Return the parts and the length of the round that has ended, and the fewest steps of any machine."""
@@ -74,9 +66,9 @@ class Job:
             schedule.time.unblock(self.now + length)
         self.now += length
 
-        sent = [[piggyback.before_round() for piggyback in one.piggybacks] for one in self.schedules]
+        tables = summed_reports(self.schedules)
         for schedule in self.schedules:
-            self.receive(schedule, list(map(sum, zip(*sent, strict=True))))
+            receive(schedule, tables)
             schedule.note_round(RoundTiming(EXCHANGE_STEPS))
         return parts, length, min(taken)
 

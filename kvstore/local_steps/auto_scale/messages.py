@@ -1,4 +1,4 @@
-"""Counts a job's machines by their speed from round to round, and reports large changes of the scaling.
+"""Words the messages that tell the user how `auto_scale` scales the job, and decides when one is due.
 
 This module is pure: it uses no sockets, threads or clocks.
 """
@@ -8,10 +8,7 @@ from __future__ import annotations
 import math
 
 from kvstore.local_steps.auto_scale.division import StepSize
-from kvstore.local_steps.auto_scale.rule import Scaling, count_machines, scaling_for
-from kvstore.local_steps.time_split import LapTimer, TimeSplit
-from kvstore.piggyback import Piggyback
-from kvstore.values.dtypes import NDArray
+from kvstore.local_steps.auto_scale.rule import Scaling, scaling_for
 from kvstore.wording import setting
 
 MARKED_RATIO = 1.3
@@ -20,70 +17,34 @@ STEADY_ROUNDS = 2
 """The number of rounds for which such a change must last before it is reported."""
 
 
-class MachineCounter(Piggyback):
-    """The piggyback that counts the job's machines by speed, for `auto_scale`.
+class ScalingMessages:
+    """Remembers which scaling the user was last told about, so that only large and lasting changes are reported."""
 
-    The table has the steps that each rank took in the last round, so joins, departures and stragglers all show in it.
-
-    Attributes:
-        machines: N, the sum of the machines' speeds in the last round, with the fastest as 1.
-        outer_obstacle, inner_obstacle: The reason why the outer or the inner optimizer cannot follow the rule, or None.
-            The rule's parts work only together, so either reason turns it off.
-        has_reported_division: Whether the last report said that the job divides its accumulation. If not, another
-            report follows once it does.
-    """
-
-    def __init__(self, rank: int, slots: int, present: int, time: TimeSplit) -> None:
-        """Create a table with a row for each of the job's `slots`, and start from `present` equal machines.
-
-        `time` supplies this worker's step counts.
-        """
-        super().__init__("machines", (slots, 1))
-        self.outer_obstacle: str | None = None
-        self.inner_obstacle: str | None = None
-        self.has_reported_division = False
-        self._rank = rank
-        self.machines = float(present)
-        self._laps = LapTimer(time)
+    def __init__(self) -> None:
         self._reported: Scaling | str | None = None  # The last scaling or obstacle that was reported.
         self._changed_rounds = 0  # The consecutive rounds in which the scaling has differed markedly from it.
+        self._has_reported_division = False  # If not, another report follows once the job divides its accumulation.
 
-    @property
-    def obstacle(self) -> str | None:
-        """The reason why `auto_scale` cannot apply: `outer_obstacle`, else `inner_obstacle`, else None."""
-        return self.outer_obstacle or self.inner_obstacle
-
-    def before_round(self) -> NDArray:
-        """Return the table with the number of steps that this worker has taken since the last round."""
-        self.own[self._rank] = self._laps.take().own_steps
-        return self.own
-
-    def after_round(self) -> None:
-        """Update `machines` from the table, unless no worker has taken a step."""
-        super().after_round()
-        if self.result.any():
-            self.machines = count_machines(self.result.ravel().tolist())
-
-    def after_reset(self) -> None:
-        """Start a new lap of the step counter, so that the discarded steps are left out of the next count."""
-        self._laps.take()
-
-    def take_report(self, is_round: bool, own_step: StepSize, script_step: StepSize) -> str | None:
+    def take(
+        self, machines: float, obstacle: str | None, is_round: bool, own_step: StepSize, script_step: StepSize
+    ) -> str | None:
         """Return a message with the job's scaling, the first time and after a large and lasting change. Otherwise None.
 
         Call this in each step.
 
         Args:
+            machines: N, the sum of the machines' speeds.
+            obstacle: The reason why `auto_scale` cannot apply, or None.
             is_round: Whether a round has begun in this step.
             own_step: This worker's current step.
             script_step: The script's whole step.
         """
         # The current state is either the reason why `auto_scale` is off, or the upper bounds of its factors.
-        current = self.obstacle or scaling_for(self.machines, sync_every=1, gain=math.inf)
+        current = obstacle or scaling_for(machines, sync_every=1, gain=math.inf)
 
         # The start of a division is always reported. Other changes must be large, and last for some rounds.
-        divides = own_step != script_step and self.machines > 1
-        if divides and not self.has_reported_division:
+        divides = own_step != script_step and machines > 1
+        if divides and not self._has_reported_division:
             self._reported = None
         if isinstance(current, Scaling) and isinstance(self._reported, Scaling):
             if not _differ_markedly(current, self._reported):
@@ -99,7 +60,7 @@ class MachineCounter(Piggyback):
         begins_alone = self._reported is None and isinstance(current, Scaling) and current.machines == 1
         self._reported = current
         self._changed_rounds = 0
-        self.has_reported_division = divides
+        self._has_reported_division = divides
         return None if begins_alone else _describe(current, own_step, script_step)
 
 
