@@ -5,11 +5,15 @@
 | `diloco` | the public class |
 | `settings` | declares each setting, for all classes and frameworks |
 | `launch_options` | converts the settings of `launch --local-steps` to and from text |
-| `engine` | implements `step` and `finish`; the public class holds an `Engine` |
-| `loop_engine` | the engine that PyTorch's worker holds, and its status after each call |
-| `departure` | ends a training run of that engine, so that the next run can use the store |
+| `engine` | takes the steps and runs the rounds; the public class holds an `Engine` |
+| `run_config` | the settings and the facts about the script, and the features that follow from them |
+| `run_state` | everything that a worker holds for one training run |
+| `step_result` | what has happened in one step |
+| `loop_engine` | adds the calls of a binding that follows the script's loop, and the status after each call |
+| `script_loop`, `departure` | tell the job about that loop; end it, so that the next run can use the store |
 | `unmerged` | fails a process whose script has left out `finish`, or whose job has fallen short |
 | `ownership`, `arrays` | configure the store; read and write the user's arrays |
+| `columns` | converts typed records to the rows of a piggyback |
 | `time_split` | measures how a worker's time divides into training and rounds |
 | `footprint` | estimates the memory and disk space that a machine needs |
 | `rounds/` | the fragments of the model, their pseudo-gradients, and the life cycle of a round |

@@ -12,8 +12,9 @@ from kvstore.compression.conversions import is_tensor
 from kvstore.compression.copies import copy_past_caches
 from kvstore.compression.registry import feedback_enabled, make_codec, parse_params
 from kvstore.errors import ArrayError
+from kvstore.local_steps.settings import Settings
 from kvstore.shared_types import Key
-from kvstore.store import KVStore
+from kvstore.store import Array, KVStore
 from kvstore.validation import wrong_parameter
 from kvstore.values.arrays import (
     Template,
@@ -32,8 +33,11 @@ from kvstore.values.keys import mirrored, single_values
 if TYPE_CHECKING:
     from kvstore.local_steps.rounds.device import DeviceWeights
 
+type Arrays = Mapping[Any, Array]
+"""A user's arrays of any library, by name. The mapping may be nested."""
 
-def flatten(arrays: Mapping[Any, Any]) -> dict[Key, Any]:
+
+def flatten(arrays: Arrays) -> dict[Key, Any]:
     """Flatten a possibly nested mapping of arrays into a dict by key, and check that they can be trained.
 
     Raises:
@@ -54,7 +58,7 @@ def flatten(arrays: Mapping[Any, Any]) -> dict[Key, Any]:
     return named
 
 
-def validate(arrays: Mapping[Any, Any], expected: Mapping[Key, Template], *, subset: bool = False) -> dict[Key, Any]:
+def validate(arrays: Arrays, expected: Mapping[Key, Template], *, subset: bool = False) -> dict[Key, Any]:
     """Flatten `arrays` into a dict by key, and raise unless their names, shapes and dtypes match `expected`.
 
     It raises `ParameterError` for the names and `ArrayError` for a shape or dtype, and also makes the checks of
@@ -90,7 +94,7 @@ def read(named: Mapping[Key, Any]) -> Iterator[tuple[Key, NDArray]]:
         yield from ((key, host_view(tensor, key)) for key, tensor in on_host(on_device.items()))
 
 
-def write(arrays: Mapping[Any, Any], values: Iterable[tuple[Key, NDArray]]) -> Mapping[Any, Any]:
+def write(arrays: Arrays, values: Iterable[tuple[Key, NDArray]]) -> Arrays:
     """Write `values` into the user's arrays of the same keys, rounded to their dtypes, and return the mapping to use.
 
     The result is `arrays` itself if all values were written in place. Immutable arrays are replaced, and the result is
@@ -124,7 +128,7 @@ def write(arrays: Mapping[Any, Any], values: Iterable[tuple[Key, NDArray]]) -> M
         for key, value in values:
             write_one(key, value)
 
-    return cast(Mapping[Any, Any], mirrored(arrays, list((named | replaced).values()))) if replaced else arrays
+    return cast(Arrays, mirrored(arrays, list((named | replaced).values()))) if replaced else arrays
 
 
 def _is_device_tensor(array: Any) -> bool:
@@ -156,18 +160,19 @@ def broadcast_to_host(kv: KVStore, named: Mapping[Key, Any]) -> dict[Key, NDArra
 
 
 def device_weights(
-    kv: KVStore, named: Mapping[Key, Any], compression_params: Mapping[str, Any] | str | None, has_delay: bool
+    kv: KVStore, named: Mapping[Key, Array], settings: Settings, has_delay: bool
 ) -> DeviceWeights | None:
     """Return a `DeviceWeights` that runs rounds on the GPU, or None if the rounds have to run on the host.
 
     Rounds on a GPU need a distributed store, PyTorch tensors, and the `balanced` codec without momentum or error
-    feedback. Other settings would copy the whole weights to the host anyway.
+    feedback. Other settings would copy the whole weights to the host anyway. `cpu_offload` forbids them.
     """
-    if compression_params is None or not kv.type.startswith("dist") or not any(map(is_tensor, named.values())):
+    if settings.cpu_offload or settings.compression_params is None or not kv.type.startswith("dist"):
         return None
 
-    params = parse_params(compression_params)
-    if params.type != "balanced" or params.momentum or feedback_enabled(make_codec(params)):
+    params = parse_params(settings.compression_params)
+    has_tensors = any(map(is_tensor, named.values()))
+    if not has_tensors or params.type != "balanced" or params.momentum or feedback_enabled(make_codec(params)):
         return None
 
     from kvstore.local_steps.rounds.device import DeviceWeights  # This import loads PyTorch.

@@ -173,7 +173,7 @@ class LocalSteps(FixedSettings):
 
         self._same_batches = SameBatchCheck(kv)
         if kv.num_slots > 1:
-            self._engine.attach(self._same_batches)
+            self._engine.run.attach(self._same_batches)
 
     def step(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         """Count one step of the inner optimizer, and synchronize the workers if a round is due.
@@ -201,7 +201,7 @@ class LocalSteps(FixedSettings):
         """
         self._engine.note_training()
         self._same_batches.after_update(arrays)
-        arrays = self._engine.step(arrays)
+        arrays, _ = self._engine.step(arrays)
         self._same_batches.check()
         self._same_batches.before_update(arrays)
         return arrays
@@ -227,7 +227,7 @@ class LocalSteps(FixedSettings):
             NonFiniteError: A rank's weights contain NaN or infinity, and the round cannot do without it.
             KVStoreError: A worker was lost or timed out.
         """
-        if self._engine.has_uncounted_update(arrays):
+        if self._engine.run.has_uncounted_update(arrays):
             arrays = self.step(arrays)
         arrays = self._engine.finish(arrays)
         self._same_batches.check()
@@ -253,57 +253,58 @@ class LocalSteps(FixedSettings):
     @property
     def steps(self) -> int:
         """The step count. A joiner and a resumed job do not begin at 0, so train `while local.steps < total`."""
-        return self._engine.schedule.steps
+        return self._engine.run.schedule.steps
 
     @steps.setter
     def steps(self, steps: int) -> None:
         """Set this worker's step count, without any communication."""
-        self._engine.schedule.move_to(steps)
+        self._engine.run.schedule.move_to(steps)
 
     @property
     def sync_every(self) -> int:
         """The number of steps in the current round. With 'auto' it changes, on all ranks in the same step."""
-        return self._engine.schedule.length
+        return self._engine.run.schedule.length
 
     @property
     def scaling(self) -> Scaling:
         """The factors of `auto_scale` for the next step. Without `auto_scale`, they change nothing."""
-        return self._engine.schedule.scaling
+        return self._engine.run.schedule.scaling
 
     @property
     def max_delay(self) -> int:
         """The largest `delay` that the current round allows, in steps."""
-        return self._engine.schedule.max_delay
+        return self._engine.run.schedule.max_delay
 
     @property
     def delay(self) -> int:
         """The steps from the start of a round to its result. With 'auto' it changes, on all ranks in the same step."""
-        return self._engine.schedule.delay_at(self.steps)
+        return self._engine.run.schedule.delay_at(self.steps)
 
     @delay.setter
     def delay(self, steps: int) -> None:
         """Use a fixed delay of `steps` from now on. A delay that the rounds do not allow raises `ParameterError`."""
-        self._engine.set_delay(steps)
+        self._engine.run.schedule.set_delay(steps)
 
     @property
     def round_deadline(self) -> float | None:
         """The seconds for which this worker's next rounds stay open, or None."""
-        return self._engine.settings.round_deadline
+        return self._engine.run.schedule.config.settings.round_deadline
 
     @round_deadline.setter
     def round_deadline(self, duration: float | str | timedelta | None) -> None:
         """Validate `duration`, and use it as the deadline of this worker's next rounds."""
-        self._engine.set_round_deadline(duration)
+        schedule = self._engine.run.schedule
+        schedule.reconfigure(settings=schedule.config.settings.with_setting("round_deadline", duration))
 
     @property
     def syncs_next(self) -> bool:
         """Whether the next call of `step` sends weights or writes them."""
-        return self._engine.syncs_next
+        return self._engine.run.syncs_next
 
     @property
     def writes_next(self) -> bool:
         """Whether the next call of `step` may write the weights. One that only begins a delayed round does not."""
-        return self._engine.writes_next
+        return self._engine.run.writes_next
 
     def attach(self, rider: Piggyback) -> None:
         """Send a small table of integers or booleans with every round, which the servers sum.
@@ -316,7 +317,7 @@ class LocalSteps(FixedSettings):
         Raises:
             ConfigError: A piggyback of this name is already attached, or training has begun.
         """
-        self._engine.attach(rider)
+        self._engine.run.attach(rider)
 
     def set_weights(self, arrays: Mapping[Any, Any]) -> None:
         """Continue from weights that were loaded or reinitialized. Call it before the next update modifies them.
@@ -331,7 +332,7 @@ class LocalSteps(FixedSettings):
             ParameterError: A name is unknown.
             ArrayError: A shape or dtype has changed.
         """
-        self._engine.set_weights(arrays)
+        self._engine.run.set_weights(arrays)
 
     def rebind(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         """Train a different set of arrays from now on. Every rank must call it with the same names, at the same step.
@@ -347,7 +348,7 @@ class LocalSteps(FixedSettings):
         Raises:
             ArrayError: A new array is read-only or not floating-point, or differs from rank 0's in shape.
         """
-        return self._engine.rebind(arrays)
+        return self._engine.run.rebind(arrays)
 
     def state_dict(self) -> dict[str, Any]:
         """Return this worker's state, for `load_state_dict`.
@@ -375,7 +376,7 @@ class LocalSteps(FixedSettings):
             weights["w"][:] = own
             print(local.steps)  # 1
         """
-        return self._engine.state_dict()
+        return self._engine.run.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resume from a saved state. Call `kv.load(path)` before it, and restore the worker's own arrays after it.
@@ -388,4 +389,4 @@ class LocalSteps(FixedSettings):
         Raises:
             ParameterError: `state` is not a result of `state_dict`.
         """
-        self._engine.load_state_dict(state)
+        self._engine.run.load_state_dict(state)

@@ -28,11 +28,11 @@ class Participation:
     """A store's interface for catching up with missed rounds, and the training state that its heartbeats report.
 
     This is `KVStore.participation`. The base class serves a store with one worker, which misses no round. Local steps
-    set the attributes, and the worker's heartbeats and reports carry them to the scheduler.
+    report their events to it, and the worker's heartbeats and reports carry its attributes to the scheduler.
     """
 
     step: int | None = None
-    """The step count that this worker's heartbeats carry. See `kvstore.local_steps.loop_engine`."""
+    """The step count that this worker's heartbeats carry. See `kvstore.local_steps.departure`."""
     takes_fewer_steps = False
     """Whether `balance` has given this worker fewer steps than the fastest one."""
     straggler_seconds = 0.0
@@ -68,6 +68,34 @@ class Participation:
     def lacks_finish(self) -> bool:
         """Whether this worker `is_unmerged`, although no exception has ended its training loop."""
         return self.is_unmerged and self.raised_at is None
+
+    def note_training(self, has_peers: bool) -> None:
+        """Record that a run has begun or taken a step. Its training has to be merged if this worker `has_peers`."""
+        self.has_finished = False
+        self.is_unmerged = has_peers
+
+    def note_round(self, takes_fewer_steps: bool, straggler_seconds: float, overhead_seconds: float) -> None:
+        """Record the figures after a round. `overhead_seconds` is the increase since the last round."""
+        self.takes_fewer_steps = takes_fewer_steps
+        self.straggler_seconds = straggler_seconds
+        self.overhead_seconds += overhead_seconds
+
+    def note_finish(self, shortfall: str) -> None:
+        """Record that `finish` has merged all training, with the run's `shortfall` or an empty string."""
+        self.has_finished = True
+        self.is_unmerged = False
+        self.shortfall = shortfall
+
+    def report_step(self, step: int | None) -> None:
+        """Report the step of the script's loop, or None if it is unknown. An earlier exception no longer counts."""
+        self.step = step
+        self.raised_at = None
+
+    def note_end_of_loop(self, tally: Tally | None, answers_for_tally: bool) -> None:
+        """Record the final tally of a loop that has called `finish`. An earlier exception no longer counts."""
+        self.tally = tally
+        self.answers_for_tally = answers_for_tally
+        self.raised_at = None
 
     @property
     def job_step(self) -> int | None:

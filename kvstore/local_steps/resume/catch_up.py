@@ -15,6 +15,7 @@ from functools import partial
 from kvstore.local_steps.resume.step_count import record_round, recorded_step
 from kvstore.local_steps.rounds.fragment import Fragment, pull_targets
 from kvstore.local_steps.rounds.partition import Partition
+from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.store import KVStore
 from kvstore.terminal import inform
 
@@ -41,16 +42,17 @@ class CatchUp:
         entered_at_finish: Whether the worker has just caught up with others that have called `finish`.
     """
 
-    def __init__(self, kv: KVStore, fragments: Partition, round_deadline: float | None) -> None:
+    def __init__(self, kv: KVStore, fragments: Partition, schedule: Schedule) -> None:
         """Start without an announced step, and ask the store whether this worker is behind, as a joiner is."""
         self._kv = kv
         self._partition = weakref.ref(fragments)
         """A weak reference, because a `Departure` keeps this object for longer than the global weights are needed."""
-        self.round_deadline = round_deadline
+        self._schedule = schedule
         self.is_behind = kv.participation.is_behind(())
         self.has_announced = False
         self.entered_at_finish = False
         self._has_stayed_out = False
+        self._may_be_overlooked = self.is_behind  # The others may finish before the scheduler hears of a joiner.
 
     @property
     def _fragments(self) -> Partition:
@@ -68,39 +70,51 @@ class CatchUp:
         """
         keys = pull_targets(self._fragments)
         pushed = pull_targets(starting)
-        self._kv.participation.announce(keys, pushed, step, final, self.round_deadline)
+        self._kv.participation.announce(keys, pushed, step, final, self._schedule.config.settings.round_deadline)
         self.has_announced = True
+
+    def before_step(self) -> None:
+        """Record that the worker trains on, and tell the servers from which step if they do not know that yet."""
+        self.entered_at_finish = False
+        if not self.has_announced:
+            self.announce([], self._schedule.steps)
+
+    def after_load(self) -> None:
+        """Have the next step announce the step count of the checkpoint that was loaded."""
+        self.has_announced = False
 
     def after_round(self, ended: list[Fragment]) -> None:
         """Set `is_behind` to whether the servers have completed the `ended` rounds without this worker."""
         self.is_behind = self._kv.participation.is_behind(pull_targets(ended))
 
-    def notice_missed_finish(self, steps: int) -> None:
-        """Mark this joiner as behind if the servers say that the others have finished at or before `steps`.
+    def notice_missed_finish(self) -> None:
+        """Mark a joiner as behind if the others have finished before the scheduler heard of it. Call it before a step.
 
-        It then also clears `has_announced`, so that the worker enters again as a joiner.
+        It asks the servers once, at the joiner's first round. The worker then enters again as a joiner.
         """
+        if not self._may_be_overlooked or self.is_behind or not any(self._fragments.due()):
+            return
+
+        self._may_be_overlooked = False
         any_key = next(iter(pull_targets(self._fragments)))
         finished_at = self._kv.participation.missed_finish(any_key)
-        if finished_at is not None and finished_at <= steps:
+        if finished_at is not None and finished_at <= self._schedule.steps:
             self.is_behind = True
             self.has_announced = False
 
-    def enter(self, steps: int, rounds_adapt: bool, is_too_late: Callable[[], bool] | None) -> CatchUpResult:
+    def enter(self, is_too_late: Callable[[], bool] | None) -> CatchUpResult:
         """Pull the current global weights, drop the pending rounds, and return the step at which this worker continues.
 
         The piggybacks receive the job's latest tables, and the worker logs that it has joined or was late. The caller
         has to write the weights into the model.
 
         Args:
-            steps: This worker's own step count.
-            rounds_adapt: Whether the round length is automatic. The worker then enters even if its link cannot keep up
-                with the current rounds.
             is_too_late: Says whether the job has too little data left for a joiner, by the piggybacks' pulled tables.
                 Such a joiner enters only when the others finish, or when one of them is lost.
         """
         kv = self._kv
         fragments = self._fragments
+        steps = self._schedule.steps
         is_joiner = not self.has_announced
 
         # A joiner's first step may lie beyond the target, unless the job is at its start or at a periodic checkpoint.
@@ -114,9 +128,10 @@ class CatchUp:
         if is_joiner and is_too_late is not None:
             stays_out = partial(self._stays_out, is_too_late)
 
-        # Wait for the rounds in flight, since the pull overwrites the global weights.
+        # Wait for the rounds in flight, since the pull overwrites the global weights. If the round length is automatic,
+        # the worker enters even if its link cannot keep up with the current rounds.
         fragments.join()
-        position = kv.participation.catch_up(pull_targets(fragments), rounds_adapt, stays_out)
+        position = kv.participation.catch_up(pull_targets(fragments), self._schedule.config.length_adapts, stays_out)
         self.is_behind = False
         self.has_announced = True
 
@@ -142,7 +157,7 @@ class CatchUp:
 
         # The step that was just taken stays valid only if neither the step count nor the global weights have changed.
         keeps_step = initial_checksum is not None and new_steps == steps and initial_checksum == fragments.checksum()
-        is_final = position is not None and position.final
+        is_final = self.entered_at_finish = position is not None and position.final
         return CatchUpResult(new_steps, is_final, keeps_step and not is_final)
 
     def _stays_out(self, is_too_late: Callable[[], bool]) -> bool:

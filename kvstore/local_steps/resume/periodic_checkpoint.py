@@ -32,14 +32,13 @@ class PeriodicCheckpointDriver:
     """
 
     def __init__(self, kv: KVStore, fragments: Partition, schedule: Schedule) -> None:
-        """Take over the store's periodic checkpoints for these fragments, and mark the training as unfinished."""
+        """Take over the store's periodic checkpoints for these fragments."""
         self._kv = kv
         self._fragments = fragments
         self._schedule = schedule
         self._checkpoints = kv.checkpoints.steps
         # The store must not keep the model alive.
         self._checkpoints.take_over(partial(_arrived_weights, weakref.ref(fragments)))
-        kv.participation.has_finished = False
         self._memory: dict[Key, ReusedMemory] = {}
         """The reusable buffers for the unsent progress, by key."""
 
@@ -55,11 +54,6 @@ class PeriodicCheckpointDriver:
         """Mark the copied checkpoint as having its result, if the first fragment's round has delivered its tables."""
         if self._checkpoints.has_copy and not self._fragments.first.awaits_tables:
             self._checkpoints.note_result()
-
-    def after_finish(self) -> None:
-        """Mark the training as finished, for the scheduler and for the checkpoints."""
-        self._kv.participation.has_finished = True
-        self._checkpoints.note_finished(True)
 
     def complete(self) -> None:
         """Wait for the round that the copied checkpoint depends on, and start writing the checkpoint.

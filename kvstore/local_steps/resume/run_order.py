@@ -84,6 +84,11 @@ class CurrentRun:
     has_trained: bool = False
     needs_finish: bool = False
 
+    def note_training(self, needs_finish: bool) -> None:
+        """Record that the run has trained, and whether the workers' weights now have to be merged."""
+        self.has_trained = True
+        self.needs_finish = needs_finish
+
 
 _CURRENT: WeakKeyDictionary[KVStore, CurrentRun] = WeakKeyDictionary()
 

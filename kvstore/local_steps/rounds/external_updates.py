@@ -29,14 +29,12 @@ class UpdateDetector:
     """Warns once if the norms of a fragment's pseudo-gradients suggest an external update that was not reported."""
 
     def __init__(self) -> None:
-        self.first_step_norm = 0.0
-        """The norm of the first step's update."""
         self._longest_round = 1
         self._largest_norm = 0.0
         self._rounds = 0
         self._warned = False
 
-    def observe(self, norm: float, steps: int, length: int) -> None:
+    def observe(self, norm: float, first_step_norm: float, steps: int, length: int) -> None:
         """Record the norm of a pseudo-gradient, and warn once if it suggests that weights were loaded.
 
         A norm is suspect if it is `MAX_GROWTH` times the largest earlier one, allowing for longer rounds. In the first
@@ -44,6 +42,7 @@ class UpdateDetector:
 
         Args:
             norm: The norm of the pseudo-gradient.
+            first_step_norm: The norm of the run's first step.
             steps: The step count at which it is sent.
             length: The number of steps in its round.
         """
@@ -52,7 +51,7 @@ class UpdateDetector:
             suspect = norm > MAX_GROWTH * self._largest_norm * max(length / self._longest_round, 1)
         else:
             long_first_round = not self._rounds and min(steps, length) >= MIN_STEPS
-            suspect = long_first_round and self.first_step_norm > 0.9 * norm
+            suspect = long_first_round and first_step_norm > 0.9 * norm
 
         if suspect and not self._warned:
             self._warned = True

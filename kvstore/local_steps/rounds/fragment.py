@@ -86,6 +86,7 @@ class Fragment:
         self._outlier_factor = schedule.config.settings.outlier_factor
         self._device = device
         self._detector = UpdateDetector()
+        self._first_step_norm = 0.0
         self._idle: set[Key] = set()
         """Frozen keys that had no progress in the last round. Their outer momentum is already cleared."""
         self._spare: dict[Key, NDArray] = {}
@@ -97,7 +98,7 @@ class Fragment:
 
     def observe_first_step(self, weights: Mapping[Key, Any]) -> None:
         """Record the norm of this fragment's change in the first step, to detect unreported loads of weights."""
-        self._detector.first_step_norm = self.unsent_norm(weights)
+        self._first_step_norm = self.unsent_norm(weights)
 
     def unsent_norm(self, weights: Mapping[Key, Any]) -> float:
         """Return the L2 distance of this fragment's `weights` from their `origin`."""
@@ -108,13 +109,12 @@ class Fragment:
     def start_round(
         self,
         weights: Mapping[Key, Any],
-        steps: int,
         frozen: Container[Key],
         stopwatch: Stopwatch,
         *,
         borrow: bool,
         bits: int | None,
-    ) -> None:
+    ) -> Handle:
         """Push the pseudo-gradient and the piggybacks, and start to pull the new global weights, without waiting.
 
         The round becomes `pending`, and unsent external updates are sent first. Errors of the store are raised later,
@@ -122,13 +122,15 @@ class Fragment:
 
         Args:
             weights: The current weights of the whole model.
-            steps: The step count.
             frozen: The keys that are no longer trained.
             stopwatch: Times the exchange.
             borrow: Whether the round refers to the memory of `weights`. If such a round is still pending when training
                 continues, call its `copy_borrowed` first. Otherwise the round takes a snapshot, which the store encodes
                 in the background.
             bits: The bits per element, or None to keep the codec's own.
+
+        Returns:
+            The handle of the exchange.
         """
         # Gather this fragment's weights where its round runs. The round borrows them until `subtract` takes a snapshot.
         on_device = self._on_device(weights, self.global_weights)
@@ -183,7 +185,8 @@ class Fragment:
         norms = {key: gradient.norm for key, gradient in gradients.items()}
         self.sent_norm = math.hypot(*norms.values())
         self.sent_steps = self.local_steps
-        self._detector.observe(self.sent_norm, steps, self._schedule.grid.length(steps - 1))
+        steps = self._schedule.steps
+        self._detector.observe(self.sent_norm, self._first_step_norm, steps, self._schedule.grid.length(steps - 1))
 
         # Describe the push for the servers. `work` must be read before `_make_pending` resets `local_steps`.
         round.contribution = self._contribution(round.sent, norms)
@@ -217,6 +220,7 @@ class Fragment:
             # The caller still has to start the other fragments' rounds, as the other ranks do.
             round.handle = Handle("a round of LocalSteps")
             round.handle.fail(error)
+        return round.handle
 
     def wait(self) -> None:
         """Block until the pending round has delivered the new global weights, and give the piggybacks their tables.

@@ -13,6 +13,7 @@ from kvstore.local_steps.rounds.assignment import even_split, fragment_of
 from kvstore.local_steps.rounds.fragment import Fragment, pull_targets
 from kvstore.local_steps.rounds.piggybacks import Piggybacks
 from kvstore.local_steps.rounds.precision import in_job_dtype, with_same_progress
+from kvstore.local_steps.rounds.round import RoundInFlight
 from kvstore.local_steps.timing.auto_length_rule import STALENESS_DIVISOR
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.shared_types import Key
@@ -147,6 +148,10 @@ class Partition:
                 ending.append(fragment)
 
         return starting, ending
+
+    def pending(self) -> dict[Fragment, RoundInFlight]:
+        """Return the rounds whose results have not been applied yet, by their fragments."""
+        return {fragment: fragment.pending for fragment in self if fragment.pending is not None}
 
     def global_weights(self) -> dict[Key, NDArray]:
         """Return the global weights of all fragments by key, without copying them."""

@@ -38,9 +38,11 @@ class ScheduleReporter:
         advisor = self._advisor
 
         # The scheduler gets these figures through `participation`.
-        self._count_overhead()
-        kv.participation.takes_fewer_steps = schedule.own_steps < schedule.length
-        kv.participation.straggler_seconds = schedule.time.straggler_seconds
+        kv.participation.note_round(
+            takes_fewer_steps=schedule.own_steps < schedule.length,
+            straggler_seconds=schedule.time.straggler_seconds,
+            overhead_seconds=self._take_overhead(),
+        )
 
         self.log_for_job(advisor.chosen_length(len(kv.workers)), is_routine=True)
         self.log_for_job(advisor.after_round(len(kv.workers), last_step))
@@ -53,8 +55,8 @@ class ScheduleReporter:
         if standby := advisor.standby_warning(kv.rank):
             log.warning("%s", standby)
 
-    def _count_overhead(self) -> None:
-        """Add the time since the last call that rounds blocked training, apart from waits, to the dashboard's figure.
+    def _take_overhead(self) -> float:
+        """Return the seconds since the last call for which rounds have blocked training, apart from waits.
 
         Counting starts at the first round, since the set-up blocks too. The scheduler compares the figure with real
         time, so modelled times are not counted.
@@ -62,12 +64,14 @@ class ScheduleReporter:
         self._laps = self._laps or LapTimer(self._schedule.time)
         lap = self._laps.take()
         timings = self._kv.timings
-        if timings.step is None:
-            self._kv.participation.overhead_seconds += (lap.blocked_seconds - lap.waited_seconds) / timings.scale
+        return (lap.blocked_seconds - lap.waited_seconds) / timings.scale if timings.step is None else 0.0
+
+    def shortfall(self) -> str:
+        """Return the warning of a worse model for the launcher's summary, or an empty string if none is due."""
+        return self._advisor.shortfall() or ""
 
     def after_finish(self, workers: int, last_step: int | None) -> None:
-        """Publish any warning of a worse model for the launcher's summary, and log the last advice of the run."""
-        self._kv.participation.shortfall = self._advisor.shortfall() or ""
+        """Log the last advice of the run."""
         self.log_for_job(self._advisor.too_few_rounds(last_step or self._schedule.steps, workers))
         self.log_for_job(self._advisor.pinning_settings(is_last_chance=True), is_routine=True)
 

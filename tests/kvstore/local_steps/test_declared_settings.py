@@ -22,7 +22,9 @@ def test_every_switch_reads_text_and_numbers(name, given, value):
 
 def test_balance_as_text_does_what_it_says():
     def balancer(text):
-        return kvstore.LocalSteps(kvstore.create("device"), {"w": np.zeros(2)}, balance=text)._engine.schedule.balancer
+        return kvstore.LocalSteps(
+            kvstore.create("device"), {"w": np.zeros(2)}, balance=text
+        )._engine.run.schedule.balancer
 
     assert balancer("false") is None and balancer("true") is not None
 

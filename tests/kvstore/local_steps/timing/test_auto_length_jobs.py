@@ -149,7 +149,7 @@ def test_a_large_model_overlaps_even_its_first_round(make_job):
 def test_eight_distant_machines_hide_their_first_rounds_and_then_split_the_model(make_job):
     timings = {"parameters": 40_000_000, "step": 1.5, "exchange": 7.2, "latency": 0.8}
     trainers = make_job(8, 1, timings=timings).parallel(lambda store: Auto(store).train(120))
-    schedule = trainers[0].local._engine.schedule
+    schedule = trainers[0].local._engine.run.schedule
     assert (trainers[0].lengths[3], trainers[0].lengths[120], schedule.fragments) == (21, 12, 3)
     assert schedule.time.blocked_seconds == 0
 
@@ -206,31 +206,31 @@ def test_a_second_run_measures_its_own_rounds(make_job):
 def test_format_1_of_the_saved_state_is_read(tmp_path):
     local = loaded('{"format":1,"agreement":[36,12,21,24,0,0,2]}', tmp_path / "store")
     local.steps = 36
-    assert (local.sync_every, local._engine.schedule.auto.fragments_at(36), local.kvstore.user_state) == (21, 3, {})
-    assert local._engine.schedule.auto.agreement.backoff == 2
+    assert (local.sync_every, local._engine.run.schedule.auto.fragments_at(36), local.kvstore.user_state) == (21, 3, {})
+    assert local._engine.run.schedule.auto.agreement.backoff == 2
 
 
 def test_format_2_of_the_saved_state_is_read(tmp_path):
     local = loaded('{"format":2,"agreement":[36,12,21,0,0,0,2,1,3500,8000,4000,8000]}', tmp_path / "store")
-    assert [local._engine.schedule.parts_at(step) for step in (35, 36)] == [8, 4]
+    assert [local._engine.run.schedule.parts_at(step) for step in (35, 36)] == [8, 4]
 
 
 def test_format_3_of_the_saved_state_is_read(tmp_path):
     local = loaded('{"format":3,"agreement":[36,12,9,36,0,0,2,2,3500,8000,8000,8000,17]}', tmp_path / "store")
-    agreement = local._engine.schedule.auto.agreement
+    agreement = local._engine.run.schedule.auto.agreement
     assert (agreement.parts_after, agreement.fragment_seed) == (8, 17)
 
 
 def test_format_4_of_the_saved_state_is_read(tmp_path):
     text = '{"format":4,"agreement":[36,3,6,0,0,0,1,3,1500,1000,2000,2000,17,2900,961656599,1],"direction":"%s"}'
-    agreement = loaded(text % ("f4EA" * 341 + "fw=="), tmp_path / "store")._engine.schedule.auto.agreement
+    agreement = loaded(text % ("f4EA" * 341 + "fw=="), tmp_path / "store")._engine.run.schedule.auto.agreement
     assert (agreement.length_after, agreement.parts_after, agreement.fragment_seed) == (6, 2, 17)
     assert agreement.gain == 2.706 and agreement.learning_rate == np.float32(2e-4)
 
 
 def test_format_5_of_the_saved_state_is_read(tmp_path):
     text = '{"format":5,"agreement":[36,3,6,0,0,0,1,1000,2000,17,2900,961656599],"direction":"%s"}'
-    agreement = loaded(text % ("f4EA" * 341 + "fw=="), tmp_path / "store")._engine.schedule.auto.agreement
+    agreement = loaded(text % ("f4EA" * 341 + "fw=="), tmp_path / "store")._engine.run.schedule.auto.agreement
     assert (agreement.length_after, agreement.parts_after, agreement.fragment_seed, agreement.gain) == (6, 2, 17, 2.9)
     assert agreement.learning_rate == np.float32(2e-4)
     for unknown in (text % "f4EA", '{"format":6,"agreement":[36,12,21]}'):
