@@ -104,7 +104,7 @@ class Piggyback:
         """
         return {}
 
-    def state(self, round_arrived: bool) -> Any:
+    def state(self, round_arrived: bool) -> object:
         """Return the data that `LocalSteps.state_dict` saves for this piggyback. By default, there is none.
 
         `round_arrived` says that `table` holds a round's result, for which `after_round` is about to be called.

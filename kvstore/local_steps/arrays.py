@@ -37,7 +37,7 @@ type Arrays = Mapping[Any, Array]
 """A user's arrays of any library, by name. The mapping may be nested."""
 
 
-def flatten(arrays: Arrays) -> dict[Key, Any]:
+def flatten(arrays: Arrays) -> dict[Key, Array]:
     """Flatten a possibly nested mapping of arrays into a dict by key, and check that they can be trained.
 
     Raises:
@@ -58,7 +58,7 @@ def flatten(arrays: Arrays) -> dict[Key, Any]:
     return named
 
 
-def validate(arrays: Arrays, expected: Mapping[Key, Template], *, subset: bool = False) -> dict[Key, Any]:
+def validate(arrays: Arrays, expected: Mapping[Key, Template], *, subset: bool = False) -> dict[Key, Array]:
     """Flatten `arrays` into a dict by key, and raise unless their names, shapes and dtypes match `expected`.
 
     It raises `ParameterError` for the names and `ArrayError` for a shape or dtype, and also makes the checks of
@@ -81,7 +81,7 @@ def validate(arrays: Arrays, expected: Mapping[Key, Template], *, subset: bool =
     return named
 
 
-def read(named: Mapping[Key, Any]) -> Iterator[tuple[Key, NDArray]]:
+def read(named: Mapping[Key, Array]) -> Iterator[tuple[Key, NDArray]]:
     """Yield each key with a NumPy array of its values on the host, in no particular order.
 
     Arrays on the host are not copied where `host_view` can avoid it. Device tensors are copied lazily, in buckets.
@@ -102,7 +102,7 @@ def write(arrays: Arrays, values: Iterable[tuple[Key, NDArray]]) -> Arrays:
     """
     named = dict(single_values(arrays, None, "LocalSteps"))
     values = ((key, rounded(value, describe(named[key], key).dtype)) for key, value in values)
-    replaced: dict[Key, Any] = {}
+    replaced: dict[Key, Array] = {}
 
     def write_one(key: Key, value: NDArray) -> None:
         """Write `value` into the array of `key`, or put a new array into `replaced` if that array is immutable."""
@@ -111,7 +111,7 @@ def write(arrays: Arrays, values: Iterable[tuple[Key, NDArray]]) -> Arrays:
         else:
             write_into(named[key], value, key, copy=copy_past_caches)
 
-    def uploads() -> Iterator[tuple[Any, Any]]:
+    def uploads() -> Iterator[tuple[Array, Array]]:
         """Yield (device tensor, new value on the host) pairs to copy, and write all other values directly."""
         for key, value in values:
             if _is_device_tensor(named[key]):
@@ -131,12 +131,12 @@ def write(arrays: Arrays, values: Iterable[tuple[Key, NDArray]]) -> Arrays:
     return cast(Arrays, mirrored(arrays, list((named | replaced).values()))) if replaced else arrays
 
 
-def _is_device_tensor(array: Any) -> bool:
+def _is_device_tensor(array: Array) -> bool:
     """Return whether `array` is a PyTorch tensor that is neither on the CPU nor on the meta device."""
     return is_tensor(array) and not (array.is_cpu or array.is_meta)
 
 
-def broadcast_to_host(kv: KVStore, named: Mapping[Key, Any]) -> dict[Key, NDArray]:
+def broadcast_to_host(kv: KVStore, named: Mapping[Key, Array]) -> dict[Key, NDArray]:
     """Broadcast rank 0's arrays through the store, and return host copies of them in rank 0's dtypes.
 
     All ranks must call this. Mutable arrays that have rank 0's dtype are also overwritten in place. Where the store

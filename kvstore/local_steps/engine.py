@@ -316,6 +316,7 @@ class Engine:
             return
 
         borrow = is_final or run.schedule.max_delay == 0
+        bits = self._bits_for_round()
         with self._label("gradkv::send"):
             # With `balance`, this step may have passed the step count at which the fragments' rounds begin.
             announced_step = run.steps if is_final else max(fragment.last_start(run.steps) for fragment in fragments)
@@ -325,10 +326,7 @@ class Engine:
             for fragment in fragments:
                 fragment_size = sum(array.size for array in fragment.global_weights.values())
                 stopwatch = self._times.stopwatch(run.steps, fragment_size / max(run.partition.size, 1))
-                handle = fragment.start_round(
-                    weights, self.frozen, stopwatch, borrow=borrow, bits=self._bits_for_round()
-                )
-                run.exchanges.add(handle)
+                run.exchanges.add(fragment.start_round(weights, self.frozen, stopwatch, borrow=borrow, bits=bits))
 
             if is_final or run.partition.first in fragments:
                 record_round(self.kvstore, run.steps)
@@ -516,18 +514,13 @@ def _warn_unless_it_fits(kv: KVStore, settings: Settings, named: Mapping[Key, Ar
     templates = [describe(array, key) for key, array in named.items()]
     parameters = sum(math.prod(template.shape) for template in templates)
     weight_bytes = sum(math.prod(template.shape) * template.dtype.itemsize for template in templates)
-    itemsize = weight_bytes / max(parameters, 1)
-
-    # With `may_split`, the job may split the model into fragments later.
-    has_fragments = settings.may_split or (settings.fragments or 1) > 1
-    export_copy = export_bytes if placement.exports_through_memory() else 0
     footprint = Footprint(
         parameters=parameters,
-        itemsize=itemsize,
+        itemsize=weight_bytes / max(parameters, 1),
         placement=placement,
         has_delay=settings.delay != 0,
-        has_fragments=has_fragments,
-        export_copy=export_copy,
+        has_fragments=settings.may_have_fragments,
+        export_copy=export_bytes if placement.exports_through_memory() else 0,
     )
 
     memory_warning = footprint.memory_warning(free_memory(), placement.stored_in_memory())

@@ -112,12 +112,11 @@ class RunState:
 
         # Fragments are pushed at different steps, so a resumed worker may have unsent progress. With `may_split`, the
         # job may have had fragments when it wrote the checkpoint.
-        has_fragments = schedule.fragments > 1 or settings.may_split
-        self.is_synced = not (kv.checkpoints.resuming and self.steps and has_fragments)
+        self.is_synced = not (kv.checkpoints.resuming and self.steps and settings.may_have_fragments)
         if not self.is_synced:
             for fragment in self.partition:
                 fragment.local_steps = self.steps - fragment.last_start(self.steps)
-        self.start = write(arrays, self.periodic.resumed_weights(may_differ=has_fragments).items())
+        self.start = write(arrays, self.periodic.resumed_weights(may_differ=settings.may_have_fragments).items())
 
         self.attached = list(attached)
         self.piggybacks.attach(*attached)

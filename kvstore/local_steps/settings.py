@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, get_type_hints
 from msgspec import Meta
 
 from kvstore.compression.policy import AUTO, RAW, CompressionPolicy
-from kvstore.compression.registry import codec_class, params_to_strings, parse_params, type_name
+from kvstore.compression.registry import Setting, codec_class, params_to_strings, parse_params, type_name
 from kvstore.errors import ParameterError, nearest_first
 from kvstore.local_steps.outer.optimizer import (
     Merge,
@@ -130,7 +130,7 @@ class Settings:
         "`outer_*` setting is given",
         must_match=True,
     )
-    compression_params: Mapping[str, Any] | str | None = _setting(
+    compression_params: Setting | None = _setting(
         AUTO,
         "the [codec](codecs.md), or `None`. For a slow upload, consider [SparseLoCo](codecs.md#sparseloco)",
         must_match=True,
@@ -328,6 +328,11 @@ class Settings:
     def may_split(self) -> bool:
         """Whether the schedule chooses the number of fragments: `fragments` is unset, and `delay` is "auto"."""
         return self.fragments is None and self.delay == "auto"
+
+    @property
+    def may_have_fragments(self) -> bool:
+        """Whether the model has several fragments, now or after a split."""
+        return self.may_split or (self.fragments or 1) > 1
 
     def values_to_compare(self, keys: Sequence[Key] = ()) -> dict[str, object]:
         """Return the values that must be equal on all workers, by name, with defaults resolved to their effect.

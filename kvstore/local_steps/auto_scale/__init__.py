@@ -6,8 +6,7 @@ without them.
 | file | purpose |
 |---|---|
 | `rule` | the factors for the learning rate, Adam's beta1 and the outer momentum, and the gain that adapts the first |
-| `messages` | tells the user about the factors, when they are new or have changed much |
+| `messages` | tells the user about the factors, and warns if the job takes far fewer steps than one machine |
 | `direction` | measures on a sample of the weights whether the updates keep their direction |
-| `shortfall` | the warning for a job that takes far fewer steps than one machine |
 | `division` | the rule that divides the script's step, for `divide_accumulation` and `divide_batch` |
 """

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Iterable
 
 import numpy as np
 
 from kvstore.errors import ConfigError
 from kvstore.group.fingerprints import as_fingerprint, block_sums
 from kvstore.group.identical_batches import describe_identical, may_refuse, push_name
-from kvstore.local_steps.arrays import flatten, read
+from kvstore.local_steps.arrays import Arrays, flatten, read
 from kvstore.piggyback import Piggyback
-from kvstore.store import KVStore
+from kvstore.store import Array, KVStore
 from kvstore.values.dtypes import NDArray
 
 STEPS = 2
@@ -36,7 +35,7 @@ class SameBatchCheck(Piggyback):
         """Create an empty table."""
         super().__init__("first gradients", (store.num_slots, STEPS * _NUMBERS), np.int32)
         self._store = store
-        self._samples: list[Any] = []
+        self._samples: list[Array] = []
         """Some elements of each observed step's update or gradients."""
         self._weights: NDArray | None = None
         """The sampled weights from which the script takes its next step."""
@@ -49,11 +48,11 @@ class SameBatchCheck(Piggyback):
         is_intended = getattr(self._store, "expects_identical_pushes", False)
         return not (self._is_done or is_intended) and len(self._samples) < STEPS
 
-    def before_update(self, arrays: Mapping[Any, Any]) -> None:
+    def before_update(self, arrays: Arrays) -> None:
         """Sample the weights from which the script takes its next step, if that step is compared."""
         self._weights = _sample_weights(arrays) if self.wants_sample else None
 
-    def after_update(self, arrays: Mapping[Any, Any]) -> None:
+    def after_update(self, arrays: Arrays) -> None:
         """Sample the change of the weights since `before_update`, if they are still the same arrays."""
         if self._weights is None:
             return
@@ -95,18 +94,18 @@ class SameBatchCheck(Piggyback):
         return self._samples
 
 
-def some_arrays(arrays: list[Any]) -> list[Any]:
+def some_arrays(arrays: list[Array]) -> list[Array]:
     """Return the evenly spaced entries of `arrays` that a sample covers."""
     return arrays[:: max(len(arrays) // _ARRAYS, 1)]
 
 
-def some_elements(flat: Any) -> Any:
+def some_elements(flat: Array) -> Array:
     """Return a view of the evenly spaced elements of a flat array that a sample covers."""
     return flat[:: max(len(flat) // _ELEMENTS, 1)]
 
 
 @np.errstate(all="ignore")
-def _sample_weights(arrays: Mapping[Any, Any]) -> NDArray:
+def _sample_weights(arrays: Arrays) -> NDArray:
     """Return a flat copy of some elements of `arrays`, in an order that depends only on their names."""
     named = flatten(arrays)
     keys = some_arrays(sorted(named, key=str))

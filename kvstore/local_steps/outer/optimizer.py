@@ -6,7 +6,7 @@ The default is the scaled merge, at rate 1. It has momentum only under `auto_sca
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Annotated, Any, Literal
 
 import numpy as np
@@ -15,7 +15,7 @@ from msgspec import Meta
 from kvstore.compression.kernels.choose import kernels_for
 from kvstore.compression.kernels.reference import outer as reference
 from kvstore.compression.policy import CompressionPolicy
-from kvstore.compression.registry import feedback_enabled, make_codec
+from kvstore.compression.registry import Setting, feedback_enabled, make_codec
 from kvstore.local_steps.auto_scale.rule import count_machines, scaling_for
 from kvstore.local_steps.outer.default_scaled_merge import scaled_merge
 from kvstore.local_steps.outer.optional_spectral_merge import flatten_spectra
@@ -170,7 +170,7 @@ def outer_optimizer(
     lr: float | None,
     momentum: float | None,
     sync_every: int | Literal["auto"],
-    compression_params: Mapping[str, Any] | str | None,
+    compression_params: Setting | None,
     merge: Merge | None = None,
 ) -> OptimizerSpec:
     """Return the specification of the outer optimizer for the user's settings, with defaults for those that are None.
@@ -251,7 +251,7 @@ def is_default(spec: OptimizerSpec) -> bool:
     return spec is DEFAULT or spec is AUTO_SCALED_DEFAULT
 
 
-def _codec_with_error_feedback(compression_params: Mapping[str, Any] | str | None) -> str | None:
+def _codec_with_error_feedback(compression_params: Setting | None) -> str | None:
     """Return the name of the first configured codec that carries part of a push over to later rounds, or None.
 
     Error feedback, accumulation and the codec's own momentum all do so.

@@ -9,7 +9,6 @@ from __future__ import annotations
 import weakref
 from collections.abc import Mapping
 from functools import partial
-from typing import Any
 
 import numpy as np
 
@@ -20,7 +19,7 @@ from kvstore.local_steps.rounds.fragment import pull_targets
 from kvstore.local_steps.rounds.partition import Partition
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.shared_types import Key
-from kvstore.store import KVStore
+from kvstore.store import Array, KVStore
 from kvstore.values.dtypes import NDArray, accumulator, rounded
 
 
@@ -96,7 +95,7 @@ class PeriodicCheckpointDriver:
             else:
                 self._checkpoints.announce(keys, self._schedule.grid.last_start(steps), rounds_ahead=0)
 
-    def copy(self, steps: int, weights: Mapping[Key, Any]) -> None:
+    def copy(self, steps: int, weights: Mapping[Key, Array]) -> None:
         """Have the store copy this worker's state for a checkpoint, together with the unsent progress in `weights`.
 
         Call this at the end of the step in which the first fragment's round began.
@@ -116,7 +115,7 @@ class PeriodicCheckpointDriver:
         saved = {name: unclaimed.pop(name) for name in list(unclaimed) if name.startswith(UNSENT_PROGRESS)}
         return with_unsent_progress(weights, saved) if may_differ else weights
 
-    def _unsent_progress(self, weights: Mapping[Key, Any]) -> dict[str, NDArray]:
+    def _unsent_progress(self, weights: Mapping[Key, Array]) -> dict[str, NDArray]:
         """Return `weights` minus the last pushed weights, for all fragments but the first, by checkpoint entry name.
 
         The differences have the accumulator dtype, and are written into reused buffers.

@@ -14,7 +14,6 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Mapping
 from itertools import chain, islice
-from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -26,7 +25,7 @@ from kvstore.compression.batched.transfers import to_host
 from kvstore.compression.codec import chunk_length
 from kvstore.compression.kernels.choose import encodes_on_device
 from kvstore.shared_types import Key
-from kvstore.store import KVStore
+from kvstore.store import Array, KVStore
 from kvstore.torch_internals import for_each
 from kvstore.values.arrays import is_out_of_memory, torch_tensor
 from kvstore.values.buckets import BUCKET_BYTES, buckets, pack, scratch
@@ -35,8 +34,6 @@ from kvstore.values.dtypes import NDArray
 from kvstore.wording import setting
 
 log = logging.getLogger("kvstore")
-
-T = TypeVar("T")
 
 SHARE_OF_FREE_MEMORY = 0.5
 """The fraction of a GPU's free memory that rounds may use.
@@ -73,7 +70,7 @@ class DeviceWeights:
         self._job_dtypes: dict[Key, torch.dtype] = {}
         self._has_failed = False
 
-    def attempt(self, work: Callable[[], T]) -> T | None:
+    def attempt[T](self, work: Callable[[], T]) -> T | None:
         """Return `work()`, or None if the device runs out of memory or its copy of the global weights is wrong.
 
         Such a fault frees the copies and logs a warning. From then on `select` returns nothing, so rounds run on the
@@ -112,7 +109,7 @@ class DeviceWeights:
         """
         self._job_dtypes = {key: getattr(torch, array.dtype.name) for key, array in global_weights.items()}
 
-    def select(self, weights: Mapping[Key, Any]) -> dict[Key, Tensor]:
+    def select(self, weights: Mapping[Key, Array]) -> dict[Key, Tensor]:
         """Return the detached tensors among `weights` whose rounds can run on their GPU, by key.
 
         A tensor qualifies if its device and dtypes are supported and the device has enough free memory. After a fault,
@@ -170,7 +167,7 @@ class DeviceWeights:
         return {key: copy.to(weights[key].dtype) for key, copy in current.items()}
 
     def pseudo_gradients(
-        self, origins: Mapping[Key, Any], sent: Mapping[Key, Tensor], chunk_elements: int
+        self, origins: Mapping[Key, Array], sent: Mapping[Key, Tensor], chunk_elements: int
     ) -> dict[Key, DevicePseudoGradient]:
         """Return the pseudo-gradients `origins - sent`, computed on the devices of `sent`, with the norm of each chunk.
 
@@ -193,7 +190,7 @@ class DeviceWeights:
         return gradients
 
     def apply(
-        self, weights: Mapping[Key, Tensor], on_host: Mapping[Key, NDArray], sent: Mapping[Key, Any] | None
+        self, weights: Mapping[Key, Tensor], on_host: Mapping[Key, NDArray], sent: Mapping[Key, Array] | None
     ) -> bool:
         """Set `weights` in place to the global weights, plus their progress since `sent` if that is given.
 
@@ -257,7 +254,7 @@ def _checksum(flat: Tensor) -> Tensor:
     return sums
 
 
-def _is_supported(weight: Any) -> bool:
+def _is_supported(weight: Array) -> bool:
     """Return whether `weight` is a non-empty CUDA tensor of a supported dtype that can be encoded on its device.
 
     MPS is excluded because it flushes subnormal numbers, so its copy would differ from the other workers' weights.

@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -30,13 +30,12 @@ from kvstore.local_steps.rounds.external_updates import (
 )
 from kvstore.local_steps.rounds.piggybacks import Piggybacks
 from kvstore.local_steps.rounds.precision import in_job_dtype
-from kvstore.local_steps.rounds.pseudo_gradient import pseudo_gradients
-from kvstore.local_steps.rounds.round import RoundInFlight
+from kvstore.local_steps.rounds.round import RoundInFlight, pseudo_gradients
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.local_steps.timing.source import Stopwatch
 from kvstore.runtime.handle import Handle
 from kvstore.shared_types import Key
-from kvstore.store import KVStore
+from kvstore.store import Array, KVStore
 from kvstore.values.arrays import host_view, is_immutable
 from kvstore.values.contribution import Contribution, DevicePseudoGradient, PseudoGradient
 from kvstore.values.dtypes import NDArray, rounded
@@ -45,8 +44,6 @@ from kvstore.wording import remedy
 
 if TYPE_CHECKING:
     from kvstore.local_steps.rounds.device import DeviceWeights
-
-T = TypeVar("T")
 
 
 class Fragment:
@@ -96,11 +93,11 @@ class Fragment:
         """Return the last step count, up to `steps`, at which a round of this fragment is due."""
         return self._schedule.last_start(self.index, steps)
 
-    def observe_first_step(self, weights: Mapping[Key, Any]) -> None:
+    def observe_first_step(self, weights: Mapping[Key, Array]) -> None:
         """Record the norm of this fragment's change in the first step, to detect unreported loads of weights."""
         self._first_step_norm = self.unsent_norm(weights)
 
-    def unsent_norm(self, weights: Mapping[Key, Any]) -> float:
+    def unsent_norm(self, weights: Mapping[Key, Array]) -> float:
         """Return the L2 distance of this fragment's `weights` from their `origin`."""
         origins = dict(read({key: self.origin(key) for key in self.global_weights}))
         norms = (distance(origins[key], current) for key, current in read({key: weights[key] for key in origins}))
@@ -108,7 +105,7 @@ class Fragment:
 
     def start_round(
         self,
-        weights: Mapping[Key, Any],
+        weights: Mapping[Key, Array],
         frozen: Container[Key],
         stopwatch: Stopwatch,
         *,
@@ -170,7 +167,7 @@ class Fragment:
             round.move_to_host()
             subtract()
 
-        def attempt(stage: Callable[[], T]) -> T | None:
+        def attempt[T](stage: Callable[[], T]) -> T | None:
             """Run `stage` and return its result.
 
             If the round uses a device, return None after a fault of that device.
@@ -295,7 +292,7 @@ class Fragment:
         assert self.pending is not None
         return self.pending.left_out
 
-    def result(self, weights: Mapping[Key, Any]) -> Iterator[tuple[Key, NDArray]]:
+    def result(self, weights: Mapping[Key, Array]) -> Iterator[tuple[Key, NDArray]]:
         """Yield each key with its new weights: the global weights plus the worker's progress since its push.
 
         Call this after `wait`. Keys with a newer external update are skipped. Host arrays in `weights` may already be
@@ -361,7 +358,7 @@ class Fragment:
         No round may be in flight.
         """
         # Collect all mappings by key, including those of the pending round and its fallback.
-        mappings: list[dict[Key, Any]] = [self.global_weights, self.external_updates, self._spare]
+        mappings: list[dict[Key, Array]] = [self.global_weights, self.external_updates, self._spare]
         round = self.pending
         while round is not None:
             mappings += round.sent, round.external_updates
@@ -388,7 +385,7 @@ class Fragment:
         round.is_reusable = False  # The caller may keep the snapshot.
         return round.sent | dict(read(round.sent)), updates
 
-    def load_state(self, sent: Mapping[Key, Any], external_updates: Mapping[Key, Any]) -> None:
+    def load_state(self, sent: Mapping[Key, Array], external_updates: Mapping[Key, Array]) -> None:
         """Replace the pending round and the external updates with this fragment's keys of the results of `state`.
 
         No round is pending afterwards if `sent` has none of those keys.
@@ -399,16 +396,16 @@ class Fragment:
         if own_sent:
             self.pending = RoundInFlight(own_sent)
 
-    def _select(self, arrays: Mapping[Key, Any]) -> dict[Key, NDArray]:
+    def _select(self, arrays: Mapping[Key, Array]) -> dict[Key, NDArray]:
         """Return host views of the entries of `arrays` whose keys belong to this fragment."""
         return {key: host_view(arrays[key], key) for key in self.global_weights if key in arrays}
 
-    def _on_device(self, weights: Mapping[Key, Any], keys: Iterable[Key]) -> dict[Key, Any]:
+    def _on_device(self, weights: Mapping[Key, Array], keys: Iterable[Key]) -> dict[Key, Array]:
         """Return the tensors of `weights` that are among `keys` and whose rounds run on a GPU."""
         selected = {} if self._device is None else self._device.select(weights)
         return {key: selected[key] for key in keys if key in selected}
 
-    def origin(self, key: Key) -> Any:
+    def origin(self, key: Key) -> Array:
         """Return the weights of `key` from which the next pseudo-gradient is measured.
 
         They are the unsent external update if there is one, and otherwise `pushed_weights`.
@@ -417,7 +414,7 @@ class Fragment:
             return self.external_updates[key]
         return self.pushed_weights(key)
 
-    def pushed_weights(self, key: Key) -> Any:
+    def pushed_weights(self, key: Key) -> Array:
         """Return the weights of `key` up to which the servers have this worker's progress.
 
         They are the pending round's sent weights if there are any, and otherwise the global weights.
@@ -426,7 +423,7 @@ class Fragment:
             return self.pending.sent[key]
         return self.global_weights[key]
 
-    def _contribution(self, sent: Mapping[Key, Any], norms: Mapping[Key, float]) -> Contribution | None:
+    def _contribution(self, sent: Mapping[Key, Array], norms: Mapping[Key, float]) -> Contribution | None:
         """Return the `Contribution` by which the servers judge whether this worker is faulty, or None.
 
         One is needed only if the job checks for outliers, or if a norm is not finite and there are other workers. In

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from kvstore.errors import is_aborted
-from kvstore.local_steps.arrays import broadcast_to_host, checksum, read
+from kvstore.local_steps.arrays import Arrays, broadcast_to_host, checksum, read
 from kvstore.local_steps.rounds.assignment import even_split, fragment_of
 from kvstore.local_steps.rounds.fragment import Fragment, pull_targets
 from kvstore.local_steps.rounds.piggybacks import Piggybacks
@@ -17,7 +17,7 @@ from kvstore.local_steps.rounds.round import RoundInFlight
 from kvstore.local_steps.timing.auto_length_rule import STALENESS_DIVISOR
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.shared_types import Key
-from kvstore.store import KVStore
+from kvstore.store import Array, KVStore
 from kvstore.values.arrays import Template, describe, host_view
 from kvstore.values.dtypes import NDArray, rounded
 
@@ -42,7 +42,7 @@ class Partition:
     def __init__(
         self,
         kv: KVStore,
-        arrays: Mapping[Key, Any],
+        arrays: Mapping[Key, Array],
         global_weights: Mapping[Key, NDArray],
         schedule: Schedule,
         piggybacks: Piggybacks,
@@ -63,7 +63,7 @@ class Partition:
         self.first = self._fragments[0]
         self._describe(arrays)
 
-    def _describe(self, arrays: Mapping[Key, Any]) -> None:
+    def _describe(self, arrays: Mapping[Key, Array]) -> None:
         """Set `templates` from `arrays` and `size` from the global weights, and give the device the job's dtypes.
 
         If the schedule may split the model later, this also gives it the `even_split` of the arrays' sizes.
@@ -176,14 +176,14 @@ class Partition:
         global_weights = self.global_weights()
         self._kv.pull(list(global_weights), out=list(global_weights.values()))
 
-    def add_external_updates(self, weights: Mapping[Key, Any]) -> None:
+    def add_external_updates(self, weights: Mapping[Key, Array]) -> None:
         """Store host copies of `weights`, which replace the global weights of their keys in the next rounds."""
         for fragment in self:
             for key in fragment.global_weights:
                 if key in weights:
                     fragment.external_updates[key] = host_view(weights[key], key).copy()
 
-    def renew_external_updates(self, weights: Mapping[Any, Any]) -> None:
+    def renew_external_updates(self, weights: Arrays) -> None:
         """Replace the values of the unsent external updates with the current `weights`.
 
         Another worker's weights may have overwritten the arrays since the updates were recorded.
@@ -199,7 +199,7 @@ class Partition:
         for fragment in self:
             yield from fragment.reset().items()
 
-    def rebind(self, arrays: Mapping[Key, Any]) -> dict[Key, NDArray]:
+    def rebind(self, arrays: Mapping[Key, Array]) -> dict[Key, NDArray]:
         """Replace the set of arrays, and return rank 0's values of those that are new in name, shape or dtype.
 
         All ranks must call this, since it broadcasts the new arrays. Unchanged arrays keep their fragments and state,
@@ -231,7 +231,7 @@ class Partition:
         self._describe(arrays)
         return added
 
-    def accept_casts(self, arrays: Mapping[Key, Any]) -> None:
+    def accept_casts(self, arrays: Mapping[Key, Array]) -> None:
         """Adopt the new dtypes of arrays that have kept their shape, and record their values as external updates.
 
         The global weights keep the job's dtypes, so no broadcast is needed. No round may be pending.
@@ -243,14 +243,14 @@ class Partition:
                 self.templates[key] = new
                 self.add_external_updates({key: arrays[key]})
 
-    def in_job_dtypes(self, arrays: Mapping[Any, Any]) -> dict[Any, NDArray]:
+    def in_job_dtypes(self, arrays: Arrays) -> dict[Key, NDArray]:
         """Return copies, in the job's dtypes, of the arrays that have another dtype. No round may be in flight."""
         global_weights = self.global_weights()
         templates = self.templates
         differing = {key: array for key, array in arrays.items() if templates[key].dtype != global_weights[key].dtype}
         return {key: in_job_dtype(array, global_weights[key]) for key, array in read(differing)}
 
-    def with_saved_progress(self, saved: Mapping[Key, Any]) -> dict[Key, NDArray]:
+    def with_saved_progress(self, saved: Mapping[Key, Array]) -> dict[Key, NDArray]:
         """Return the `saved` weights that had another dtype, converted to this worker's with the same pseudo-gradients.
 
         Keys that have a pending round or an external update are left out.
@@ -300,7 +300,7 @@ class Partition:
             fragment.load_state(sent, loaded)
         self._piggybacks.load_states(state.get("riders", {}))
 
-    def _in_own_dtypes(self, saved: Mapping[Key, Any]) -> dict[Key, NDArray]:
+    def _in_own_dtypes(self, saved: Mapping[Key, Array]) -> dict[Key, NDArray]:
         """Return the `saved` arrays of this model's keys on the host, rounded to this worker's dtypes."""
         templates = self.templates
         return {key: rounded(host_view(saved[key], key), templates[key].dtype) for key in templates if key in saved}

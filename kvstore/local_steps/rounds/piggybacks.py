@@ -90,9 +90,9 @@ class Piggybacks:
         `round_arrived` says that the tables hold a round's result, for which `after_round` is about to be called.
         """
         schedule = self._schedule
-        states = {schedule.tables.rows.name: schedule.auto.state_after(schedule.result())} if round_arrived else {}
-        states |= {piggyback.name: piggyback.state(round_arrived) for piggyback in self._attached}
-        return {name: state for name, state in states.items() if state is not None}
+        states = {schedule.tables.rows.name: schedule.auto.state_after(schedule.result()) if round_arrived else None}
+        of_attached = {piggyback.name: piggyback.state(round_arrived) for piggyback in self._attached}
+        return {name: state for name, state in (states | of_attached).items() if state is not None}
 
     def load_states(self, states: Mapping[str, object]) -> None:
         """Restore the schedule and the piggybacks from a result of `states`."""

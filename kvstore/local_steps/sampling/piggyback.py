@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from fractions import Fraction
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 import numpy as np
@@ -35,8 +35,6 @@ from kvstore.values.tally import Tally
 from kvstore.values.throughput import StepKind, ThroughputMeter
 from kvstore.wording import remedy
 
-T = TypeVar("T")
-
 
 def data_settings(size: int, seed: int) -> dict[str, int]:
     """Return the size and seed that all processes must agree on, under the names that a mismatch reports.
@@ -51,6 +49,39 @@ def data_settings(size: int, seed: int) -> dict[str, int]:
     if isinstance(size, BatchCount):
         return {"len(loader)": int(size), "seed": seed}
     return {DATASET_LENGTH: size, "seed": seed}
+
+
+def _check_size(size: int, slots: int) -> None:
+    """Raise `ParameterError` unless the data has two shards for each of the job's `slots`.
+
+    With fewer, shards could not change owners.
+    """
+    if slots > MAX_WORKERS:
+        allowed = f"at most {MAX_WORKERS} workers: lower -n or --max-workers"
+        raise wrong_parameter("share_data or ElasticSampler", "num_workers", slots, allowed)
+    if size >= 2 * slots:
+        return
+
+    if isinstance(size, ShardCount):
+        allowed = (
+            f"at least {2 * slots}, two for each worker that the job may have: split the data into more files, or "
+            "lower --max-workers"
+        ) + remedy(
+            script=". reshard() and to_iterable_dataset(num_shards=...) make more shards. In datasets 5.0, "
+            "shuffle() merges shards unless it gets max_buffer_input_shards=1",
+            command=", or turn streaming off",
+        )
+        raise wrong_parameter("share_data", "loader.dataset.num_shards", size, allowed)
+
+    if isinstance(size, BatchCount):
+        allowed = f"at least {2 * slots} batches, two for each worker: lower the batch size or --max-workers"
+        raise wrong_parameter("share_data", "len(loader)", size, allowed)
+
+    allowed = (
+        f"at least {2 * slots} samples, two for each worker that the job may have: use more data, or lower "
+        "--max-workers"
+    )
+    raise wrong_parameter("share_data or ElasticSampler", "len(dataset)", size, allowed)
 
 
 class LedgerPiggyback(Piggyback):
@@ -72,37 +103,13 @@ class LedgerPiggyback(Piggyback):
         `size` is a number of samples, a `BatchCount`, or a `ShardCount` for a stream. Raises `ParameterError` if the
         job has more than `MAX_WORKERS` workers, or if `size` is less than two for each worker.
         """
-        # Every worker that the job may have needs two shards, so that shards can change owners.
         kv.group.check_settings("the shared data", data_settings(size, seed))
-        if kv.num_slots > MAX_WORKERS:
-            allowed = f"at most {MAX_WORKERS} workers: lower -n or --max-workers"
-            raise wrong_parameter("share_data or ElasticSampler", "num_workers", kv.num_slots, allowed)
-
-        is_stream = isinstance(size, ShardCount)
-        if is_stream and size < 2 * kv.num_slots:
-            allowed = (
-                f"at least {2 * kv.num_slots}, two for each worker that the job may have: split the data into more "
-                "files, or lower --max-workers"
-            ) + remedy(
-                script=". reshard() and to_iterable_dataset(num_shards=...) make more shards. In datasets 5.0, "
-                "shuffle() merges shards unless it gets max_buffer_input_shards=1",
-                command=", or turn streaming off",
-            )
-            raise wrong_parameter("share_data", "loader.dataset.num_shards", size, allowed)
-
-        if isinstance(size, BatchCount) and size < 2 * kv.num_slots:
-            allowed = f"at least {2 * kv.num_slots} batches, two for each worker: lower the batch size or --max-workers"
-            raise wrong_parameter("share_data", "len(loader)", size, allowed)
-
-        if size < 2 * kv.num_slots:
-            allowed = (
-                f"at least {2 * kv.num_slots} samples, two for each worker that the job may have: use more data, "
-                "or lower --max-workers"
-            )
-            raise wrong_parameter("share_data or ElasticSampler", "len(dataset)", size, allowed)
+        _check_size(size, kv.num_slots)
 
         # A row has the ledger's columns, and then those of the plan.
-        ledger_type, reader_type = (StreamLedger, StreamReader) if is_stream else (Ledger, SampleReader)
+        ledger_type, reader_type = (
+            (StreamLedger, StreamReader) if isinstance(size, ShardCount) else (Ledger, SampleReader)
+        )
         self.reader = reader_type.new(ledger_type.new(int(size), seed, kv.num_slots), kv.rank)
         workers, self._ledger_columns = self.reader.ledger.table_shape
         super().__init__("sampler", (workers, self._ledger_columns + plan.COLUMNS))
@@ -204,7 +211,7 @@ class LedgerPiggyback(Piggyback):
             self.repeats_goal = saved_ledger.plan is not None and planner.has_same_goal(saved_ledger.plan, saved_ledger)
         self.plan_start()
 
-    def _gather_from_initial_workers(self, own: T, topic: str) -> dict[int, T]:
+    def _gather_from_initial_workers[T](self, own: T, topic: str) -> dict[int, T]:
         """Gather `own` from the workers that begin the job, and return their values by rank, also in a joiner.
 
         All ranks must call this. `topic` names the value.

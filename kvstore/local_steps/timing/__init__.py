@@ -11,6 +11,6 @@
 | `auto_length_rule` | the rule for the length of rounds and the number of fragments |
 | `first_length` | the length of a large model's rounds before any has been measured |
 | `speeds`, `balance` | the rule that gives stragglers fewer steps, and the measurement of a worker's speed |
-| `advice`, `slow_links` | the messages and warnings about the schedule |
+| `advice` | the messages and warnings about the schedule |
 | `reports` | logs that advice, and passes figures to the dashboard |
 """

@@ -6,13 +6,15 @@ This module is pure: it uses no sockets, threads or clocks.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Mapping
 from dataclasses import replace
+from typing import NamedTuple
 
 from kvstore.errors import listed_ranks
-from kvstore.local_steps.auto_scale.messages import ScalingMessages
-from kvstore.local_steps.auto_scale.shortfall import Shortfall, share_of_steps
+from kvstore.local_steps.auto_scale.messages import ScalingMessages, Shortfall, share_of_steps
+from kvstore.local_steps.timing.auto_length_rule import JobLoad, LengthRule, RoundCosts
 from kvstore.local_steps.timing.schedule import Schedule
-from kvstore.local_steps.timing.slow_links import harmful_links
+from kvstore.local_steps.timing.speeds import Speeds, worth_of
 from kvstore.wording import setting, settings
 
 WARN_AFTER_SECONDS = 30.0
@@ -25,6 +27,8 @@ LONG_STANDBY = 8
 """The rounds on standby after which a worker says so. A shorter standby may end when the rounds become longer."""
 STEADY_ROUNDS = 5
 """The rounds for which a choice must last to be worth pinning. The first choice rests on the slow first rounds."""
+FAR_SLOWER = 2.5
+"""The ratio of times from which a worker counts as slow. Workers that share the first machine's link differ by less."""
 
 
 class Advisor:
@@ -231,3 +235,50 @@ class Advisor:
         fragments = auto.fragments_at(auto.agreement.pivot)
         split = f" in {fragments} fragments" if fragments > 1 else ""
         return f"sync_every='auto' chose rounds of {length} steps{split} from step {auto.agreement.pivot}"
+
+
+class SlowLinks(NamedTuple):
+    """The workers with slow exchanges, and the length, in steps, that rounds would have without them."""
+
+    ranks: list[int]
+    length_without: int
+
+
+def harmful_links(rule: LengthRule, costs: Mapping[int, RoundCosts]) -> SlowLinks | None:
+    """Return the workers whose slow exchanges cost the job more than their steps add, or None if there are none.
+
+    The candidates are the workers whose uploads or transfers take at least `FAR_SLOWER` times as long as all others'.
+    The result has the set without which the job's estimated speed-up is highest, and the length that rounds would then
+    have.
+    """
+    # All workers get their results only as fast as the slowest one uploads. A slow download delays only its own.
+    uploads = {rank: cost.upload for rank, cost in costs.items()}
+    transfers = {rank: min(cost.transfer, cost.flight) for rank, cost in costs.items()}
+    load = JobLoad.of(list(costs.values()))._replace(flight=max(transfers.values()))
+    relative = Speeds.of([cost.speed or 1.0 for cost in costs.values()]).relative  # The speeds are 0 without `balance`.
+    speeds = dict(zip(costs, relative, strict=True))
+
+    # A job's worth is its estimated speed-up. The job with all its workers is the one to beat.
+    shortest = rule.first().length_after
+    best_worth = worth_of(sum(relative), rule.length_for(load) / shortest)
+    best = None
+
+    # Try leaving out the slowest one, two, or more workers, wherever the times have a wide gap.
+    for times in uploads, transfers:
+        ranks = sorted(times, key=times.__getitem__)
+        for count in range(1, len(ranks)):
+            kept = ranks[:count]
+            slow = ranks[count:]
+            kept_time = times[kept[-1]]
+            slow_time = times[slow[0]]
+            explains_the_flight = 2 * times[slow[-1]] >= load.flight
+            if slow_time < FAR_SLOWER * kept_time or not explains_the_flight:
+                continue
+
+            # Without the slow workers, an exchange would take as long as that of the slowest one that is kept.
+            length = rule.length_for(load._replace(flight=kept_time))
+            worth = worth_of(sum(speeds[rank] for rank in kept), length / shortest)
+            if worth > best_worth:
+                best_worth = worth
+                best = SlowLinks(sorted(slow), length)
+    return best
