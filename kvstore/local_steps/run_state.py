@@ -110,8 +110,7 @@ class RunState:
         kv.participation.note_training(has_peers=kv.num_slots > 1)  # Updates of the arrays cannot be seen.
         self.move_to(self._first_step())
 
-        # Fragments are pushed at different steps, so a resumed worker may have unsent progress. With `may_split`, the
-        # job may have had fragments when it wrote the checkpoint.
+        # Fragments are pushed at different steps, so after a resume any worker may have unsent progress.
         self.is_synced = not (kv.checkpoints.resuming and self.steps and settings.may_have_fragments)
         if not self.is_synced:
             for fragment in self.partition:

@@ -3,8 +3,9 @@
 All workers receive the same `RoundResult`, and derive their next schedule from it. So a joiner needs only the latest
 one.
 
-To send another value, declare it as a field of `WorkerReport`, fill it in `WorkerMeter.report`, and read it from
-`RoundResult.workers`, as `next_agreement` does. `columns` converts it by its annotation.
+To send another value, append a field with a default to `WorkerReport`, fill it in `WorkerMeter.report`, and read it
+from `RoundResult.workers`, as `next_agreement` does. `columns` converts it by its annotation. Only a job that adapts
+its rounds or has `auto_scale` sends these rows.
 
 This module is pure: it uses no sockets, threads or clocks.
 """

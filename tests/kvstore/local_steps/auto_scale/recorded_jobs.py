@@ -26,6 +26,8 @@ from tests.kvstore.local_steps.schedules import deliver, initial_rows, new_sched
 SLOTS = 8
 ROUNDS = 36
 SEEDS = range(8)
+COLUMNS = 26
+"""The recorded columns of a `WorkerReport`. A field that is added at its end shows only if it changes a decision."""
 SIZES = {"embedding": 3000, "matrix": 900, "head": 500, "bias": 40}
 
 SETTINGS = (
@@ -136,7 +138,7 @@ class Job:
         saved = next(iter(first.auto.user_state().values()), "{}")
         exchange = first.balancer and first.exchange
         flights = {rank: cost.flight for rank, cost in first.auto.costs.items()}
-        rest = saved, self.state_in_flight, tables[-1].tolist(), exchange, flights
+        rest = saved, self.state_in_flight, tables[-1][:, :COLUMNS].tolist(), exchange, flights
         return {
             "step": end,
             "saved": json.loads(saved).get("agreement"),
