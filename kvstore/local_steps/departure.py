@@ -32,7 +32,7 @@ _TRAINED_KEYS: WeakKeyDictionary[KVStore, set[Key]] = WeakKeyDictionary()
 
 
 class Departure:
-    """The part of a `LoopEngine` that ends its training run together with the other workers, and that outlives it.
+    """The part of a `ScriptLoop` that ends its training run together with the other workers. It outlives the engine.
 
     A script may drop its model long before its next run begins, and the garbage collector frees the model at a
     different time on each worker. So the workers make the same collective calls here, whether or not their engine still

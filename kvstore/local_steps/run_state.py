@@ -139,8 +139,7 @@ class RunState:
 
     def check_new(self, piggyback: Piggyback) -> None:
         """Raise `ConfigError` if training has begun, or a piggyback of the same name is already attached."""
-        # A worker announces its step count to the servers in its first step, so `has_announced` means that training has
-        # begun.
+        # A worker announces its step count to the servers in its first step.
         if self.catch_up.has_announced or any(piggyback.name == other.name for other in self.piggybacks):
             raise ConfigError(f"LocalSteps takes one {piggyback.name}, which must be created before the first step")
 

@@ -88,7 +88,10 @@ class ScriptLoop:
     # The engine's events
 
     def before_step(self, run: RunState) -> None:
-        """Report the step that begins to the scheduler, and prepare its rounds if it has any."""
+        """Report the step that begins to the scheduler, and prepare its rounds if it has any.
+
+        A joiner first checks that the others have not finished without it.
+        """
         run.catch_up.notice_missed_finish()
         self.departure.before_step()
         if run.syncs_next:

@@ -29,7 +29,7 @@ class Fact(IntEnum):
     ABSTAINS = 7
     """1 if the worker cannot tell whether it has edited any. Its empty `FROZEN_EDIT` would look like a mismatch."""
     STOP = 8
-    """1 if the worker's loop has ended, and it waits for the others to finish; see `LoopEngine`."""
+    """1 if the worker's loop has ended, and it waits for the others to finish; see `Departure`."""
     HAS_IDLE_TIME = 9
     IDLE_MICROSECONDS = 10
     """The worker's `TimeSplit.last_idle` in microseconds, if `HAS_IDLE_TIME` is 1."""

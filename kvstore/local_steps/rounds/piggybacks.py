@@ -15,7 +15,8 @@ class Piggybacks:
     """The schedule's tables and the attached piggybacks of one training run. Iterating yields all of them.
 
     After a round, the schedule acts first. So the attached piggybacks see the next round's length and steps. They
-    do not depend on each other.
+    do not depend on each other. Only the ledger of shared data changes the schedule: near the job's end, it undoes a
+    change of the steps or the parts.
     """
 
     def __init__(self, kv: KVStore, schedule: Schedule) -> None:
@@ -67,6 +68,8 @@ class Piggybacks:
     def after_round(self) -> dict[str, str]:
         """Let the schedule and then each piggyback act on the result, and return their entries for checkpoints."""
         self._schedule.after_round()
+
+        # Checkpoints hold the agreement as the round has decided it, before the ledger can undo a part of it.
         user_state = self._schedule.auto.user_state()
         for piggyback in self._attached:
             piggyback.after_round()
