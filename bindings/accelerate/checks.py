@@ -22,6 +22,7 @@ from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.terminal import inform
 
 LAUNCH = "start several processes with `torchrun` or `accelerate launch`"
+WITHOUT_DISPATCHING = "Accelerator(dataloader_config=DataLoaderConfiguration(dispatch_batches=False))"
 _ON_CPU = "on the CPU, also pass TrainingArguments(use_cpu=True) or Accelerator(cpu=True)"
 
 

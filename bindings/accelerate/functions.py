@@ -1,4 +1,4 @@
-"""The public functions for accelerate. Each starts a life cycle, and adds it to the `AcceleratorExtension`."""
+"""The public functions for accelerate. Each starts a run, and adds it to the `AcceleratorExtension`."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from torch import nn
 from kvstore.bindings.accelerate import checks, internals
 from kvstore.bindings.accelerate.compression import prepare_shard, stand_in_for_ddp
 from kvstore.bindings.accelerate.extension import AcceleratorExtension
+from kvstore.bindings.accelerate.framework import AcceleratorFramework
 from kvstore.bindings.accelerate.other_models import OtherModels
 from kvstore.bindings.accelerate.same_data import TOPIC, refuse_same_data
 from kvstore.bindings.accelerate.shared_data import JobLoader, SingleProcessLoader, check_shared_data, unprepared
-from kvstore.bindings.accelerate.state import include_state
 from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
+from kvstore.bindings.frameworks.local_run import LocalRun
 from kvstore.bindings.frameworks.local_training import LocalTraining
-from kvstore.bindings.frameworks.replica_state import ReplicaState
-from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
+from kvstore.bindings.frameworks.wrappers import unwrapped
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.communication.store import Compression
 from kvstore.bindings.torch.ddp.buckets import Patterns
@@ -34,8 +34,6 @@ from kvstore.bindings.torch.model.parameters import refused
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
 from kvstore.local_steps.settings import FixedSettings, Interval
-
-_WITHOUT_DISPATCHING = "Accelerator(dataloader_config=DataLoaderConfiguration(dispatch_batches=False))"
 
 
 def skip_initial_broadcast(accelerator: Any) -> None:
@@ -109,21 +107,18 @@ def compress_gradients(
 
     extension = AcceleratorExtension.of(accelerator)
     module = unwrapped(model)
-    compressor = Compressor(compression_params, exempt, number=extension.count(Compressor))
-    if isinstance(extension.cycles.get(module), LocalTraining):
+    compressor = Compressor(compression_params, exempt, number=len(extension.compressors))
+    if isinstance(extension.communicators.get(module), LocalRun):
         raise ConfigError("this model uses local steps, which compress what they send: remove compress_gradients")
 
     remedy = "pass the model that accelerator.prepare returned" if accelerator.num_processes > 1 else checks.LAUNCH
     prepared = internals.prepared(accelerator)
     schedulers = [wrapper.scheduler for wrapper in prepared.schedulers]
-    training = TrainingRunSpec(
-        model, accelerator.device, remedy, optimizers=lambda: prepared.optimizers, schedulers=schedulers
-    )
 
-    if compressor.start(training):
+    if compressor.start(TrainingRunSpec(model, accelerator.device, remedy), [*prepared.optimizers, *schedulers]):
         extension.add(module, compressor)
         stand_in_for_ddp(extension.patches, accelerator, model, compressor)
-        if extension.count(Compressor) == 1 and (everyone := compressor.job_channel()) is not None:
+        if len(extension.compressors) == 1 and (everyone := compressor.job_channel()) is not None:
             _check_data_in_first_step(accelerator, everyone)
 
 
@@ -225,62 +220,25 @@ def use_local_steps(
         accelerator.end_training()
     """
     _check_arguments(accelerator, model)
-    cycle = LocalTraining(settings | {"sync_every": sync_every})
-    checks.check_data_parallel(accelerator, model, "local steps", cycle.settings.replica_size)
+    training = LocalTraining(settings | {"sync_every": sync_every})
+    checks.check_data_parallel(accelerator, model, "local steps", training.settings.replica_size)
     if not any(optimizer is prepared for prepared in internals.prepared(accelerator).optimizers):
         raise refused("optimizer", type(optimizer).__name__, "an optimizer that accelerator.prepare returned")
 
     extension = AcceleratorExtension.of(accelerator)
     module = unwrapped(model)
-    if extension.count(LocalTraining):
+    if extension.checkpoints is not None:
         raise ConfigError(
             "this accelerator uses local steps already: call use_local_steps once, with one module that contains all "
             "models, or call accelerator.free_memory() before the next training run"
         )
-    if module in extension.cycles:
+    if module in extension.communicators:
         raise ConfigError("local steps compress what they send: remove compress_gradients for this model")
 
-    def replica_state() -> list[ReplicaState]:
-        """Return the state that differs between replicas: the current optimizers, the schedulers and the scaler."""
-        prepared = internals.prepared(accelerator)
-        return [ReplicaState(prepared.optimizers, prepared.schedulers, accelerator.scaler)]
-
-    training = TrainingRunSpec(
-        model,
-        accelerator.device,
-        checks.LAUNCH,
-        replica_state=replica_state,
-        cleanup=extension.patches,
-        optimizers=lambda: internals.prepared(accelerator).optimizers,
-        ddp=ddp_around(model),
-    )
     # Starting may load the optimizer's state from the job's checkpoint.
     has_earlier_steps = any(state.get("step", 0) for state in optimizer.state.values())
-    started = cycle.start(training)
-
-    # `started` is False in a single process, which needs none of these hooks.
-    if started:
-        extension.add(module, cycle)
-        # A script may prepare its model again, with a new optimizer, after it has unfrozen layers.
-        internals.after_prepare(extension.patches, accelerator, "prepare_model", cycle.add_ddp)
-        internals.after_prepare(
-            extension.patches, accelerator, "prepare_optimizer", lambda _: cycle.update_optimizers()
-        )
-
-        internals.before_backward(extension.patches, accelerator, cycle.record_loss)
-        internals.save_state_of_first_replica(extension.patches, accelerator)
-        if cycle.local.group_spans_replicas:
-            checks.report_dispatching(internals.prepared(accelerator).loaders, _WITHOUT_DISPATCHING)
-
-        # Include the optimizers, the schedulers and accelerate's other state in periodic checkpoints.
-        cycle.register(internals.prepared(accelerator).optimizers)
-        register_scheduler = partial(_register_scheduler, accelerator, cycle)
-        for scheduler in internals.prepared(accelerator).schedulers:
-            register_scheduler(scheduler)
-        internals.after_prepare(extension.patches, accelerator, "prepare_scheduler", register_scheduler)
-        include_state(accelerator, cycle, extension.patches)
-
-    return LocalStepsHandle(accelerator, optimizer, cycle if started else None, module, has_earlier_steps)
+    run = training.start(AcceleratorFramework(accelerator, model))
+    return LocalStepsHandle(accelerator, optimizer, run, module, has_earlier_steps)
 
 
 class LocalStepsHandle(FixedSettings):
@@ -291,7 +249,7 @@ class LocalStepsHandle(FixedSettings):
     Args:
         accelerator: The script's `accelerate.Accelerator`.
         optimizer: The prepared optimizer whose steps are counted.
-        local: The life cycle of the run, or None in a single process.
+        local: The run, or None in a single process.
         module: The model that the run synchronizes, without its wrappers.
         has_earlier_steps: Whether the optimizer had the state of earlier steps when the run began.
 
@@ -320,12 +278,12 @@ class LocalStepsHandle(FixedSettings):
         self,
         accelerator: Any,
         optimizer: Any,
-        local: LocalTraining | None,
+        local: LocalRun | None,
         module: nn.Module,
         has_earlier_steps: bool = False,
     ) -> None:
         """Wrap the optimizer's `step` to count steps."""
-        self._cycle = local
+        self._run = local
         self._loader: JobLoader | None = None
         self._steps = 0
         self._accelerator = accelerator
@@ -338,19 +296,19 @@ class LocalStepsHandle(FixedSettings):
     @property
     def steps(self) -> int:
         """The number of optimizer steps so far, including the steps before a checkpoint that was loaded."""
-        return self._steps if self._cycle is None else self._cycle.local.steps
+        return self._steps if self._run is None else self._run.local.steps
 
     @property
     def should_stop(self) -> bool:
         """Whether another machine has ended its loop, and waits in `finish`. The loader of `share_data` then ends."""
-        return self._cycle is not None and self._cycle.local.should_stop
+        return self._run is not None and self._run.local.should_stop
 
     @property
     def local(self) -> LocalSteps | None:
         """The `LocalSteps` of this run, for example for `register_state`. None in a single process."""
-        if self._cycle is None:
+        if self._run is None:
             return None
-        return self._cycle.local
+        return self._run.local
 
     def share_data(
         self,
@@ -400,7 +358,7 @@ class LocalStepsHandle(FixedSettings):
                 checkpoint was loaded before `use_local_steps`.
         """
         accelerator = self._accelerator
-        cycle = self._cycle
+        run = self._run
         patches = self._extension.patches
 
         # A number that differs from the accelerator's is allowed only if the accelerator does not accumulate, and the
@@ -416,12 +374,12 @@ class LocalStepsHandle(FixedSettings):
             raise refused("accumulation_steps", accumulation_steps, allowed)
 
         # A single process has no job to share with, but its loader ends at the same step.
-        if cycle is None:
+        if run is None:
             single_loader = SingleProcessLoader(accelerator, loader, settings, lambda: self.steps)
             internals.replace_skipping(patches, accelerator, single_loader, single_loader.skipping)
             return single_loader
 
-        if self._has_earlier_steps and not cycle.local.steps and self._optimizer.state:
+        if self._has_earlier_steps and not run.local.steps and self._optimizer.state:
             raise ConfigError(
                 "the optimizer had taken steps before use_local_steps, but the job would read its data from the "
                 "beginning. To resume a checkpoint, call accelerator.load_state after share_data. To begin a new "
@@ -432,7 +390,7 @@ class LocalStepsHandle(FixedSettings):
         check_shared_data(accelerator)
         original_loader = loader
         loader = unprepared(accelerator, loader)
-        shared = cycle.share_data(
+        shared = run.share_data(
             loader,
             epochs=epochs,
             steps=steps,
@@ -451,14 +409,13 @@ class LocalStepsHandle(FixedSettings):
             if prepared.step_with_optimizer and is_schedule(prepared.scheduler):
                 position = shared.position_in(steps * accelerator.num_processes if steps else settings.steps_of(loader))
                 if not shared.ends_by_data:
-                    position = partial(_accelerated_position, cycle.local, accelerator.num_processes)
+                    position = partial(_accelerated_position, run.local, accelerator.num_processes)
                 remedy = "create the Accelerator with step_scheduler_with_optimizer=False"
-                cycle.handle.schedules.drive(prepared.scheduler, position, remedy)
+                run.handle.schedules.drive(prepared.scheduler, position, remedy)
 
-        self._loader = job_loader = JobLoader(accelerator, shared, self._extension.before_training, cycle)
-        internals.replace_skipping(
-            patches, accelerator, job_loader, lambda _: job_loader
-        )  # The job knows the position.
+        self._loader = job_loader = JobLoader(accelerator, shared, self._extension.before_training, run)
+        # The job knows the position, so a resumed script has nothing to skip.
+        internals.replace_skipping(patches, accelerator, job_loader, lambda _: job_loader)
         return job_loader
 
     def register_average(self, average: Any) -> None:
@@ -475,8 +432,8 @@ class LocalStepsHandle(FixedSettings):
             ParameterError: `average` holds no tensors, or its tensors are sharded.
         """
         self._other_models.ignore(Average(average))  # This also validates the argument in a single process.
-        if self._cycle is not None:
-            self._cycle.local.register_average(average)
+        if self._run is not None:
+            self._run.local.register_average(average)
 
     def register_export(self, save: Callable[[str], object]) -> None:
         """Add the files that `save` writes, such as a tokenizer, to those that `gradkv export` gives.
@@ -492,10 +449,10 @@ class LocalStepsHandle(FixedSettings):
         Raises:
             ParameterError: `save` is not callable.
         """
-        if self._cycle is None:
+        if self._run is None:
             registered_save(save)  # Validate the argument, so that a trial in one process finds a mistake.
         else:
-            self._cycle.local.register_export(save)
+            self._run.local.register_export(save)
 
     def finish(self) -> None:
         """Run a last, shorter round, so that all processes have one model.
@@ -508,49 +465,52 @@ class LocalStepsHandle(FixedSettings):
             ConfigError: The loop has counted its steps from a checkpoint that was ahead of the job, and so ends early.
         """
         loader = self._loader
-        named_step = self._extension.named_step
+        checkpoints = self._extension.checkpoints
+        named_step = None if checkpoints is None else checkpoints.named_step
         if loader is not None and not loader.is_done and named_step == loader.total_steps - loader.steps_taken:
             raise ConfigError(
                 f"the loop has ended at the job's step {self.steps} of {loader.total_steps}, because it counts from "
                 f"this machine's checkpoint of step {named_step}, which was ahead of the job: count from local.steps"
             )
 
-        if self._cycle is not None:
+        if self._run is not None:
             self._extension.before_training()
-            self._cycle.finish()
+            self._run.finish()
 
         # Machines that did not leave their last pass early have already done this.
         if self._loader is not None:
             self._loader.finish_at_last_step()
 
     def _before_step(self) -> None:
-        """Prepare for the optimizer's update: begin the step in the life cycle, and set the schedulers.
+        """Prepare for the optimizer's update: begin the run's step, and set the schedulers.
 
         It first takes part in the job's decision on where to resume from, if this process has not yet. If replicas in
         one process group may take different numbers of steps, it also decouples their loader. In a single process it
         does nothing.
         """
-        if self._cycle is not None:
-            self._extension.before_training()
-            self._cycle.begin_step()  # Without a `JobLoader`, this is the first sign of the next step.
-            if self._cycle.uneven_settings and self._cycle.local.group_spans_replicas:
-                self._decouple_loader(self._cycle.uneven_settings[0])
-            self._cycle.handle.schedules.before_update()
-            if self._cycle.local.num_slots > 1 and not self._cycle.local.group_spans_replicas:
-                self._check_what_prepare_misses(self._cycle)
+        if (run := self._run) is None:
+            return
 
-    def _check_what_prepare_misses(self, cycle: LocalTraining) -> None:
+        self._extension.before_training()
+        run.begin_step()  # Without a `JobLoader`, this is the first sign of the next step.
+        if run.uneven_settings and run.local.group_spans_replicas:
+            self._decouple_loader(run.uneven_settings[0])
+        run.handle.schedules.before_update()
+        if run.has_separate_replicas:
+            self._check_what_prepare_misses(run)
+
+    def _check_what_prepare_misses(self, run: LocalRun) -> None:
         """In the first steps, refuse data and models for which the script relies on accelerate to span the job."""
 
         def all_gather(text: str) -> dict[int, str]:
             """Return the text of each machine's first process, by rank."""
-            return cycle.handle.in_leader(lambda store: dict(store.group.all_gather(text, TOPIC, str)))
+            return run.handle.in_leader(lambda store: dict(store.group.all_gather(text, TOPIC, str)))
 
-        if self._steps == 0 and self._loader is None and cycle.loader is None:
+        if self._steps == 0 and self._loader is None and run.loader is None:
             refuse_same_data(
                 self._accelerator, all_gather, "train on the result of local.share_data(loader, epochs=...)"
             )
-        self._other_models.check(self._steps, internals.prepared(self._accelerator).models, cycle.local.excluded)
+        self._other_models.check(self._steps, internals.prepared(self._accelerator).models, run.local.excluded)
 
     def _decouple_loader(self, setting: str) -> None:
         """Stop the active loader from synchronizing its random generators among all processes.
@@ -562,18 +522,16 @@ class LocalStepsHandle(FixedSettings):
         if internals.dispatches_batches(loader):
             raise ConfigError(
                 f"{setting} lets replicas take different numbers of steps, but rank 0 broadcasts each batch of this "
-                f"loader to all of them: use share_data, or pass {_WITHOUT_DISPATCHING}"
+                f"loader to all of them: use share_data, or pass {checks.WITHOUT_DISPATCHING}"
             )
         internals.stop_synchronizing_generators(self._extension.patches, loader)
 
     def _step(self) -> None:
-        """Count an optimizer step that has just ended, and pass it on to the life cycle and the shared loader.
-
-        The life cycle runs a round here if one is due.
-        """
+        """Count an optimizer step that has just ended, run a round if one is due, and tell the shared loader."""
         self._steps += 1
-        if self._cycle is not None:
-            self._cycle.step()
+        if self._run is not None:
+            self._run.handle.step()
+            self._run.after_step()
         if self._loader is not None:
             self._loader.after_step(self._optimizer)
 
@@ -593,20 +551,6 @@ def _check_data_in_first_step(accelerator: Any, everyone: JobChannel) -> None:
     patches = AcceleratorExtension.of(accelerator).patches
     for optimizer in internals.prepared(accelerator).optimizers:
         internals.around_update(patches, accelerator, optimizer, check, lambda: None)
-
-
-def _register_scheduler(accelerator: Any, cycle: LocalTraining, prepared: Any) -> None:
-    """Include a prepared scheduler in periodic checkpoints, and record how often it steps per optimizer step.
-
-    That is once per process if it steps with the optimizer and batches are not split, and otherwise once.
-    """
-    if is_schedule(prepared.scheduler):
-        stride = 1
-        if prepared.step_with_optimizer and not prepared.split_batches:
-            stride = accelerator.num_processes
-        # The rounds run within `optimizer.step`, and the script steps the scheduler afterwards.
-        cycle.handle.schedules.describe(prepared.scheduler, stride, steps_later=True)
-    cycle.register([prepared.scheduler])
 
 
 def _accelerated_position(local: LocalSteps, processes: int) -> int:

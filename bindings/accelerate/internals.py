@@ -31,7 +31,7 @@ from collections.abc import Callable, Collection, Iterator
 from functools import partialmethod
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakSet
 
 import torch
@@ -46,6 +46,9 @@ from kvstore.bindings.frameworks.patches import (
 )
 from kvstore.bindings.torch.ddp.wrapping import synchronize, without_broadcast
 from kvstore.bindings.torch.internals import uncompiled
+
+if TYPE_CHECKING:
+    from accelerate import Accelerator
 
 _PREPARED = ("_models", "_optimizers", "_schedulers", "_dataloaders")
 """The accelerator's lists of prepared objects, in the order of the fields of `Prepared`."""
@@ -108,11 +111,12 @@ def save_state_of_first_replica(patches: Patches, accelerator: Any) -> None:
         patches.wrap(accelerator, "save_state", save_first_replica)
 
 
-def attached_to(accelerator: Any, create: Callable[[Any], Any]) -> Any:
+def attached_to[Attached](accelerator: Any, create: Callable[[Accelerator], Attached]) -> Attached:
     """Return gradkv's one object on this accelerator. The first call stores `create(accelerator)` there."""
     if "_gradkv" not in vars(accelerator):
         accelerator._gradkv = create(accelerator)
-    return accelerator._gradkv
+    attached: Attached = accelerator._gradkv
+    return attached
 
 
 class Prepared(NamedTuple):

@@ -11,7 +11,7 @@ from typing import Any
 from torch.utils.data import BatchSampler, IterableDataset
 
 from kvstore.bindings.accelerate import internals
-from kvstore.bindings.frameworks.local_training import LocalTraining
+from kvstore.bindings.frameworks.local_run import LocalRun
 from kvstore.bindings.frameworks.patches import require_version
 from kvstore.bindings.torch.local_steps.data.arguments import DataSettings
 from kvstore.bindings.torch.local_steps.data.passes import END_OF_PASS
@@ -34,13 +34,13 @@ class JobLoader:
         accelerator: Any,
         shared: SharedLoader,
         before_pass: Callable[[], None],
-        cycle: LocalTraining,
+        run: LocalRun,
     ) -> None:
         """Wrap `shared` without reading from it. `before_pass` is called at the start of each pass."""
         self._accelerator = accelerator
         self._shared = shared
         self._before_pass = before_pass
-        self._cycle = cycle
+        self._run = run
         self._passes = passes_of(shared)
 
         # `_has_taken_last_step`: the job's last optimizer step is done. `_has_finished`: no further `finish` is due.
@@ -83,7 +83,7 @@ class JobLoader:
         is_surplus = self._has_taken_last_step
         try:
             for batch in self._shared:
-                self._cycle.begin_step()
+                self._run.begin_step()
                 self._set_accumulation()
                 if accelerator.device_placement:
                     utils = sys.modules["accelerate.utils"]
@@ -104,9 +104,8 @@ class JobLoader:
 
         It finishes here because a script that leaves its pass in that step never reaches the end of the pass.
         """
-        cycle = self._cycle
         shared = self._shared
-        steps = self._cycle.local.steps
+        steps = self._run.local.steps
 
         if len(self._rates) <= _RATE_CHANGES:
             self._check_schedule(optimizer.param_groups[0])
@@ -120,8 +119,8 @@ class JobLoader:
         # which its script may end the loop. `finish` gives each machine's note on these two facts to all.
         has_counted_all = shared.steps_taken == steps
         is_below_limits = steps < min(self._passes.limits)
-        cycle.finish(note=[has_counted_all, is_below_limits])
-        notes = [note or [False, False] for note in cycle.notes.values()]  # A machine that stopped early has no note.
+        received = self._run.finish(note=[has_counted_all, is_below_limits])
+        notes = [note or [False, False] for note in received.values()]  # A machine that stopped early has no note.
         finishes_again = all(same for same, _ in notes) or all(below for _, below in notes)
         self._has_finished = not finishes_again
 
@@ -129,11 +128,9 @@ class JobLoader:
         """Record the rate of `group`, and raise ConfigError for a schedule of steps that the job does not set."""
         self._rates.append(float(group["lr"]) if "initial_lr" in group else 0.0)  # Schedulers add that entry.
 
-        local = self._cycle.local
         passes = self._passes
         ends_with_job = passes.drives_schedule or passes.has_announced_true_length or not self._shared.ends_by_data
-        has_other_machines = local.num_slots > 1 and not local.group_spans_replicas
-        if len(set(self._rates)) > _RATE_CHANGES and has_other_machines and not ends_with_job:
+        if len(set(self._rates)) > _RATE_CHANGES and self._run.has_separate_replicas and not ends_with_job:
             raise ConfigError(
                 "the job does not set this learning-rate schedule, which would therefore not end with the data: create "
                 "the scheduler before share_data, and pass it to accelerator.prepare or as share_data(scheduler=...)"
@@ -154,9 +151,9 @@ class JobLoader:
 
         A pass that another machine has stopped early does not finish. The script's own `finish` follows there.
         """
-        if self._cycle.local.steps >= self._shared.total_steps and not self._has_finished:
+        if self._run.local.steps >= self._shared.total_steps and not self._has_finished:
             self._has_finished = True
-            self._cycle.finish()
+            self._run.finish()
 
 
 class SingleProcessLoader:

@@ -2,9 +2,10 @@
 
 | file | purpose |
 |---|---|
-| `life_cycle` | the interface that the three bindings call: start, step, finish, save, restore |
-| `compressor` | the life cycle of gradient compression |
-| `local_training` | the life cycle of local steps |
+| `life_cycle` | what gradient compression and local steps have in common, and the events that drive them |
+| `compressor` | gradient compression for one model |
+| `local_training` | holds the settings of local steps, and starts each run in a written order |
+| `local_run` | one run of local steps, and the protocol `Framework` that each binding implements for it |
 | `framework_state` | puts callbacks' state and random generators into the job's periodic checkpoints |
 | `replica_state` | the optimizers, schedulers and gradient scaler of a replica, as one object to save |
 | `wrappers` | looks inside DDP, `torch.compile` and sharding wrappers |

@@ -13,11 +13,12 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch import nn
 
 from kvstore.bindings.frameworks.hook_files import SHARES_DATA, HookFiles, read_hook_file
-from kvstore.bindings.frameworks.life_cycle import LifeCycle, TrainingRunSpec, warn_of_single_process
+from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec, warn_of_single_process
 from kvstore.bindings.frameworks.wrappers import sharding_of
 from kvstore.bindings.torch.checkpoint.gather import gather_states
 from kvstore.bindings.torch.communication.store import Compression
@@ -39,10 +40,11 @@ from kvstore.launchers.process_group import rank_and_size
 from kvstore.terminal import inform
 
 
-class Compressor(LifeCycle):
+class Compressor:
     """The life cycle of gradient compression for one model: it attaches the hook, and saves and restores its state.
 
-    Each new DDP wrapper or FSDP2 model gets a hook that starts from scratch, unless a checkpoint is restored.
+    Each new DDP wrapper or FSDP2 model gets a hook that starts from scratch, unless a checkpoint is restored. The
+    object can be created before the process group exists.
 
     Attributes:
         shares_data: Whether the job divides the data among its machines, which checkpoints record.
@@ -69,6 +71,8 @@ class Compressor(LifeCycle):
 
         self._model: weakref.ref[nn.Module] | None = None
         """The model or wrapper to which the hook is attached, or None before `attach`."""
+        self._device = torch.device("cpu")
+        """The device of the last run that `start` has begun, from which `save_dict` sends the state."""
         self._shards = 1
         """The number of processes over which FSDP2 shards a replica, or 1 without FSDP2."""
         self._spans_groups = False
@@ -78,10 +82,11 @@ class Compressor(LifeCycle):
         """Pickle only the settings, so that a copy has no hook attached."""
         return Compressor, (self._compression_params, self._exempt, self._number)
 
-    def start(self, training: TrainingRunSpec) -> bool:
+    def start(self, training: TrainingRunSpec, optimizers_and_schedulers: Iterable[object] = ()) -> bool:
         """Attach the hook to the run's model, and return False if training runs in a single process.
 
-        Under `gradkv launch`, it also compares the model's configuration and the hyperparameters between the machines.
+        Under `gradkv launch`, it also compares the model's configuration between the machines, and the
+        hyperparameters of `optimizers_and_schedulers`.
         """
         self._device = training.device
         if not self.attach(training.model, training.remedy):
@@ -93,7 +98,7 @@ class Compressor(LifeCycle):
             hyperparameters = Hyperparameters()
             configuration.accepts = accepts_mismatch()
             compare_in(job_channel, Subject.CONFIGURATION, configuration)
-            hyperparameters.add([*training.optimizers(), *training.schedulers])
+            hyperparameters.add(list(optimizers_and_schedulers))
 
             # All processes take the same steps.
             compare_in(job_channel, Subject.OPTIMIZER, hyperparameters.describe(size="any"))
@@ -222,7 +227,7 @@ class Compressor(LifeCycle):
         files = HookFiles(directory, self._number)
         files.write(self._place.rank, self._hook.state_dict(), self._shards, self.shares_data)
 
-    def restore(self, directory: Path, steps: int, strict: bool) -> None:
+    def restore(self, directory: Path, steps: int = 0, strict: bool = True) -> None:
         """Load this rank's hook state from `directory`. `steps` and `strict` are not used.
 
         A rank without a file of its own loads the lowest rank's. Error feedback is dropped if another rank or a job of

@@ -44,17 +44,18 @@ class FrameworkState:
     failure does not end the training, whose result does not depend on checkpoints. Such a checkpoint cannot be resumed.
     """
 
-    def __init__(self, handle: FrameworkHandle, parts: Callable[[], Mapping[str, Any]]) -> None:
+    def __init__(self, handle: FrameworkHandle, parts: Callable[[], Mapping[str, object]]) -> None:
         """Create the entry, which checkpoints include only after `register`.
 
         `parts` returns the framework's state to save, by name.
         """
+        self._handle = handle
         self._replica = handle.replica_group
         self._entry = handle.periodic_entry(_NAME, self._collect)
         self._parts = parts
         self._random: Mapping[str, Any] | None = None
         """This process's saved random generators, until `begin_step` restores them."""
-        self._needs_check = handle.in_leader(lambda store: store.checkpoints.steps.enabled)
+        self._needs_check = False
         """Whether the next `begin_step` has to check that the parts can be saved."""
         self._rounds = 0
         self._problems: list[str] = []
@@ -65,6 +66,7 @@ class FrameworkState:
 
         The saved random generators are kept for `begin_step`. Raises CheckpointError if the saved entry is not whole.
         """
+        self._needs_check = self._handle.in_leader(lambda store: store.checkpoints.steps.enabled)
         data = self._entry.register(_SOURCE)
         if data is None:
             return {}
@@ -118,7 +120,7 @@ class FrameworkState:
         """
         random_states = self._replica.all_gather_bytes(serialize(global_state()))
 
-        parts: Mapping[str, Any] = {}
+        parts: Mapping[str, object] = {}
         problems = []
         try:
             parts = self._parts()  # All processes run it, since the script's hooks may communicate.
@@ -138,7 +140,7 @@ class FrameworkState:
         return serialize(entry)
 
 
-def _serialize_parts(parts: Mapping[str, Any]) -> tuple[dict[str, torch.Tensor], list[str]]:
+def _serialize_parts(parts: Mapping[str, object]) -> tuple[dict[str, torch.Tensor], list[str]]:
     """Return the serialized parts by name, and a description of each part that cannot be serialized."""
     serialized = {}
     problems = []

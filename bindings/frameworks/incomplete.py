@@ -8,7 +8,8 @@ from __future__ import annotations
 import zipfile
 from pathlib import Path
 
-from kvstore.bindings.frameworks.local_training import LocalTraining
+from kvstore.bindings.frameworks.local_run import LocalRun
+from kvstore.checkpoint.start import Origin
 from kvstore.errors import CheckpointError
 from kvstore.terminal import inform
 
@@ -43,21 +44,21 @@ def is_truncated(file: Path) -> bool:
         return content.read(1) != _PICKLE_START and not zipfile.is_zipfile(content)
 
 
-def first_checkpoint_loads(cycle: LocalTraining, flaw: str | None, script_counts: bool = False) -> bool:
+def first_checkpoint_loads(run: LocalRun, flaw: str | None, script_counts: bool = False) -> bool:
     """Return whether the first worker's checkpoint is complete. If not, the job uses its periodic checkpoint.
 
     Every process calls it once `resumes_from_framework` has returned True.
 
     Args:
-        cycle: The started life cycle.
+        run: The run that is about to resume.
         flaw: A sentence that names this machine's checkpoint and the file that it lacks, or None.
         script_counts: Whether the script may take its step from that checkpoint's name.
 
     Raises:
         CheckpointError: In all processes, if the job cannot do without that checkpoint.
     """
-    local = cycle.local
-    first_flaw, script_counts = cycle.handle.first_replica_value([flaw, script_counts], "the flaw") or (None, False)
+    local = run.local
+    first_flaw, script_counts = run.handle.first_replica_value([flaw, script_counts], "the flaw") or (None, False)
 
     # The first machine's checkpoint is complete. Others may lack files, unless one process group spans them.
     if first_flaw is None:
@@ -65,8 +66,8 @@ def first_checkpoint_loads(cycle: LocalTraining, flaw: str | None, script_counts
             raise _IncompleteError(f"{flaw}: replace it with a copy of the first machine's")
         return True
 
-    # Otherwise the job needs a periodic checkpoint to continue from. `joined_at` is 0 without one.
-    if not local.kvstore.joined_at:
+    # Otherwise the job needs a periodic checkpoint to continue from.
+    if run.origin is Origin.SCRIPT:
         reason = "The job has no periodic checkpoint"
     elif script_counts:
         reason = f"The job is at step {local.steps}, but the script may count its steps from that name"

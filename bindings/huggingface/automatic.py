@@ -94,8 +94,8 @@ class _LaunchedCallback(LocalStepsCallback):
     It locks the directory only once it is in the job. By then worker 0 has locked its own.
     """
 
-    def _resume(self, run: TrainerRun, state: Any, optimizer: Any, scheduler: Any) -> None:
-        """Lock the output directory, or move to a subdirectory if another worker has it, and then resume as usual."""
+    def _after_joining(self, run: TrainerRun) -> None:
+        """Lock the output directory, or move to a subdirectory if another worker has it."""
         shared_dir = Path(run.trainer.args.output_dir)
         if own_dir := _choose_output_dir(run.trainer, may_lock=True):
             run.output_dir = own_dir / os.path.relpath(run.output_dir, shared_dir)
@@ -104,7 +104,6 @@ class _LaunchedCallback(LocalStepsCallback):
             checkpoint = run.resumed_from
             if checkpoint is not None and checkpoint.parent == shared_dir and (own_dir / checkpoint.name).is_dir():
                 run.resumed_from = own_dir / checkpoint.name
-        super()._resume(run, state, optimizer, scheduler)
 
 
 def _choose_output_dir(trainer: Any, may_lock: bool) -> Path | None:

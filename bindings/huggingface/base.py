@@ -1,6 +1,4 @@
-"""The base class of both Trainer callbacks.
-
-It adds the callback's state to the Trainer's checkpoints, and the callback's metrics to its logs.
+"""The base class of both Trainer callbacks, and the extension with which they join a Trainer's checkpoints and logs.
 
 The Trainer's events do not say which Trainer sends them. So importing this module patches `add_callback` and `train`
 of the `Trainer` class, which then attach each of these callbacks that a Trainer has. Other Trainers are left alone.
@@ -16,13 +14,15 @@ import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from torch import nn
 
 from kvstore.bindings.accelerate.internals import replace_initial_broadcast
-from kvstore.bindings.frameworks.life_cycle import LifeCycle
+from kvstore.bindings.frameworks.compressor import Compressor
+from kvstore.bindings.frameworks.life_cycle import Communicator
+from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.bindings.huggingface import internals, publishing
 from kvstore.bindings.huggingface.internals import TrainerRun, TrainingLoop, callbacks_of
@@ -30,6 +30,9 @@ from kvstore.bindings.torch.model.parameters import refused
 from kvstore.checkpoint.versions import discard, previous_versions, supersede
 from kvstore.errors import ConfigError
 from kvstore.terminal import inform
+
+if TYPE_CHECKING:
+    from transformers import Trainer
 
 try:
     from transformers import TrainerCallback
@@ -42,26 +45,116 @@ except ImportError as error:
 log = logging.getLogger("kvstore")
 
 
-_ATTACHED: WeakKeyDictionary[Any, WeakSet[CommunicationCallback[Any]]] = WeakKeyDictionary()
+_ATTACHED: WeakKeyDictionary[Trainer, WeakSet[object]] = WeakKeyDictionary()
 """For each Trainer, the callbacks that have been attached to it. Copies of either are not listed."""
 
 
-class CommunicationCallback[Cycle: LifeCycle](TrainerCallback):  # type: ignore[misc]  # transformers is not read by mypy
-    """A Trainer callback that adds the state of a `LifeCycle` to the checkpoints, and its metrics to the logs."""
+class TrainerExtension:
+    """gradkv's addition to one call of `train`: files in the Trainer's checkpoints, and metrics in its logs."""
+
+    def __init__(self, trainer_run: TrainerRun, communicator: Communicator) -> None:
+        """Hook the Trainer's saving and logging until `close`, which also removes the staging directory.
+
+        The metrics are hidden from the console unless gradkv logs at the level INFO.
+        """
+        self._trainer_run = trainer_run
+        self._trainer = trainer_run.trainer
+        self._communicator = communicator
+        self._metrics = IntervalMetrics(communicator, time.monotonic())
+        self._saved: Path | None = None
+        """The checkpoint directory that last received the communicator's state."""
+        self._staging_dir = trainer_run.output_dir / f"_gradkv-{communicator.process_name}"
+        """The directory in which this process writes its files before they move into a checkpoint.
+
+        Its name is fixed, so that the next run removes one that a killed process left.
+        """
+
+        trainer_run.before_save(self._before_save)
+        trainer_run.callback(shutil.rmtree, self._staging_dir, ignore_errors=True)
+        trainer_run.before_log(self._add_metrics)
+        if not log.isEnabledFor(logging.INFO):
+            trainer_run.hide_from_console("gradkv/")
+
+    def complete_checkpoint(self) -> None:
+        """Add the communicator's state to the checkpoint that the Trainer has just saved, unless it is there already.
+
+        It reports if the Trainer's own checkpoint is not in the expected directory.
+        """
+        directory = self._trainer_run.checkpoint_dir
+        if self._trainer.args.should_save and not (directory / "trainer_state.json").exists():
+            inform("the Trainer's checkpoint is not in %s, so it lacks the state of gradkv's callback", directory)
+        if self._saved != directory:
+            self._before_save()
+
+    def close(self) -> None:
+        """Undo the run's patches of the Trainer."""
+        self._trainer_run.close()
+
+    def _before_save(self) -> None:
+        """Write the communicator's state into the checkpoint that the Trainer is about to save. All processes call it.
+
+        With `save_only_model`, nothing is written. Either way, the directory is recorded as saved.
+
+        The Trainer resumes from the directory of the highest step, whatever is in it. So the files are staged first,
+        and that directory is created only when all processes have written theirs, which may take minutes.
+        """
+        if not self._trainer.args.save_only_model:
+            self._stage_checkpoint()
+            self._trainer.accelerator.wait_for_everyone()
+            self._move_staged()
+        self._saved = self._trainer_run.checkpoint_dir
+
+    def _stage_checkpoint(self) -> None:
+        """Stage this process's files for the checkpoint that is being saved. Subclasses may skip or extend that."""
+        self._stage()
+
+    def _stage(self) -> None:
+        """Empty this process's staging directory, and save the communicator's state into it."""
+        shutil.rmtree(self._staging_dir, ignore_errors=True)
+        self._communicator.save(self._staging_dir)
+
+    def _move_staged(self) -> None:
+        """Move this process's staged files into the checkpoint directory. All processes call it.
+
+        The directory may have files of an earlier run. They are kept as previous versions until all processes have
+        moved theirs.
+        """
+        directory = self._trainer_run.checkpoint_dir
+        moves = {file: directory / file.name for file in sorted(self._staging_dir.glob("*.safetensors"))}
+        directory.mkdir(parents=True, exist_ok=True)
+        for file, target in moves.items():
+            supersede(file, target)
+
+        self._trainer.accelerator.wait_for_everyone()
+        for target in moves.values():
+            discard(previous_versions(target))
+
+    def _add_metrics(self, logs: dict[str, Any]) -> None:
+        """Add the interval's communication metrics to `logs`, if that is a log of the training loss.
+
+        The final summary gets them only if something was sent since the last log.
+        """
+        # A log during training has "loss", and the final summary has "train_loss".
+        if "loss" in logs or "train_loss" in logs:
+            metrics = self._metrics.read(time.monotonic())
+            logs.update(metrics if "loss" in logs or metrics["gradkv/sent_bytes"] else {})
+
+
+class CommunicationCallback[Cycle: (Compressor, LocalTraining), Extension: TrainerExtension](TrainerCallback):  # type: ignore[misc]  # transformers is not read by mypy
+    """A Trainer callback that knows its Trainer, and has a `TrainerExtension` while that Trainer trains."""
 
     _loop: TrainingLoop | None = None
     """The training loop that is running with this callback, if any."""
+    _extension: Extension | None = None
+    """The state of the current run. It is None in a single process, and stays after an exception until the next run."""
 
     def __init__(self, cycle: Cycle) -> None:
-        """Hold `cycle`, the object that runs gradient compression or local steps. No Trainer is attached yet."""
-        self._cycle = cycle
-        self._run: TrainerRun | None = None
-        self._saved: Path | None = None
-        """The checkpoint directory that last received this callback's state."""
+        """Hold `cycle`, which has the settings and starts each run. No Trainer is attached yet."""
+        self._cycle: Cycle = cycle  # Pickled callbacks have it under this name.
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> dict[str, object]:
         """Return the state for a copy, which has the settings but takes no part in the current run."""
-        return vars(self) | {"_cycle": copy.copy(self._cycle), "_loop": None, "_run": None}
+        return vars(self) | {"_cycle": copy.copy(self._cycle), "_loop": None, "_extension": None}
 
     def attach(self, trainer: Any) -> None:
         """Add this callback to a Trainer, unless it is there already. Call it on every process, before `train`.
@@ -91,17 +184,10 @@ class CommunicationCallback[Cycle: LifeCycle](TrainerCallback):  # type: ignore[
     def on_save(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Add the callback's state to the checkpoint if it is missing, as when a Trainer saves in its own way.
 
-        It does nothing without a run, or with `save_only_model`. It reports if the Trainer's own checkpoint is not in
-        the expected directory.
+        It does nothing without a run, or with `save_only_model`.
         """
-        if self._run is None or args.save_only_model:
-            return
-
-        directory = self._run.checkpoint_dir
-        if args.should_save and not (directory / "trainer_state.json").exists():
-            inform("the Trainer's checkpoint is not in %s, so it lacks the state of gradkv's callback", directory)
-        if self._saved != directory:
-            self._before_save()
+        if self._extension is not None and not args.save_only_model:
+            self._extension.complete_checkpoint()
 
     def _attach(self, trainer: Any) -> None:
         """Prepare the Trainer, and have its training loops run within `_training`. It is safe to call twice."""
@@ -118,12 +204,8 @@ class CommunicationCallback[Cycle: LifeCycle](TrainerCallback):  # type: ignore[
         replace_initial_broadcast(trainer.accelerator, partial(_own_tensors, trainer))
 
     def _own_tensors(self, module: nn.Module) -> set[int]:
-        """Return the `id` of each tensor of `module` that the initial broadcast must leave alone.
-
-        The life cycle decides: with local steps they are the tensors that `exclude` selects, and otherwise there are
-        none.
-        """
-        return self._cycle.own_tensors(module)
+        """Return the `id` of each tensor of `module` that the initial broadcast must leave alone. By default, none."""
+        return set()
 
     @contextlib.contextmanager
     def _training(self, loop: TrainingLoop) -> Iterator[None]:
@@ -137,7 +219,7 @@ class CommunicationCallback[Cycle: LifeCycle](TrainerCallback):  # type: ignore[
     def _new_run(self, state: Any) -> TrainerRun:
         """Return a `TrainerRun` for the running training loop, whose Trainer has this `state`.
 
-        The run does not become the current one here. Raises ConfigError if `_training` encloses no such loop.
+        Raises ConfigError if `_training` encloses no such loop.
         """
         if self._loop is None or self._loop.trainer.state is not state:
             raise ConfigError(
@@ -147,85 +229,11 @@ class CommunicationCallback[Cycle: LifeCycle](TrainerCallback):  # type: ignore[
             )
         return TrainerRun(self._loop.trainer, self._loop.arguments)
 
-    def _extend(self, run: TrainerRun) -> None:
-        """Make `run` the current run, and hook its saving and logging until it closes.
-
-        The staging directory is removed when the run closes.
-
-        The metrics are hidden from the console unless gradkv logs at the level INFO.
-        """
-        self._run = run
-        self._saved = None
-
-        run.before_save(self._before_save)
-        run.callback(shutil.rmtree, self._staging_dir(run), ignore_errors=True)
-        run.before_log(partial(self._add_metrics, IntervalMetrics(self._cycle, time.monotonic())))
-        if not log.isEnabledFor(logging.INFO):
-            run.hide_from_console("gradkv/")
-
-    def _before_save(self) -> None:
-        """Write the callback's state into the checkpoint that the Trainer is about to save. All processes call it.
-
-        With `save_only_model`, nothing is written. Either way, the directory is recorded as saved.
-
-        The Trainer resumes from the directory of the highest step, whatever is in it. So the files are staged first,
-        and that directory is created only when all processes have written theirs, which may take minutes.
-        """
-        run = self._run
-        assert run is not None
-        if not run.trainer.args.save_only_model:
-            self._stage_checkpoint(run)
-            run.trainer.accelerator.wait_for_everyone()
-            self._move_staged(run)
-        self._saved = run.checkpoint_dir
-
-    def _staging_dir(self, run: TrainerRun) -> Path:
-        """Return the directory in which this process writes its files before they move into a checkpoint.
-
-        It is `_gradkv-PROCESS_NAME` in the output directory, and is not created here. Its name is fixed, so that the
-        next run removes one that a killed process left.
-        """
-        return run.output_dir / f"_gradkv-{self._cycle.process_name}"
-
-    def _stage_checkpoint(self, run: TrainerRun) -> None:
-        """Stage this process's files for the checkpoint that is being saved. Subclasses may skip or extend that."""
-        self._stage(run)
-
-    def _stage(self, run: TrainerRun) -> None:
-        """Empty this process's staging directory, and save the life cycle's state into it."""
-        shutil.rmtree(self._staging_dir(run), ignore_errors=True)
-        self._cycle.save(self._staging_dir(run))
-
-    def _move_staged(self, run: TrainerRun) -> None:
-        """Move this process's staged files into the checkpoint directory. All processes call it.
-
-        The directory may have files of an earlier run. They are kept as previous versions until all processes have
-        moved theirs.
-        """
-        moves = {file: run.checkpoint_dir / file.name for file in sorted(self._staging_dir(run).glob("*.safetensors"))}
-        run.checkpoint_dir.mkdir(parents=True, exist_ok=True)
-        for file, target in moves.items():
-            supersede(file, target)
-
-        run.trainer.accelerator.wait_for_everyone()
-        for target in moves.values():
-            discard(previous_versions(target))
-
-    def _add_metrics(self, interval: IntervalMetrics, logs: dict[str, Any]) -> None:
-        """Add the interval's communication metrics to `logs`, if that is a log of the training loss.
-
-        The final summary gets them only if something was sent since the last log.
-        """
-        # A log during training has "loss", and the final summary has "train_loss".
-        if "loss" in logs or "train_loss" in logs:
-            metrics = interval.read(time.monotonic())
-            logs.update(metrics if "loss" in logs or metrics["gradkv/sent_bytes"] else {})
-
     def _close(self) -> None:
-        """Close the current run, if any, which undoes its patches of the Trainer."""
-        if self._run is not None:
-            self._run.close()
-        self._run = None
+        """End the current run, if any, which undoes its patches of the Trainer."""
+        if self._extension is not None:
+            self._extension.close()
+        self._extension = None
 
 
 def _own_tensors(trainer: Any, module: nn.Module) -> set[int]:

@@ -20,7 +20,7 @@ from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
 from kvstore.bindings.frameworks.patches import Patches
 
 # `base` must come first. Under `launch --local-steps`, importing it runs `automatic.install`, which needs the others.
-from kvstore.bindings.huggingface.base import CommunicationCallback
+from kvstore.bindings.huggingface.base import CommunicationCallback, TrainerExtension
 from kvstore.bindings.huggingface.entry_points import install as install_entry_points
 from kvstore.bindings.huggingface.internals import (
     TrainerRun,
@@ -40,7 +40,7 @@ _SHARDING_TRAINERS: WeakSet[Any] = WeakSet()
 """The Trainers whose loader comes from `_loader_of_job`."""
 
 
-class CompressionCallback(CommunicationCallback[Compressor]):
+class CompressionCallback(CommunicationCallback[Compressor, TrainerExtension]):
     """A Trainer callback that replaces the all-reduce of gradients by a compressed one.
 
     Add it with `attach`, or like any other callback. It needs no servers. In a single process it only logs a warning.
@@ -123,13 +123,7 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         if run.resumed_from is not None:
             checks.check_compression_resumes(trainer.accelerator)
 
-        training = TrainingRunSpec(
-            trainer.model_wrapped,
-            args.device,
-            checks.LAUNCH,
-            optimizers=partial(optimizers_of, trainer),
-            schedulers=[trainer.lr_scheduler],
-        )
+        training = TrainingRunSpec(trainer.model_wrapped, args.device, checks.LAUNCH)
 
         # `attach` returns False in a single process, where the callback then does nothing.
         if self._cycle.attach(training.model, training.remedy):
@@ -137,16 +131,16 @@ class CompressionCallback(CommunicationCallback[Compressor]):
             self._cycle.expect_run(
                 state.global_step, state.max_steps, args.gradient_accumulation_steps, self._shards_data()
             )
-            self._cycle.start(training)
+            self._cycle.start(training, [*optimizers_of(trainer), trainer.lr_scheduler])
             stand_in_for_ddp(run, trainer.accelerator, trainer.model_wrapped, self._cycle)
             if run.resumed_from is not None:
-                self._cycle.restore(run.resumed_from, state.global_step, strict=True)
+                self._cycle.restore(run.resumed_from)
 
             # Only a job of `gradkv launch` has this channel.
             job_channel = self._cycle.job_channel()
             if job_channel is not None:
                 _count_tokens_of_job(run, job_channel)
-            self._extend(run)
+            self._extension = TrainerExtension(run, self._cycle)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Undo the callback's changes to the Trainer. The hook stays on the model, for the next call of `train`."""

@@ -35,18 +35,18 @@ def install() -> None:
     internals.around_any_search(_search)
 
 
-def shares_data_by_default(loop: internals.TrainingLoop, cycle: LocalTraining) -> bool:
+def shares_data_by_default(loop: internals.TrainingLoop, training: LocalTraining) -> bool:
     """Return whether the job divides the data of a Trainer with `share_data=None`. All of its processes call it.
 
     It does not if the Trainer spans the job, and so shards the data itself. Otherwise this joins the job to decide.
     """
     trainer = loop.trainer
     # A lone process that gradkv has not launched may be a task of Slurm, unless the script has passed its own store.
-    is_launched = worker_name() is not None or isinstance(cycle.settings.kvstore, str)
+    is_launched = worker_name() is not None or isinstance(training.settings.kvstore, str)
     if not (is_launched and _is_one_worker(trainer)):
         return False
 
-    store = _join(trainer, cycle)
+    store = _join(trainer, training)
     checkpoint = loop.arguments.get("resume_from_checkpoint")
     shares = store is not None and shares_by_default(store, Path(checkpoint) if checkpoint else None)
     return internals.holds_in_any_process(trainer, shares)
@@ -61,8 +61,8 @@ def _choose_checkpoint(trainer: Any, requested: Any) -> Any:
 
     Without local steps the request is returned unchanged. All of the Trainer's processes call it.
     """
-    cycle = _local_training(trainer)
-    if cycle is None:
+    training = _local_training(trainer)
+    if training is None:
         return requested
 
     def job_has_state() -> bool:
@@ -71,7 +71,7 @@ def _choose_checkpoint(trainer: Any, requested: Any) -> Any:
         It is False once the store has trained. Only process zero joins, and a collective gives all processes its
         answer.
         """
-        store = _join(trainer, cycle)
+        store = _join(trainer, training)
         has_state = store is not None and not has_trained(store) and store.checkpoints.start.continues_training
         return internals.holds_in_any_process(trainer, has_state)
 
@@ -97,8 +97,8 @@ def _search(run: Callable[..., Any], backend: str, trainer: Any, options: dict[s
 
     # In one process group of all machines, only process zero has a study, as without gradkv, and needs no store.
     store = everyone = None
-    if (cycle := _local_training(trainer)) is not None:
-        store = _join(trainer, cycle) if _is_one_worker(trainer) else None
+    if (training := _local_training(trainer)) is not None:
+        store = _join(trainer, training) if _is_one_worker(trainer) else None
     elif (job := job_to_average_over()) is not None:
         job.join()
         store = job.store
@@ -114,9 +114,9 @@ def _search(run: Callable[..., Any], backend: str, trainer: Any, options: dict[s
 
 
 def _local_training(trainer: Any) -> LocalTraining | None:
-    """Return the life cycle of the Trainer's `LocalStepsCallback`, unless it has none or will train alone."""
+    """Return the `LocalTraining` of the Trainer's `LocalStepsCallback`, unless it has none or will train alone."""
     cycles = (callback._cycle for callback in internals.callbacks_of(trainer, CommunicationCallback))
-    return next((cycle for cycle in cycles if isinstance(cycle, LocalTraining) and cycle.has_store), None)
+    return next((each for each in cycles if isinstance(each, LocalTraining) and each.has_store), None)
 
 
 def _is_one_worker(trainer: Any) -> bool:
@@ -133,9 +133,9 @@ def _is_one_worker(trainer: Any) -> bool:
     return min(workers) == max(workers) >= 0
 
 
-def _join(trainer: Any, cycle: LocalTraining) -> KVStore | None:
+def _join(trainer: Any, training: LocalTraining) -> KVStore | None:
     """Join the job ahead of the training run, and return the store. Other processes than process zero get None.
 
     The run then uses the same store.
     """
-    return open_store(cycle.settings.kvstore) if trainer.args.process_index == 0 else None
+    return open_store(training.settings.kvstore) if trainer.args.process_index == 0 else None

@@ -11,22 +11,22 @@ from collections.abc import Callable, Iterator, Sized
 from functools import lru_cache, partial
 from typing import Any
 
-from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler
+from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 
 from kvstore.bindings.accelerate.internals import unprepared_loader
 from kvstore.bindings.accelerate.shared_data import check_shared_data
-from kvstore.bindings.frameworks.local_training import LocalTraining
+from kvstore.bindings.frameworks.intervals import counted_from
+from kvstore.bindings.frameworks.local_run import LocalRun
 from kvstore.bindings.frameworks.patches import Patches, require_version
-from kvstore.bindings.frameworks.step_limit import report_surplus_machines
 from kvstore.bindings.huggingface import internals
-from kvstore.bindings.huggingface.accumulation import JobAccumulation, may_divide
-from kvstore.bindings.huggingface.known_losses import may_split
+from kvstore.bindings.huggingface.internals import around_batches_of_step, around_event, override_arguments
+from kvstore.bindings.huggingface.known_trainers import may_split
 from kvstore.bindings.huggingface.prompts import prompt_loader
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps.data.batches import InOrder
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader, loader_like
 from kvstore.errors import ConfigError
-from kvstore.wording import remedy
+from kvstore.wording import remedy, setting
 
 _OVERLAPPING_EPOCHS = 3
 """The number of epochs whose sample orders are cached."""
@@ -111,7 +111,7 @@ class SharedData:
             state.num_train_epochs = math.ceil(self._epochs)
             state.compute_steps(args, state.max_steps)
 
-    def start(self, cycle: LocalTraining) -> None:
+    def start(self, run: LocalRun) -> None:
         """Create `loader`, which divides the Trainer's dataset among the job's workers.
 
         Where the Trainer would shuffle with a seed, the job uses the same order. Raises the errors of
@@ -122,19 +122,18 @@ class SharedData:
         if args.data_seed is not None:
             seed = args.data_seed
 
-        divides = self._divides if self._has_prompts else may_divide(self._trainer, self._original, self._divides)
-        cycle.handle.divides_fixed_steps = not isinstance(getattr(self._original, "dataset", None), IterableDataset)
-        self.loader = cycle.share_data(
+        divides = self._divides if self._has_prompts else _may_divide(self._trainer, self._original, self._divides)
+        self.loader = run.share_data(
             self._original,
             epochs=self._epochs,
             steps=self._steps,
             accumulation_steps=self._batches_per_step,
             seed=seed,
-            divide_batch=may_split(self._trainer, self._has_prompts, cycle.settings.divide_batch),
+            divide_batch=may_split(self._trainer, self._has_prompts, run.settings.divide_batch),
             divide_accumulation=divides,
         )
         self.dataset = self.loader.dataset
-        report_surplus_machines(cycle, self.loader, args.max_steps)
+        run.report_surplus_machines(self.loader, args.max_steps)
 
         # If the Trainer would use a plain seeded shuffle, give the job that order for each epoch.
         sampler = self._original.sampler
@@ -144,7 +143,7 @@ class SharedData:
             order = partial(internals.shuffled_by_trainer, samples, seed)
             self.loader.set_framework_order(lru_cache(_OVERLAPPING_EPOCHS)(order))
 
-    def start_schedule(self, cycle: LocalTraining) -> None:
+    def start_schedule(self, run: LocalRun) -> None:
         """Make the Trainer's scheduler, intervals and accumulation follow the job's progress.
 
         In a run of epochs, the scheduler is replaced by one for the job's number of steps. The scheduler is also
@@ -165,9 +164,9 @@ class SharedData:
             internals.replace_scheduler(trainer, steps)
         elif self.loader.ends_by_data:
             internals.keep_max_steps_for(self._of_run, trainer, trainer.lr_scheduler)
-        cycle.register([trainer.lr_scheduler])
+        run.register([trainer.lr_scheduler])
         if is_schedule(trainer.lr_scheduler):
-            cycle.handle.schedules.drive(trainer.lr_scheduler, self.loader.position_in(steps))
+            run.handle.schedules.drive(trainer.lr_scheduler, self.loader.position_in(steps))
 
         state.compute_steps(trainer.args, steps)
         self._completed_epochs = math.floor(self.loader.epoch)
@@ -295,3 +294,67 @@ def _check_single_scheduler(trainer: Any) -> None:
             "with shared data the schedule of a layer-wise optimizer cannot follow num_train_epochs: set max_steps, "
             "without divide_accumulation"
         )
+
+
+class JobAccumulation:
+    """Patches a Trainer to accumulate the job's number of batches in each step, which `batches()` returns.
+
+    `gradient_accumulation_steps` is the job's number within a step, and the script's from `on_step_end` on.
+    """
+
+    def __init__(self, patches: Patches, trainer: Any, batches: Callable[[], int]) -> None:
+        """Wrap the Trainer's fetching of a step's batches, `on_step_end` and `on_epoch_end`, until `patches` closes."""
+        self._trainer = trainer
+        self._batches = batches
+        self._within_step = patches.enter_context(Patches())
+        self._batches_in_epoch = 0
+
+        around_batches_of_step(patches, trainer, self._begin_step)
+        around_event(patches, trainer, "on_step_end", self._end_step)
+        around_event(patches, trainer, "on_epoch_end", self._end_epoch)
+
+    def _begin_step(self, method: Callable[..., Any], epoch_iterator: Any, _: int, *args: Any, **kwargs: Any) -> Any:
+        """Fetch the job's number of batches for a step, in place of the number that the Trainer asks for.
+
+        It also sets `gradient_accumulation_steps` to that number until the step ends.
+        """
+        batches = self._batches()
+
+        # The Trainer ends a step when its count of the epoch's batches is a multiple of the accumulation.
+        # `counted_from` makes those multiples count from this step's first batch.
+        interval = counted_from(self._batches_in_epoch, batches)
+        override_arguments(self._within_step, self._trainer, gradient_accumulation_steps=interval)
+        self._batches_in_epoch += batches
+        return method(epoch_iterator, batches, *args, **kwargs)
+
+    def _end_step(self, event: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Restore the script's accumulation, and run the `on_step_end` event."""
+        self._within_step.close()
+        return event(*args, **kwargs)
+
+    def _end_epoch(self, event: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Restore the script's accumulation, reset the epoch's batch count, and run the `on_epoch_end` event."""
+        self._within_step.close()
+        self._batches_in_epoch = 0
+        return event(*args, **kwargs)
+
+
+def _may_divide(trainer: Any, loader: Any, asked: bool | None) -> bool | None:
+    """Return the user's `divide_accumulation`, `asked`, or False if this Trainer's loader rules it out.
+
+    It does if its batch size exceeds the Trainer's `train_batch_size`.
+
+    Trainers that generate, as for distillation, load a whole step as one batch, and cut it up themselves. Raises
+    ConfigError if the user has passed True for such a Trainer.
+    """
+    batch_sampler = getattr(loader, "batch_sampler", None)
+    size = getattr(batch_sampler, "batch_size", None)
+    if not isinstance(size, int) or size <= trainer.args.train_batch_size:
+        return asked
+    if asked:
+        raise ConfigError(
+            f"{type(trainer).__name__} loads {size} samples at a time for a batch size of "
+            f"{trainer.args.train_batch_size}, so its batches may depend on the accumulation: remove "
+            f"{setting('divide_accumulation', True)}"
+        )
+    return False

@@ -8,11 +8,12 @@ from functools import partial
 from typing import Any
 from weakref import WeakSet
 
+from torch import nn
+
 from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.frameworks.data_default import explain_default
-from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
 from kvstore.bindings.lightning import internals
-from kvstore.bindings.lightning.base import CommunicationCallback
+from kvstore.bindings.lightning.base import CommunicationCallback, TrainerExtension, spec_of
 from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.torch.ddp.job.data import shard_loader
 from kvstore.bindings.torch.ddp.job.job import find_job, has_other_workers, job_to_average_over
@@ -23,7 +24,7 @@ _SHARDING_TRAINERS: WeakSet[Any] = WeakSet()
 """The Trainers whose loaders come from `_loader_of_job`."""
 
 
-class CompressionCallback(CommunicationCallback[Compressor]):
+class CompressionCallback(CommunicationCallback[Compressor, TrainerExtension]):
     """A Lightning callback that compresses the gradients which DDP all-reduces in every step.
 
     It works on any device, and needs no servers.
@@ -87,10 +88,10 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         """Forget the current run, including how its data was sharded and which parameters were frozen."""
         super()._reset()
         self._has_sharded = False
-        self._frozen: list[tuple[str, Any]] = []
+        self._frozen: list[tuple[str, nn.Parameter]] = []
         """The parameters that were frozen when Lightning wrapped the model in DDP, with their names."""
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> dict[str, object]:
         """Return the state for a copy, which has the settings but no parameters."""
         return super().__getstate__() | {"_frozen": []}
 
@@ -124,18 +125,24 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         """Return whether the Trainer has one process, and `gradkv launch` has no other workers."""
         return super()._trains_alone(trainer) and not has_other_workers()
 
-    def _start(self, trainer: Any, training: TrainingRunSpec) -> bool:
-        """Register the hook. Under `gradkv launch`, also check that all machines will take the same steps.
+    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        """Register the hook, and load its state if Lightning has read a checkpoint. In a single process, only warn.
 
-        Returns False in a single process.
+        Under `gradkv launch`, it also checks that all machines will take the same steps.
         """
-        if not super()._start(trainer, training):
-            return False
+        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+        if not self._cycle.start(spec_of(trainer), [*trainer.optimizers, *schedulers]):
+            self._reset()
+            return
+
         if find_job() is not None:
             steps = trainer.estimated_stepping_batches
             accumulation_steps = trainer.accumulate_grad_batches
             self._cycle.expect_run(trainer.global_step, steps, accumulation_steps, self._has_sharded)
-        return True
+        if self._loaded is not None:
+            self._cycle.restore_dict(self._loaded["state"])
+            self._loaded = None
+        self._extension = TrainerExtension(trainer, pl_module, self._cycle)
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
         """Refuse a newly unfrozen parameter. On a machine without DDP, first give all machines the same weights."""
@@ -152,10 +159,15 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         if self._stands_in_for_ddp and not internals.is_accumulating(trainer):
             self._cycle.after_backward()
 
+    def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
+        """Log the metrics if the batch has ended with an optimizer step, and Lightning logs now."""
+        if self._extension is not None:
+            self._extension.end_batch(trainer, self._extension.has_stepped(trainer))
+
     @property
     def _stands_in_for_ddp(self) -> bool:
         """Whether this is a machine with one device, on which Lightning does not wrap the model."""
-        return self._module is not None and self._cycle.needs_after_backward
+        return self._extension is not None and self._cycle.needs_after_backward
 
 
 def _loader_of_job(trainer: Any, prepare: Callable[..., Any], loader: Any, shuffle: bool, mode: Any) -> Any:

@@ -230,7 +230,7 @@ def before_collective_save(patches: Patches, trainer: Any, callback: Callable[[]
     patches.wrap(trainer, "save_checkpoint", save_checkpoint)
 
 
-def without_callback(callback: Any, function: Callable[..., Any], trainer: Any, *arguments: Any) -> Any:
+def without_callback[R](callback: object, function: Callable[..., R], trainer: Any, *arguments: object) -> R:
     """Return `function(trainer, *arguments)`, during which the Trainer does not have this callback."""
     with Patches() as patches:
         patches.set(trainer, "callbacks", [other for other in trainer.callbacks if other is not callback])

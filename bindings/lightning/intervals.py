@@ -7,11 +7,10 @@ from collections.abc import Callable
 from typing import Any
 
 from kvstore.bindings.frameworks.intervals import Interval
+from kvstore.bindings.frameworks.local_run import LocalRun
 from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.packages import is_instance
-from kvstore.bindings.torch.local_steps import LocalSteps
-from kvstore.bindings.torch.local_steps.binding import handle_of
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 
 
@@ -33,7 +32,7 @@ def fixed_intervals(trainer: Any, batch_steps: int) -> list[int]:
     return [interval // math.gcd(interval, per_step) for interval, per_step in counts if interval]
 
 
-def align_intervals_with_data(patches: Patches, trainer: Any, local: LocalSteps, loader: SharedLoader) -> None:
+def align_intervals_with_data(patches: Patches, trainer: Any, run: LocalRun, loader: SharedLoader) -> None:
     """Have Lightning save, log and validate after the same shares of the data as it would on one machine.
 
     This is for a job that divides the accumulation, whose steps vary in size. The Trainer's intervals are replaced
@@ -48,7 +47,7 @@ def align_intervals_with_data(patches: Patches, trainer: Any, local: LocalSteps,
         # In a job that takes all of the script's steps, they count as they do on one machine.
         if not loader.ends_by_data:
             if is_common:
-                handle_of(local).visit_multiples(steps)
+                run.handle.visit_multiples(steps)
             return lambda step: step % steps
 
         share = loader.share_of(steps)
@@ -65,7 +64,7 @@ def align_intervals_with_data(patches: Patches, trainer: Any, local: LocalSteps,
         step_remainder = remainder_of(math.ceil(batches / trainer.accumulate_grad_batches), is_common=True)
         patches.callback(internals.validate_every, trainer, batches)
         internals.validate_every(
-            trainer, Interval(batches, lambda _: internals.is_accumulating(trainer) or step_remainder(local.steps))
+            trainer, Interval(batches, lambda _: internals.is_accumulating(trainer) or step_remainder(run.local.steps))
         )
 
 

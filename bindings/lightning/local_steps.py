@@ -7,22 +7,19 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
+from torch import nn
+
 from kvstore.bindings.frameworks.data_default import explain_default
-from kvstore.bindings.frameworks.incomplete import first_checkpoint_loads
-from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec, warn_of_single_process
+from kvstore.bindings.frameworks.life_cycle import warn_of_single_process
+from kvstore.bindings.frameworks.local_run import LocalRun
 from kvstore.bindings.frameworks.local_training import LocalTraining
-from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.lightning import internals, shared_data
-from kvstore.bindings.lightning.base import CommunicationCallback, stateful_objects
+from kvstore.bindings.lightning.base import USE_DDP, CommunicationCallback
+from kvstore.bindings.lightning.extension import LocalStepsExtension
+from kvstore.bindings.lightning.framework import Fit, LightningFramework
 from kvstore.bindings.lightning.optimizer_state import OptimizerState
 from kvstore.bindings.lightning.packages import is_instance
-from kvstore.bindings.lightning.progress import JobProgress, batch_steps
-from kvstore.bindings.lightning.state import load_state, save_state
-from kvstore.bindings.lightning.stopping import check_same_end, last_step_of
-from kvstore.bindings.torch.checkpoint.gather import equalize
-from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps import LocalSteps
-from kvstore.bindings.torch.local_steps.data.fixed_shards import count_shards, refuse_fixed_shards
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.compression.policy import AUTO
@@ -31,15 +28,12 @@ from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 from kvstore.local_steps.outer.optimizer import Merge
 from kvstore.local_steps.settings import Delay, FixedSettings, Interface, Interval, settings_among
-from kvstore.terminal import inform
 
 _COMMUNICATING_OPTIMIZERS = ("ZeroRedundancyOptimizer", "PostLocalSGDOptimizer", "DistributedOptimizer")
 """The names of the optimizer classes that communicate among all ranks, and so are refused."""
-_AVERAGING_CALLBACKS = ("StochasticWeightAveraging", "WeightAveraging")
-"""The names of Lightning's callbacks that replace the weights by their average when training ends."""
 
 
-class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
+class LocalStepsCallback(CommunicationCallback[LocalTraining, LocalStepsExtension], FixedSettings):
     """A Lightning callback that trains replicas independently, and synchronizes them every `sync_every` steps.
 
     This is DiLoCo. DDP keeps averaging gradients within a replica. When training ends between two rounds, a last,
@@ -108,6 +102,9 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         trainer.fit(Model(), torch.utils.data.DataLoader(torch.randn(320, 8), batch_size=8))
     """
 
+    _run: LocalRun | None = None
+    """The current or last run. Unlike the extension, it stays until the next one starts."""
+
     def __init__(
         self,
         sync_every: Interval = 100,
@@ -137,68 +134,64 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
     @property
     def local(self) -> LocalSteps | None:
         """The `LocalSteps` of the current or last run. None before `on_train_start`, and in a single process."""
-        return getattr(self._cycle, "local", None)
+        return None if self._run is None else self._run.local
 
     @property
     def loader(self) -> SharedLoader | None:
         """With `share_data`, the loader of the current or last run, which has the job's epoch and last step."""
-        return self._cycle.loader
+        return None if self._run is None else self._run.loader
 
     def _reset(self) -> None:
-        """Forget the current run, including its patches, its progress and the state of its checkpoint."""
+        """Forget the current call of `fit`, including its patches and the state of its checkpoint."""
         super()._reset()
-        self._patches = Patches()
-        self._shares_data = self._cycle.settings.share_data
-        """Whether this run divides its data among the workers, or None until the job has decided."""
-        self._progress: JobProgress | None = None
-        self._initial_state: OptimizerState | None = None
-        """The optimizers' state from before Lightning restored a checkpoint.
+        self._fit = Fit(self._cycle.settings.share_data)
 
-        It is kept until the job has decided where to resume.
-        """
-        self._truncated: str | None = None
-        """The path of the checkpoint that Lightning could not read. The job decides whether it can do without it."""
-
-    def __getstate__(self) -> dict[str, Any]:
-        """Return the state for a copy, which has the settings but no patches, progress or optimizer state."""
-        of_run = {"_patches": Patches(), "_progress": None, "_initial_state": None}
-        return super().__getstate__() | of_run
+    def __getstate__(self) -> dict[str, object]:
+        """Return the state for a copy, which has the settings but no run, patches or optimizer state."""
+        return super().__getstate__() | {"_fit": None, "_run": None}
 
     def _trains_alone(self, trainer: Any) -> bool:
         """Return whether the Trainer has one process, and no launcher has given it a job."""
         return super()._trains_alone(trainer) and not _has_scheduler()
 
+    def _own_tensors(self, module: nn.Module) -> set[int]:
+        """Return the `id` of each tensor of `module` that the setting `exclude` selects."""
+        return self._cycle.own_tensors(module)
+
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Check the Trainer, and before `fit` patch it for shared data and for resuming from the job's state."""
-        self._patches.close()  # Remove the patches of a `fit` that never began to train, as under the Tuner.
+        self._fit.patches.close()  # Remove the patches of a `fit` that never began to train, as under the Tuner.
         super().setup(trainer, pl_module, stage)
         if stage != "fit" or self._trains_alone(trainer):
             return
 
-        if self._shares_data:
+        fit = self._fit
+        if fit.shares_data:
             shared_data.check(trainer)
-        if self._shares_data or (self._shares_data is None and _has_scheduler()):
-            internals.keep_train_loader_whole(self._patches, trainer, partial(self._decide_on_data, trainer))
+        if fit.shares_data or (fit.shares_data is None and _has_scheduler()):
+            internals.keep_train_loader_whole(fit.patches, trainer, partial(self._decide_on_data, trainer))
         if _has_scheduler():
-            internals.if_nothing_to_train(
-                self._patches, trainer, lambda: self._join_after_finished_checkpoint(trainer, pl_module)
-            )
-            internals.skip_truncated_checkpoint(self._patches, trainer, partial(setattr, self, "_truncated"))
+            join = partial(self._join_after_finished_checkpoint, trainer, pl_module)
+            internals.if_nothing_to_train(fit.patches, trainer, join)
+            internals.skip_truncated_checkpoint(fit.patches, trainer, partial(setattr, fit, "truncated"))
 
-    def _decide_on_data(self, trainer: Any, loader: Any) -> bool:
+    def _decide_on_data(self, trainer: Any, loader: object) -> bool:
         """Return whether this run divides its data. Without a setting, the first call in a `fit` is a collective."""
-        if self._shares_data is None:
+        fit = self._fit
+        if fit.shares_data is None:
             saved = None if self._loaded is None else self._loaded["state"]
-            self._shares_data = _has_scheduler() and shared_data.is_default(self._cycle, trainer, loader, saved)
-            if self._shares_data:
+            store = self._cycle.settings.kvstore
+            fit.shares_data = _has_scheduler() and shared_data.is_default(store, trainer, loader, saved)
+            if fit.shares_data:
                 with explain_default(True):
                     shared_data.check(trainer)
-        return self._shares_data
+        return fit.shares_data
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         """If a checkpoint is being loaded, copy the optimizers' state before Lightning overwrites it."""
+        fit = self._fit
         if self._loaded is not None:
-            self._initial_state = OptimizerState(trainer)
+            fit.initial_state = OptimizerState(trainer)
 
     def _join_after_finished_checkpoint(self, trainer: Any, pl_module: Any) -> None:
         """Join the job although Lightning sees nothing left to train, and end the run if the job agrees.
@@ -211,19 +204,13 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
                 self.on_train_end(trainer, pl_module)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
-        """Start the run, unless `_join_after_finished_checkpoint` has already started it."""
-        if self._module is None:
-            super().on_train_start(trainer, pl_module)
-
-    def _start(self, trainer: Any, training: TrainingRunSpec) -> bool:
-        """Check the Trainer, join the job, resume at its step, and patch Lightning's saving and its SIGTERM broadcast.
-
-        Returns False, with a warning, in a single process.
-        """
-        cycle = self._cycle
+        """Check the Trainer, join the job, and resume at its step. In a single process, only log a warning."""
+        if self._extension is not None:  # `_join_after_finished_checkpoint` has started the run already.
+            return
         if self._trains_alone(trainer):  # This can also happen under torchrun.
-            warn_of_single_process(training.remedy)
-            return False
+            warn_of_single_process(USE_DDP)
+            self._reset()
+            return
 
         _check(trainer)
         if self._decide_on_data(trainer, trainer.train_dataloader) and trainer.global_step and self._loaded is None:
@@ -233,232 +220,76 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             )
 
         TRAINING_UNFINISHED.clear()
-        cycle.start(training, run_name=str(trainer.default_root_dir))
-        if cycle.local.group_spans_replicas:
-            for name in cycle.uneven_settings:
-                raise ConfigError(
-                    f"{name} lets replicas take different numbers of steps, but Lightning's process group spans them, "
-                    "and its collectives need all at the same step: remove it, or give each machine a process group "
-                    "of its own with gradkv launch -- torchrun --standalone"
-                )
-
-        cycle.handle.add_hyperparameters({"gradient_clip_val": trainer.gradient_clip_val or 0})
-        if self._has_separate_replicas and not self._shares_data:
-            # Lightning has begun its pass over the loader already, so `LocalSteps` would not see that.
-            size = cycle.local.replica_size
-            shards = count_shards(trainer.train_dataloader)
-            cycle.handle.in_leader(lambda store: refuse_fixed_shards(shards, store, size))
-            check_same_end(trainer, cycle)
-
-        self._enter_job(trainer)
-        # No hook of ours runs between EarlyStopping and ModelCheckpoint.
-        internals.before_collective_save(self._patches, trainer, lambda: self._finish_if_stopping(trainer))
-        internals.broadcast_sigterm_only_if(
-            self._patches, trainer, lambda: cycle.local.steps + 1 == cycle.local.next_round
-        )
-        return True
-
-    @property
-    def _has_separate_replicas(self) -> bool:
-        """Whether the job has room for replicas that Lightning's process group does not reach."""
-        return self._cycle.local.num_slots > 1 and not self._cycle.local.group_spans_replicas
-
-    def _enter_job(self, trainer: Any) -> None:
-        """Register the Trainer's state, share its data if asked, and continue at the job's step.
-
-        Lightning has already restored this machine's checkpoint, if it has found one. That state is used only if the
-        job resumes from it.
-        """
-        cycle = self._cycle
-        local = self._cycle.local
-        loaded = self._loaded
-        self._loaded = None
-
-        # Set aside the optimizer state that Lightning has restored, until the job has chosen a checkpoint.
-        restored_state = OptimizerState(trainer)
-        positions = [stateful.last_epoch for stateful in filter(is_schedule, stateful_objects(trainer))]
-        initial_state = self._initial_state or restored_state
-        self._initial_state = None
-        if initial_state is not restored_state:
-            initial_state.restore()
-
-        cycle.register(stateful_objects(trainer))
-        if self._shares_data:
-            with explain_default(cycle.settings.share_data is None):
-                shared_data.share(cycle, trainer, self._patches, batch_steps(trainer))
-
-        # A periodic checkpoint has this callback's state already.
-        saved_state = cycle.include_framework_state(partial(internals.without_callback, self, save_state, trainer))
-        checkpoint = None if loaded is None else str(trainer.ckpt_path)
-        flaw = None
-        if self._truncated is not None:
-            checkpoint = self._truncated
-            flaw = f"{checkpoint} is incomplete (it is truncated)"
-            inform("%s", flaw)
-
-        # Resume from Lightning's checkpoint, at the first replica's step, or else from the job's own state.
-        if cycle.resumes_from_framework(checkpoint) and first_checkpoint_loads(cycle, flaw):
-            step = own_step = trainer.global_step // batch_steps(trainer)
-            if not local.group_spans_replicas:
-                step, positions = cycle.handle.first_replica_value([step, positions], "the checkpoint's step")
-            is_at_jobs_step = step == own_step
-            if is_at_jobs_step:
-                restored_state.restore()
-            # A checkpoint without our state restarts the count of rounds, unless the job's step is all that is shared.
-            needs_step = bool(self._shares_data) or self._has_separate_replicas
-            cycle.restore_dict(None if loaded is None else loaded["state"], step if needs_step else 0)
-
-            # The optimizers have the first replica's rates now, but the schedulers do not.
-            if not is_at_jobs_step:
-                initial_state.restore_schedules()
-                cycle.handle.adopt_schedules(positions)
-        else:
-            if not self._shares_data and (last_step := last_step_of(trainer)) is not None:
-                cycle.check_last_step(last_step)
-            is_at_jobs_step = loaded is None and local.steps == 0
-            internals.without_callback(self, load_state, trainer, saved_state)
-
-        # The job's count drives Lightning, unless both agree and the data is not shared.
-        self._progress = JobProgress(trainer, local, cycle.loader, self._patches)
-        if self._shares_data or not is_at_jobs_step:
-            self._progress.begin_at_jobs_count()
-            cycle.unfinished = True  # A worker that joins at the very end gets the final model from `finish`.
-        else:
-            self._progress.keep_lightnings_count()
-            if cycle.uneven_settings:
-                self._progress.take_over()
-
-    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
-        """Apply a newly loaded checkpoint, as the base class does, then begin the step.
-
-        During a run, it calls the life cycle's `begin_step`, which updates the state for periodic checkpoints and seeds
-        the generators.
-        """
-        super().on_train_batch_start(trainer, pl_module, batch, batch_idx)
-        if self._module is not None:
-            self._cycle.begin_step()
-
-    def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
-        """Record the batch's loss, and then count the step.
-
-        The loss is `outputs["loss"]`, if `outputs` is a mapping and a run is active. The base class's hook does the
-        counting.
-        """
-        if self._module is not None and isinstance(outputs, Mapping):
-            self._cycle.record_loss(outputs.get("loss"))
-        super().on_train_batch_end(trainer, pl_module, outputs, batch, batch_idx)
-
-    def _apply_loaded(self, trainer: Any) -> None:
-        """Apply the state of a checkpoint that Lightning has read, if any, and update the `JobProgress` after it."""
-        has_loaded = self._loaded is not None
-        super()._apply_loaded(trainer)
-        if has_loaded and self._progress is not None:
-            self._progress.after_restore()
+        fit = self._fit
+        framework = LightningFramework(trainer, self, fit, self._loaded)
+        self._run = self._cycle.start(framework, run_name=str(trainer.default_root_dir))
+        self._loaded = fit.initial_state = None
+        if self._run is not None:
+            self._extension = LocalStepsExtension(trainer, pl_module, self._run, fit, framework.is_at_jobs_step)
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         """During a run, restore the validation interval and let Lightning's estimates follow the job."""
-        if self._progress is not None:
-            self._progress.before_epoch()
-
-    def _step(self) -> None:
-        """Count a step, which may run a round, and then update Lightning's counters from the job's."""
-        super()._step()
-        if self._progress is not None:
-            self._progress.after_step()
+        if self._extension is not None:
+            self._extension.begin_epoch()
 
     def on_before_optimizer_step(self, trainer: Any, pl_module: Any, optimizer: Any) -> None:
         """During a run, add any optimizers that the Trainer has gained to `local`, before their first step."""
         # A callback may have replaced the optimizers, for example to unfreeze layers.
-        if self._module is not None:
-            self._cycle.update_optimizers()
+        if self._extension is not None:
+            self._extension.run.update_optimizers()
 
-    def _after_batch(self, trainer: Any, batch_idx: int) -> None:
-        """Follow another machine's stop, and merge the replicas if this batch is the last of the training.
+    def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
+        """Record the batch's loss. If the batch has taken an optimizer step, count it, and run a round if one is due.
 
-        It marks the run as unfinished, and sets `trainer.should_stop` if the job asks for a stop. It also merges if the
-        Trainer is about to stop.
+        The replicas are merged if training ends with this batch. The metrics are logged if Lightning logs now.
         """
-        self._cycle.unfinished = True  # Buffers change without an optimizer step too.
-        trainer.should_stop |= self._cycle.local.should_stop
+        if (extension := self._extension) is None:
+            return
+        if isinstance(outputs, Mapping):
+            extension.run.record_loss(outputs.get("loss"))
 
-        # With shared data, the number of batches is only an estimate.
-        has_own_length = self.loader is None
-        last_batch = trainer.is_last_batch or (has_own_length and batch_idx + 1 == trainer.num_training_batches)
-        if 0 <= trainer.max_steps <= trainer.global_step or (last_batch and _is_last_epoch(trainer)):
-            self._finish()
-        self._finish_if_stopping(trainer)
+        has_stepped = extension.has_stepped(trainer)
+        if has_stepped:
+            extension.run.handle.step()
+            extension.after_step()
+        extension.after_batch(batch_idx)
+        extension.end_batch(trainer, has_stepped)
 
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
         """Merge the replicas if training is about to stop, so that the last validation sees the final model."""
-        if trainer.state.fn == "fit":
-            self._finish_if_stopping(trainer)
+        if self._extension is not None and trainer.state.fn == "fit":
+            self._extension.finish_if_stopping()
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
         """Merge the replicas after the last epoch."""
-        # Some iterators do not know in advance which batch is their last.
-        if _is_last_epoch(trainer):
-            self._finish()
+        if self._extension is not None:
+            self._extension.end_epoch()
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         """Merge the replicas if that has not happened yet, and remove the patches."""
-        self._finish()
-        self._patches.close()
+        if self._extension is not None:
+            self._extension.finish()
+        self._fit.patches.close()
         super().on_train_end(trainer, pl_module)
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
-        """Remove the patches, and give all processes one model again after callbacks have averaged the weights.
-
-        The processes of the Trainer's group are always equalized. Separate replicas run one more round only if an
-        averaging callback is present.
-        """
-        self._patches.close()
-        self._progress = None
-        if self._module is None:
-            return
-        # Callbacks for SWA and EMA have just given each replica its own average.
-        local = self._cycle.local
-        if trainer.world_size > 1:
-            equalize(pl_module, trainer.strategy.root_device, local.excluded.values())
-
-        has_averaging = any(is_instance(callback, *_AVERAGING_CALLBACKS) for callback in trainer.callbacks)
-        if has_averaging and self._has_separate_replicas:
-            device = pl_module.device
-            pl_module.to(trainer.strategy.root_device)  # Lightning has moved it to the CPU.
-            local.set_weights()
-            local.finish()
-            pl_module.to(device)
+        """Remove the patches, and give all processes one model again after callbacks have averaged the weights."""
+        self._fit.patches.close()
+        if self._extension is not None:
+            self._extension.equalize_averages(pl_module)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Mark the training as unfinished, report the exception to the job, and remove the patches."""
         super().on_exception(trainer, pl_module, exception)
         TRAINING_UNFINISHED.set()
-        if self.local is not None:
-            self._cycle.handle.note_exception()
-        self._patches.close()
-
-    def _finish_if_stopping(self, trainer: Any) -> None:
-        """Merge the replicas if `trainer.should_stop` is set, and `min_epochs` and `min_steps` allow the stop."""
-        has_min_epochs = trainer.current_epoch >= (trainer.min_epochs or 0)
-        may_stop = has_min_epochs and trainer.global_step >= (trainer.min_steps or 0)
-        if trainer.should_stop and may_stop:
-            self._finish()
-
-    def _finish(self) -> None:
-        """Run the last round, if a run is active and the replicas have trained since they were merged."""
-        if self._module is not None and self._cycle.unfinished:
-            self._cycle.finish()
-            if self._progress is not None:
-                self._progress.after_finish()
+        if self._run is not None:
+            self._run.handle.note_exception()
+        self._fit.patches.close()
 
 
 def _has_scheduler() -> bool:
     """Return whether the variable for the scheduler's host (`root_uri`) is set, as under `gradkv launch` and `join`."""
     return bool(os.environ.get(ENVIRONMENT["root_uri"]))
-
-
-def _is_last_epoch(trainer: Any) -> bool:
-    """Return whether the current epoch is the last of `max_epochs`. Without such a limit, it is False."""
-    return trainer.max_epochs is not None and bool(0 <= trainer.max_epochs <= trainer.current_epoch + 1)
 
 
 def _check(trainer: Any) -> None:

@@ -12,7 +12,11 @@ from kvstore.bindings.torch.checkpoint.registered import is_schedule
 
 
 class OptimizerState:
-    """A snapshot of a Trainer's optimizers and schedulers. It refers to the optimizers' tensors without copying."""
+    """A snapshot of a Trainer's optimizers and schedulers. It refers to the optimizers' tensors without copying.
+
+    Attributes:
+        positions: The `last_epoch` of each scheduler that follows the step.
+    """
 
     def __init__(self, trainer: Any) -> None:
         """Take the snapshot: shallow copies of the optimizers' state and settings, and deep ones of schedulers."""
@@ -21,6 +25,7 @@ class OptimizerState:
         self._schedulers = [
             (config.scheduler, copy.deepcopy(config.scheduler.state_dict())) for config in trainer.lr_scheduler_configs
         ]
+        self.positions = [scheduler.last_epoch for scheduler, _ in self._schedulers if is_schedule(scheduler)]
 
     def restore(self) -> None:
         """Put the snapshot back into all optimizers, their parameter groups and the schedulers."""

@@ -6,13 +6,13 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+from kvstore.bindings.frameworks.local_run import LocalRun
 from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.intervals import align_intervals_with_data, fixed_intervals
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
-from kvstore.bindings.torch.local_steps import LocalSteps
-from kvstore.bindings.torch.local_steps.binding import handle_of
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
+from kvstore.checkpoint.start import Origin
 from kvstore.errors import ConfigError
 
 _OBSERVED_STEPS = 2
@@ -29,18 +29,19 @@ class JobProgress:
     loader.
     """
 
-    def __init__(self, trainer: Any, local: LocalSteps, loader: SharedLoader | None, patches: Patches) -> None:
+    def __init__(self, trainer: Any, run: LocalRun, patches: Patches) -> None:
         """Tell the job at which steps Lightning saves or validates, and patch the Trainer for shared data.
 
-        The Trainer's step and epoch are not changed yet. `loader` is None without shared data.
+        The Trainer's step and epoch are not changed yet.
         """
         self._trainer = trainer
-        self._local = local
-        self._loader = loader
+        self._run = run
+        self._local = run.local
+        self._loader = loader = run.loader
         self._batch_steps = batch_steps(trainer)
         self._is_in_charge = False
         """Whether the job's count overwrites Lightning's. `take_over` sets it for the rest of the run."""
-        self._last_step = local.steps
+        self._last_step = run.local.steps
         self._first_step = 0
         """The step at which the job's count was 0. A second `fit` of one Trainer continues Lightning's count."""
         self._accumulation: int = trainer.accumulate_grad_batches
@@ -51,10 +52,10 @@ class JobProgress:
 
         # Keep stragglers from skipping the steps at which Lightning saves or validates.
         if loader is not None and loader.divides_accumulation:
-            align_intervals_with_data(patches, trainer, local, loader)
+            align_intervals_with_data(patches, trainer, run, loader)
         else:
             for interval in fixed_intervals(trainer, self._batch_steps):
-                handle_of(local).visit_multiples(interval)
+                run.handle.visit_multiples(interval)
 
         self._val_check_batch = trainer.val_check_batch
         self._moves_max_steps = loader is not None and loader.ends_by_data and trainer.max_steps >= 0
@@ -90,7 +91,7 @@ class JobProgress:
 
         # A joiner has trained none of its batches, and its first step may not count.
         steps_into_epoch = self._step % (steps_per_epoch(self._trainer) or math.inf)
-        if self._loader is None and steps_into_epoch and not self._local.kvstore.replaces:
+        if self._loader is None and steps_into_epoch and self._run.origin is not Origin.RUNNING_JOB:
             internals.skip_first_batches(self._patches, self._trainer, int(steps_into_epoch) * self._accumulation)
 
     def take_over(self) -> None:
@@ -116,7 +117,7 @@ class JobProgress:
         """Copy the job's step and epoch into the Trainer, if the job is in charge or its step has just jumped.
 
         It also sets the schedulers, and ends Lightning's epoch if the job's has ended. Call it in `on_train_batch_end`,
-        after `LocalSteps.step`.
+        after `handle.step`.
         """
         trainer = self._trainer
         has_jumped = self._local.steps != self._last_step + 1
@@ -252,7 +253,7 @@ class JobProgress:
     def _set_schedulers(self) -> None:
         """Set each scheduler whose position is known to that position, and have `LocalSteps` keep it there."""
         for scheduler, position in self._positions.items():
-            handle_of(self._local).schedules.drive(scheduler, position)
+            self._run.handle.schedules.drive(scheduler, position)
 
 
 def batch_steps(trainer: Any) -> int:

@@ -10,18 +10,17 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler
 
 from kvstore.bindings.frameworks.data_default import shares_by_default
 from kvstore.bindings.frameworks.intervals import counted_from
-from kvstore.bindings.frameworks.local_training import LocalTraining
+from kvstore.bindings.frameworks.local_run import LocalRun
 from kvstore.bindings.frameworks.patches import Patches
-from kvstore.bindings.frameworks.step_limit import report_surplus_machines
 from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.communication.launched import worker_name
-from kvstore.bindings.torch.communication.store import open_store
+from kvstore.bindings.torch.communication.store import Store, open_store
 from kvstore.bindings.torch.local_steps.checkpoint.file_names import file_of
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.errors import ConfigError
@@ -68,11 +67,11 @@ class Fetcher:
         self._batches = iter(())
 
 
-def is_default(cycle: LocalTraining, trainer: Any, loader: Any, saved: Mapping[str, Any] | None) -> bool:
+def is_default(store: Store, trainer: Any, loader: Any, saved: Mapping[str, Any] | None) -> bool:
     """Return whether a launched job divides the data of a Trainer with `share_data=None`. All its processes call it.
 
     It does not if the Trainer spans the job, or if the script shards `loader` over the job itself. Otherwise this joins
-    the job to decide. `saved` is the state of local steps in the checkpoint that Lightning has read, if any.
+    the job's `store` to decide. `saved` is the state of local steps in the checkpoint that Lightning has read, if any.
     """
     strategy = trainer.strategy
     worker = worker_name()
@@ -83,7 +82,7 @@ def is_default(cycle: LocalTraining, trainer: Any, loader: Any, saved: Mapping[s
     shares = False
     if trainer.is_global_zero:
         with _folder_with_first_file(saved) as folder:
-            shares = shares_by_default(open_store(cycle.settings.kvstore), folder)
+            shares = shares_by_default(open_store(store), folder)
 
     sampler = getattr(loader, "sampler", None)
     has_own_shards = isinstance(sampler, DistributedSampler) and sampler.num_replicas > trainer.world_size
@@ -131,11 +130,11 @@ def check(trainer: Any) -> None:
             raise _refused(type(callback).__name__, "it replaces the scheduler and adds an epoch; use WeightAveraging")
 
 
-def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int) -> None:
+def share(run: LocalRun, trainer: Any, patches: Patches, batch_steps: int) -> None:
     """Hand the Trainer's loader to the job, and make Lightning train on the job's batches.
 
     Args:
-        cycle: The started life cycle.
+        run: The run that is starting.
         trainer: The Trainer, whose `max_epochs` or `max_steps` ends the job.
         patches: Undoes the changes to the Trainer when it is closed.
         batch_steps: How far `global_step` advances in one step of the job.
@@ -151,7 +150,7 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
     # With a `DistributedSampler`, `estimated_stepping_batches` would depend on the machine.
     if isinstance(loader.sampler, DistributedSampler):
         raise _refused("a DistributedSampler in the train loader", "remove it, since the job divides the data")
-    if cycle.settings.divide_batch and batch_steps > 1:
+    if run.settings.divide_batch and batch_steps > 1:
         raise _refused("divide_batch=True and several optimizers", "remove divide_batch")
     if internals.steps_take_iterator(trainer):
         raise _refused("training_step(dataloader_iter)", "let it take a batch")
@@ -160,19 +159,18 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
             remedy = "use a scheduler of torch.optim.lr_scheduler, which the job can set to its progress"
             raise _refused(type(config.scheduler).__name__, remedy)
 
-    cycle.handle.divides_fixed_steps = not isinstance(loader.dataset, IterableDataset)
     run_length: dict[str, int] = {"epochs": trainer.max_epochs}
     if trainer.max_steps >= 0:
         run_length = {"steps": math.ceil(trainer.max_steps / batch_steps)}
     accumulation = trainer.accumulate_grad_batches
-    shared = cycle.share_data(
+    shared = run.share_data(
         loader,
         accumulation_steps=accumulation,
-        divide_batch=bool(cycle.settings.divide_batch),
-        divide_accumulation=cycle.settings.divide_accumulation,
+        divide_batch=bool(run.settings.divide_batch),
+        divide_accumulation=run.settings.divide_accumulation,
         **run_length,
     )
-    report_surplus_machines(cycle, shared, trainer.max_steps)
+    run.report_surplus_machines(shared, trainer.max_steps)
 
     patches.callback(internals.set_accumulation, trainer, accumulation)  # The fetcher may change it.
     internals.replace_fetcher(patches, trainer, Fetcher(shared, trainer))

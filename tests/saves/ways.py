@@ -234,7 +234,7 @@ class Hook(Way):
         self.compressor.save(self.folder)
 
     def load(self) -> Any:
-        self.compressor.restore(self.folder, 0, strict=True)
+        self.compressor.restore(self.folder)
         return self.state()
 
 

@@ -50,12 +50,12 @@ def run_on_each_rank():
         other, twin = torch.nn.parallel.DistributedDataParallel(copy.deepcopy(ddp.module)), copy.deepcopy(compressor)
         twin.attach(other, "")
         if restores:
-            twin.restore(folder, 0, strict=True)
+            twin.restore(folder)
         assert torch.equal(gradient(other, rank), expected)
 
     save_states({"version": 2}, folder / f"codec_hook.0.{rank}.safetensors")
     with pytest.raises(CheckpointError, match="is not version 1 of a hook's file"):
-        compressor.restore(folder, 0, strict=True)
+        compressor.restore(folder)
     torch.distributed.destroy_process_group()
 
 

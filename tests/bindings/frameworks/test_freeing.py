@@ -18,10 +18,10 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from torch.utils.data import DataLoader  # noqa: E402
 
-from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec  # noqa: E402
 from kvstore.bindings.frameworks.local_training import LocalTraining  # noqa: E402
 from kvstore.bindings.frameworks.patches import Patches  # noqa: E402
 from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, Module, Trainer  # noqa: E402
+from tests.bindings.frameworks.bare import BareFramework  # noqa: E402
 from tests.bindings.frameworks.freeing import Net, Watched, assert_freed  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
@@ -182,25 +182,25 @@ def test_the_hooks_that_stand_in_for_ddp_do_not_keep_the_model():
     assert_freed(script)
 
 
-def begin_run(cycle, steps, start):
-    """Each step adds 1 to all weights. Return the model."""
+def begin_run(training, steps, start):
+    """Each step adds 1 to all weights. Return the run and its model."""
     net = torch.nn.Linear(2, 1, bias=False)
     torch.nn.init.constant_(net.weight, start)
-    cycle.start(TrainingRunSpec(net, torch.device("cpu"), ""))
+    run = training.start(BareFramework(net))
     for _ in range(steps):
         net.weight.data += 1
-        cycle.step()
-    return net
+        run.handle.step()
+    return run, net
 
 
 def frameworks_of(job, **settings):
-    """Return by rank a function that makes a life cycle. Each closes its rank's last run, as in a real process."""
+    """Return by rank a function that makes a `LocalTraining`. Each closes its rank's last run, as in a real process."""
 
     def make(store, of_process):
         exact = {"compression_params": None, "outer_lr": 1, "outer_momentum": 0}
-        cycle = LocalTraining({"sync_every": 2, "kvstore": store, **exact, **settings})
-        cycle._open = of_process
-        return cycle
+        training = LocalTraining({"sync_every": 2, "kvstore": store, **exact, **settings})
+        training._open = of_process
+        return training
 
     return [partial(make, store, []) for store in job.stores]
 
@@ -209,21 +209,19 @@ def frameworks_of(job, **settings):
 @pytest.mark.parametrize("finishes", [True, False], ids=["finished", "with a round in flight"])
 def test_a_second_run_follows_wherever_the_first_was_freed(make_job, keepers, finishes):
     job = make_job(2)
-    new_cycle, kept = frameworks_of(job, delay=1), []
+    new_training, kept = frameworks_of(job, delay=1), []
 
     def first(store):
-        cycle = new_cycle[store.rank]()
-        net = begin_run(cycle, steps=4, start=0)
+        run, net = begin_run(new_training[store.rank](), steps=4, start=0)
         if finishes:
-            cycle.finish()
+            run.finish()
         if store.rank in keepers:
-            kept.append(cycle)
-        return Watched(net), weakref.ref(cycle.local._link.worker.engine._partition)
+            kept.append(run)
+        return Watched(net), weakref.ref(run.local._link.worker.engine._partition)
 
     def second(store):
-        cycle = new_cycle[store.rank]()
-        net = begin_run(cycle, steps=3, start=10)
-        cycle.finish()
+        run, net = begin_run(new_training[store.rank](), steps=3, start=10)
+        run.finish()
         return net.weight.tolist()
 
     watched = job.parallel(first)
@@ -231,22 +229,21 @@ def test_a_second_run_follows_wherever_the_first_was_freed(make_job, keepers, fi
     assert [bool(model.alive()) for model, _ in watched] == [rank in keepers for rank in range(2)]
     assert [partition() is not None for _, partition in watched] == [rank in keepers for rank in range(2)]
     assert job.parallel(second) == [[[13, 13]]] * 2
-    for cycle in kept:
-        assert cycle.local.steps == 4
+    for run in kept:
+        assert run.local.steps == 4
         with pytest.raises(ClosedError):
-            cycle.step()
+            run.handle.step()
 
 
 @pytest.mark.parametrize("edits", [False, True])
 def test_the_export_notes_an_edit_of_a_model_that_has_outlived_its_run(make_job, tmp_path, edits):
     job = make_job(checkpoint_dir=str(tmp_path))
-    cycle = frameworks_of(job)[0]()
-    net = begin_run(cycle, steps=2, start=0)
-    cycle.finish()
-    run, watched = weakref.ref(cycle.local), Watched(net)
-    del cycle
+    run, net = begin_run(frameworks_of(job)[0](), steps=2, start=0)
+    run.finish()
+    local, watched = weakref.ref(run.local), Watched(net)
+    del run
     gc.collect()
-    assert run() is None
+    assert local() is None
 
     if edits:
         net.weight.data += 1
@@ -258,13 +255,13 @@ def test_the_export_notes_an_edit_of_a_model_that_has_outlived_its_run(make_job,
 
 def test_a_worker_whose_run_was_freed_still_cannot_begin_another_while_the_others_train(make_job):
     job = make_job(2)
-    new_cycle = frameworks_of(job)
+    new_training = frameworks_of(job)
 
     def worker(store):
-        begin_run(new_cycle[store.rank](), steps=0 if store.rank else 2, start=0)
+        begin_run(new_training[store.rank](), steps=0 if store.rank else 2, start=0)
         gc.collect()
         with store:  # as its process exits
-            begin_run(new_cycle[store.rank](), steps=0, start=0)
+            begin_run(new_training[store.rank](), steps=0, start=0)
 
     _, error = job.errors(worker)
     assert isinstance(error, ConfigError)

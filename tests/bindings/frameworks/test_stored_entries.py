@@ -45,7 +45,7 @@ def test_the_problems_of_a_frameworks_entry(monkeypatch):
 def test_a_reference_model():
     """The entry has the part "reference model 0" of a linear layer whose weight is 2."""
     pytest.importorskip("transformers", reason="pip install '.[huggingface]' in a clone")
-    from kvstore.bindings.huggingface.state import load_state
+    from kvstore.bindings.huggingface.framework import load_state
 
     kind = type("SyncRefModelCallback", (SimpleNamespace,), {"__module__": "trl.callbacks"})
     callbacks = [kind(ref_model=torch.nn.Linear(1, 1, bias=False).requires_grad_(False)) for _ in range(2)]

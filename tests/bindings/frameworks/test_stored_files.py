@@ -30,7 +30,7 @@ def compressor(monkeypatch):
 
 
 def test_a_hook_file_of_version_1_loads(compressor):
-    compressor.restore(STORED, 0, strict=True)
+    compressor.restore(STORED)
     (state,) = compressor.save_dict(collective=False)
     assert state["parameters"]["weight"]["round"] == 3
     assert state["memory"]["weight/0"]["residual"].tolist() == [1, 0, 2, 0]
@@ -42,7 +42,7 @@ def test_a_hook_file_that_cannot_be_read_or_written_is_named(compressor, tmp_pat
         read_hook_file(file)
     save_states({"version": 1, "hook": {}}, file)
     with pytest.raises(CheckpointError, match=f"{file.name} cannot be read: it does not contain the state of a hook"):
-        compressor.restore(tmp_path, 0, strict=True)
+        compressor.restore(tmp_path)
     with pytest.raises(CheckpointError, match=f"{file.name} cannot be written"):
         compressor.save(file / "folder")
 

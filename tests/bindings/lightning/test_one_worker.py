@@ -233,7 +233,7 @@ def test_the_checkpoint_of_a_finished_run_trains_no_further(fit, make_callback, 
     fit(trained, make_callback(), max_steps=3).save_checkpoint(tmp_path / "last.ckpt")
     fit(resumed, callback, max_steps=3, ckpt_path=tmp_path / "last.ckpt")
     assert (resumed.batches, resumed.weight.item(), callback.local.steps) == ([], trained.weight.item(), 3)
-    assert not callback._cycle.unfinished, "the other workers would wait for its last round"
+    assert not callback._run.is_unfinished, "the other workers would wait for its last round"
 
 
 def test_a_checkpoint_saved_before_training_resumes_keeps_the_state(pl, fit, make_callback, net_class, tmp_path):

@@ -292,7 +292,7 @@ def compressed(accelerator, monkeypatch):
     from kvstore.bindings.accelerate import compress_gradients
     from kvstore.bindings.frameworks.compressor import Compressor
 
-    monkeypatch.setattr(Compressor, "start", lambda self, training: True)
+    monkeypatch.setattr(Compressor, "start", lambda self, training, compared: True)
     monkeypatch.setattr(Compressor, "before_forward", lambda self: None)
     monkeypatch.setattr(Compressor, "needs_after_backward", True)
     model = accelerator.prepare(torch.nn.Identity())

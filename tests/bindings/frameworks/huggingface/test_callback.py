@@ -114,18 +114,18 @@ def test_what_comes_from_the_trainer_is_no_setting(callback, name):
 def test_a_trainer_that_has_caught_up_stops_at_the_last_step_of_the_job(callback, make_job, tmp_path):
     from transformers import Trainer, TrainingArguments
 
-    from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
     from kvstore.bindings.frameworks.local_training import LocalTraining
+    from tests.bindings.frameworks.bare import BareFramework
 
     stores, settings, batches = make_job(2, min_workers=1).stores, {"sync_every": 2, "round_deadline": 0.1}, []
 
     def train_without_the_other():
-        model, cycle = torch.nn.Linear(1, 1), LocalTraining({"kvstore": stores[0], **settings})
-        cycle.start(TrainingRunSpec(model, torch.device("cpu"), ""), sync_frozen=None)
+        model = torch.nn.Linear(1, 1)
+        run = LocalTraining({"kvstore": stores[0], **settings}).start(BareFramework(model), sync_frozen=None)
         for _ in range(12):
             model.bias.data += 1
-            cycle.step()
-        cycle.finish()
+            run.handle.step()
+        run.finish()
         stores[0].close()
         return model.bias.item()
 
@@ -308,7 +308,7 @@ def test_a_periodic_checkpoint_of_shared_data_has_the_buffers(sharing, tmp_path)
 def test_a_restored_state_has_plain_logs_and_no_best_model_that_is_gone(tmp_path, caplog, monkeypatch, rank):
     from transformers import Trainer
 
-    from kvstore.bindings.huggingface.state import load_state, save_state
+    from kvstore.bindings.huggingface.framework import load_state, save_state
 
     saved, resumed = trainer_of(Trainer, tmp_path), trainer_of(Trainer, tmp_path)
     saved.state.log_history = [{"norm": torch.tensor(2.0), "file": tmp_path}]
@@ -324,7 +324,7 @@ def test_a_restored_state_has_plain_logs_and_no_best_model_that_is_gone(tmp_path
 def test_a_resume_is_refused_if_the_final_model_may_be_a_lost_checkpoint(tmp_path, monkeypatch, way):
     from transformers import Trainer
 
-    from kvstore.bindings.huggingface.state import load_state, save_state
+    from kvstore.bindings.huggingface.framework import load_state, save_state
     from kvstore.errors import CheckpointError
 
     saved, resumed = trainer_of(Trainer, tmp_path), trainer_of(Trainer, tmp_path)
@@ -372,7 +372,7 @@ def test_a_token_count_that_cannot_be_deferred_stays_right(counting_tokens, monk
 def test_collectives_within_a_replica_take_objects_and_scalars_as_accelerate_does():
     from accelerate import Accelerator
 
-    from kvstore.bindings.huggingface.within_replica import WithinReplica
+    from kvstore.bindings.huggingface.collectives import WithinReplica
 
     for collectives in (Accelerator(cpu=True), WithinReplica(SimpleNamespace(size=1))):
         assert collectives.gather_for_metrics(["text"]) == ["text"]

@@ -19,7 +19,7 @@ transformers, peft = pytest.importorskip("transformers"), pytest.importorskip("p
 
 from safetensors.torch import load_file  # noqa: E402
 
-from kvstore.bindings.frameworks.local_training import LocalTraining  # noqa: E402
+from kvstore.bindings.frameworks.local_run import LocalRun  # noqa: E402
 from kvstore.bindings.huggingface import LocalStepsCallback  # noqa: E402
 from kvstore.checkpoint import final  # noqa: E402
 from kvstore.checkpoint.periodic import latest_whole, resume_text  # noqa: E402
@@ -64,7 +64,7 @@ class Fault:
 
 def inject_into_writes(fault, patch):
     """Let the fault strike while files are written, after some of them exist already."""
-    save, stage, write_pack = torch.save, LocalTraining.save, final.write_pack
+    save, stage, write_pack = torch.save, LocalRun.save, final.write_pack
     save_tokenizer = transformers.PreTrainedTokenizerBase.save_chat_templates
 
     def failing_save(value, path, *args, **kwargs):
@@ -91,7 +91,7 @@ def inject_into_writes(fault, patch):
 
     patch.setattr(torch, "save", failing_save)
     patch.setattr(transformers.PreTrainedTokenizerBase, "save_chat_templates", failing_tokenizer)
-    patch.setattr(LocalTraining, "save", failing_stage)
+    patch.setattr(LocalRun, "save", failing_stage)
     patch.setattr(final, "write_pack", failing_pack)
 
 

@@ -258,7 +258,7 @@ def test_a_trainer_exports_its_best_model_and_tokenizer(make_job, tmp_path, kind
     "step",
     [
         "kvstore.bindings.torch.local_steps.checkpoint.floor.adapter_contents",
-        "kvstore.bindings.huggingface.final_files.save_without_upload",
+        "kvstore.bindings.huggingface.final_model.save_without_upload",
     ],
 )
 @pytest.mark.costly

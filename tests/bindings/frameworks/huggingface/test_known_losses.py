@@ -8,7 +8,7 @@ import peft  # noqa: E402
 import torch  # noqa: E402
 
 from kvstore.bindings.huggingface import LocalStepsCallback  # noqa: E402
-from kvstore.bindings.huggingface.known_losses import may_split  # noqa: E402
+from kvstore.bindings.huggingface.known_trainers import may_split  # noqa: E402
 from kvstore.errors import ConfigError, ParameterError  # noqa: E402
 from tests.bindings.frameworks.huggingface.test_accumulation import threads_always_step  # noqa: E402, F401
 from tests.bindings.frameworks.huggingface.test_claims import train_together  # noqa: E402

@@ -30,8 +30,7 @@ from trl import (
 
 from kvstore.bindings.frameworks.local_training import _using_job
 from kvstore.bindings.huggingface import CompressionCallback, LocalStepsCallback
-from kvstore.bindings.huggingface.known_losses import may_split
-from kvstore.bindings.huggingface.known_trainers import KNOWN_TRAINERS, is_known
+from kvstore.bindings.huggingface.known_trainers import KNOWN_TRAINERS, is_known, may_split
 from kvstore.bindings.torch import LocalSteps
 from kvstore.errors import ConfigError
 
